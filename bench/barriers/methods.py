@@ -72,7 +72,7 @@ def append_and_get(rank: int, size: int, store: Any, tag: str) -> tuple[Meet, Cl
     return meet, nothing
 
 
-def as_drawn(rank: int, size: int, store: Any, tag: str) -> tuple[Meet, Close]:
+def naive(rank: int, size: int, store: Any, tag: str) -> tuple[Meet, Close]:
     """The six phases of the naive protocol with its heartbeat reads.
 
     Each iteration has keys of its own. With keys that are reused, the protocol does not keep running.
@@ -234,7 +234,7 @@ METHODS: dict[str, Callable[..., tuple[Meet, Close]]] = {
     "torch elastic barrier": torch_elastic,
     "Store.barrier": native_barrier,
     "append+get barrier (as NVRx)": append_and_get,
-    "naive protocol": as_drawn,
+    "naive protocol": naive,
     "gloo barrier": gloo_barrier,
     "coxless": coxless_advance,
     "coxless, recording": coxless_advance,

@@ -13,7 +13,7 @@ import training_machine
 from coxless_model.pictures.scene import scene
 from coxless_model.pictures.svg import svg
 from coxless_model.runs.opening import open_trace
-from coxless_model.spec.drawn import FLAWS
+from coxless_model.spec.naive import FLAWS
 
 HERE = Path(__file__).parent
 INK, GREY, FILLS = "#1f2933", "#7b8794", {"rank": "#dbeafe", "store": "#fde68a", "other": "#e5e7eb"}

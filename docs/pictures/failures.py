@@ -41,7 +41,7 @@ class Gallery(NamedTuple):
 
 
 GALLERIES = (
-    Gallery("naive", ".", "The naive protocol", "Each run shows one flaw of the naive protocol (`drawn`)."),
+    Gallery("naive", ".", "The naive protocol", "Each run shows one flaw of the naive protocol."),
     Gallery("mutants", "mutants", "Without a guard", "In each run one guard of the protocol is missing."),
     Gallery("clause", "clause", "Beyond the store-loss clause", "In each run one part of the clause does not hold."),
     Gallery("stale", "stale", "Stale reads", "In each run the store answers one read with an earlier value."),

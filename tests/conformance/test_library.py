@@ -141,7 +141,6 @@ def test_a_store_that_dies_is_no_counterexample(tmp_path, monkeypatch):
         (lambda library: library.replay(Model()), TypeError, "replay takes a Scenario"),
         (lambda library: library.run_hypothesis(Scenario(1)), TypeError, "takes a Model"),
         (lambda library: library.run_hypothesis(Model(), max_examples=0), ValueError, "max_examples is 0"),
-        (lambda library: library.replay("two_winners"), ValueError, "not of the library's protocol"),
         (lambda library: library.replay("without_founding"), ValueError, r"changed protocol \(hardened without"),
         (lambda library: library.replay(Scenario(1, variants={"wake": lambda step: step})), ValueError, "a variant"),
         (lambda library: library.replay(Scenario(2).advance().suspect(0)), ValueError, "none follows"),

@@ -97,7 +97,7 @@ def options_of(name: str) -> list[str]:
 NAMES = main.list_commands(click.Context(main))
 usual_words = st.sampled_from(
     [
-        *("0", "1", "2", "-1", "hardened", "drawn", "two-phase-commit"),
+        *("0", "1", "2", "-1", "hardened", "naive", "two-phase-commit"),
         *("127.0.0.1", "file:///x", "etcd://h/r", "x", ".", "", "nan", "é"),
     ]
 )

@@ -11,8 +11,8 @@ from coxless_model.explorer.exploration import Exploration
 from coxless_model.explorer.server import Explorer, server
 from coxless_model.explorer.tree import Tree
 from coxless_model.runs import itf
-from coxless_model.spec.drawn import drawn
 from coxless_model.spec.environment import hardened
+from coxless_model.spec.naive import naive
 from coxless_traces.explorer.real_store import RealStore
 from tests.model.pictures.test_many_ranks import walk
 from tests.pages.checked import LAPTOP, check
@@ -29,7 +29,7 @@ def real_store() -> Iterator[RealStore]:
 
 @pytest.fixture
 def explorer(real_store: RealStore) -> Explorer:
-    return Explorer(Exploration(Tree(drawn(2, 1))), real_store)
+    return Explorer(Exploration(Tree(naive(2, 1))), real_store)
 
 
 @pytest.fixture

@@ -57,8 +57,8 @@ def printed(result):
     ("words", "broken"),
     [
         ("check founding", "S3"),
-        ("check drawn --property s2 --iterations 1", "S2"),
-        ("check drawn --property deadlock", "L1"),
+        ("check naive --property s2 --iterations 1", "S2"),
+        ("check naive --property deadlock", "L1"),
         pytest.param("check spare-the-list --property l2", "L2", marks=pytest.mark.long),
         ("fuzz Founding --seed 1", "S3"),
     ],
@@ -133,8 +133,8 @@ def test_a_named_trace_opens_in_each_command():
         "--seed 9 --iterations 1 --crashes 2 --restarts 1 --property S3",  # a rank dies before its first heartbeat
     ],
 )
-def test_a_random_failure_of_the_drawn_protocol_replays(bounds):
-    assert coxless("check", "drawn", "--simulate", "100", *bounds.split(), "-o", "a.json").exit_code == 1
+def test_a_random_failure_of_the_naive_protocol_replays(bounds):
+    assert coxless("check", "naive", "--simulate", "100", *bounds.split(), "-o", "a.json").exit_code == 1
     done = coxless("replay", "a.json")
     assert done.exit_code == 0, done.output
 
@@ -186,7 +186,7 @@ def test_a_trace_with_many_ranks_leads_only_to_what_takes_it():
         ("cover --crashes 200000000", "200000000 is not in the range 0<=x<=1000000"),
         ("trace --kind crash --length 200000000", "200000000 is not in the range 1<=x<=10000"),
         ("fuzz --seconds nan", "'nan' is not a number"),
-        ("check drawn --ranks 1", "ranks is 1: give 2 or more"),
+        ("check naive --ranks 1", "ranks is 1: give 2 or more"),
         ("check -o file/below", "is no folder that can be written to"),
         ("trace --kind crash --ranks 2 -o file/below", "is no folder that can be written to"),
         ("trace --kind store-losses", "did you mean store_loss?"),

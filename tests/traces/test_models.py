@@ -61,7 +61,7 @@ def test_a_command_refuses_other_models_with_one_that_serves(command):
         ("mutants mirrors:keep_candidat", "did you mean keep_candidate"),
         ("hypothesis mirrors --seconds 0", "x>0"),
         ("check hosts -o run.svg", "names a picture"),
-        ("check drawn:x", "drawn has no mutants"),
+        ("check naive:x", "naive has no mutants"),
         ("hypothesis hosts --target tcp", "leave out --target"),
         ("trace --kind loss", "coxless trace mirrors --kind loss"),
         ("replay failover", "coxless trace failover --kind loss"),

@@ -51,7 +51,7 @@ FAULT_HELP = {
     "hangs": "A training loop stops, and its heartbeats go on.",
     "link_faults": "Two ranks cannot reach each other.",
     "wrong_blames": "A rank steps aside that is not the culprit of a cut link.",
-    "skews": "A live rank looks stale to one reader (drawn only).",
+    "skews": "A live rank looks stale to one reader (naive only).",
     "stalls": "A transfer, a set-up or a killed rank makes no progress (savepoints and mirrors only).",
 }
 

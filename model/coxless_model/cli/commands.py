@@ -100,7 +100,7 @@ def _deprecated(context: click.Context, option: click.Parameter, value: object) 
 def check(context: click.Context, /, what: str, **options: Any) -> None:
     """Search all states of a protocol and check its properties.
 
-    `hardened` is the protocol of the library, `drawn` the naive protocol, which fails, and `two-phase-commit` tests the
+    `hardened` is the protocol of the library, `naive` the naive protocol, which fails, and `two-phase-commit` tests the
     checker. If no fault is given, one rank may crash (and
     restart, in the hardened protocol). A violation is printed with a shortest run that leads to it. The run is saved as
     a trace, for `coxless picture`, `coxless replay` and `coxless explore`.

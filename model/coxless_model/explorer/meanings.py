@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 
 from coxless_model.checker.system import Action, System
-from coxless_model.spec.drawn import Drawn
+from coxless_model.spec.naive import Naive
 
-DRAWN: Mapping[str, str] = {
+NAIVE: Mapping[str, str] = {
     "send_heartbeat": "The rank says that it is alive, with the time of its own clock. Others believe it for 30 s.",
     "signal_arrival": "The rank has trained, and adds its number to the list of those who are ready for more.",
     "read_arrived": "The rank looks who is ready. It also has to know who is alive, so it reads heartbeats next.",
@@ -95,4 +95,4 @@ def meaning(system: System, action: Action) -> str:
     for note in action.note.replace("the step failed, link down", "link down").split(", "):
         if note in NOTES:
             return NOTES[note]
-    return EVENTS.get(action.name) or (DRAWN if isinstance(system, Drawn) else HARDENED)[action.name]
+    return EVENTS.get(action.name) or (NAIVE if isinstance(system, Naive) else HARDENED)[action.name]

@@ -6,13 +6,13 @@ from typing import NamedTuple
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import System
 from coxless_model.explorer.tours_of_coxless import TOURS as OF_COXLESS
-from coxless_model.explorer.tours_of_the_drawing import TOURS as OF_THE_DRAWING
+from coxless_model.explorer.tours_of_naive import TOURS as OF_NAIVE
 from coxless_model.explorer.written import Written
 from coxless_model.pictures.remedies import remedy
 from coxless_model.runs import itf
 from coxless_model.runs.corpus import shortest
 from coxless_model.runs.scripted_run import ScriptedRun
-from coxless_model.spec.drawn import FLAWS, Flaw
+from coxless_model.spec.naive import FLAWS, Flaw
 
 
 class Tour(NamedTuple):
@@ -40,7 +40,7 @@ FAILURES = "More failures of the naive protocol"
 @cache
 def entries() -> tuple[Entry, ...]:
     """All tours, in the order in which to take them."""
-    learn = (Entry(each.name, each.title, each.about, LEARN) for each in (*OF_THE_DRAWING, *OF_COXLESS))
+    learn = (Entry(each.name, each.title, each.about, LEARN) for each in (*OF_NAIVE, *OF_COXLESS))
     flaws = (Entry(each.name, _title(each), each.story, FAILURES) for each in FLAWS)
     return (*learn, *flaws)
 
@@ -48,7 +48,7 @@ def entries() -> tuple[Entry, ...]:
 @cache
 def tour(name: str) -> Tour:
     """The tour of this name. Raises KeyError if there is none."""
-    for written in (*OF_THE_DRAWING, *OF_COXLESS):
+    for written in (*OF_NAIVE, *OF_COXLESS):
         if written.name == name:
             return _scripted(written)
     for flaw in FLAWS:

@@ -3,7 +3,7 @@
 from typing import Any
 
 from coxless_model.narration.words import member, several
-from coxless_model.spec.drawn import Process as DrawnProcess
+from coxless_model.spec.naive import Process as NaiveProcess
 from coxless_model.spec.process import Process
 from coxless_model.spec.values import names
 
@@ -12,7 +12,7 @@ ENDS = "ends"
 
 def known(process: Any) -> tuple[str, ...]:
     """Everything that a process knows. It is made of short sentences without their subject."""
-    return _drawn(process) if isinstance(process, DrawnProcess) else _hardened(process)
+    return _naive(process) if isinstance(process, NaiveProcess) else _hardened(process)
 
 
 def _hardened(p: Process) -> tuple[str, ...]:
@@ -36,7 +36,7 @@ def _hardened(p: Process) -> tuple[str, ...]:
     return tuple(found)
 
 
-def _drawn(p: DrawnProcess) -> tuple[str, ...]:
+def _naive(p: NaiveProcess) -> tuple[str, ...]:
     match p.at:
         case "down" | "restart_handling":
             return ()

@@ -54,10 +54,10 @@ class ShownResult(NamedTuple):
 def show_result(system: System, result: Result | LivenessResult) -> ShownResult:
     """What `explore` or `check_liveness` has found, with a picture of each run that breaks a property.
 
-    For example, `show_result(system, explore(system))` with `system = drawn(2, 1)`.
+    For example, `show_result(system, explore(system))` with `system = naive(2, 1)`.
 
     Args:
-        system: The drawn or the hardened protocol that was checked.
+        system: The naive or the hardened protocol that was checked.
         result: What came out.
 
     Raises:

@@ -7,7 +7,7 @@ from coxless_model.runs.itf import TraceFile
 from coxless_model.runs.stale_read_runs import BROKEN
 from coxless_model.runs.store_loss_clause import PARTS
 
-DRAWN: Mapping[str, str] = {
+NAIVE: Mapping[str, str] = {
     "two_winners": "The library decides with one compare_set of the register, and only one of two can succeed.",
     "double_increment": "The library never adds: it replaces one iteration by the next, with compare_set.",
     "stale_ready": "The library has no such signal: every rank reads the next iteration from the register.",
@@ -137,7 +137,7 @@ def remedy(trace: TraceFile) -> str:
         return CLAUSE
     if title in {each.name for each in BROKEN}:
         return STALE
-    return DRAWN.get(title) or " ".join(
+    return NAIVE.get(title) or " ".join(
         GUARDS[each] for each in trace.configuration.get("missing", ()) if each in GUARDS
     )
 

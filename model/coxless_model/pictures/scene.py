@@ -92,7 +92,7 @@ def scene_of(system: System, run: Trace, broken: str = "", wrong: str = "") -> S
     """What there is to draw of a run that has no title and no story.
 
     Args:
-        system: The drawn or the hardened protocol, or a model of savepoints.
+        system: The naive or the hardened protocol, or a model of savepoints.
         run: A run of it.
         broken: The property that the run breaks, if any.
         wrong: How it breaks it.

@@ -1,12 +1,14 @@
 """Why the run of a mutant fails: the guard that it lacks, and the step at which it leaves the sound model."""
 
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import Action, State, System, enabled, successors
+from coxless_model.narration import words
 from coxless_model.narration.step import Narration
 from coxless_model.registry.lookup import entry_of
+from coxless_model.spec.store import REPLYLESS
 
 _UNSEEN = "With the guard the step looks the same, but has another effect on later ones."
 
@@ -19,6 +21,42 @@ class Cause(NamedTuple):
     what: str
     instead: str = ""
     """What the sound model does there."""
+
+
+class Varied(NamedTuple):
+    """What a user's variant has made of one step."""
+
+    usual: tuple[Any, ...]
+    """The store operation without the variant."""
+    taken: Any
+    """The reply that the process acts on."""
+
+
+def varied(system: System, before: State, action: Action) -> Varied | None:
+    """None if no variant changes the operation or the reply of this action."""
+    model = entry_of(system)
+    if (variant := model.variants(system).get(action.name)) is None:
+        return None
+    # Without a reply the process does not ask the variant.
+    answered = action.op is not None and (action.result is not None or action.op[0] in REPLYLESS)
+    for process, usual in model.usual_moves(system, before, action):
+        if usual.name == action.name:
+            move = variant(action.rank, process, usual._replace(then=lambda reply: reply))
+            if move.op == action.op:
+                found = Varied(usual.op, move.then(action.result) if answered else None)
+                return None if found == (action.op, action.result) else found
+    return None
+
+
+def changes(system: System, run: Trace) -> dict[int, str]:
+    """By its number, how a user's variant has changed each step."""
+    found = {}
+    for number, (before, action, _) in enumerate(run.steps if entry_of(system).variants(system) else (), start=1):
+        if (change := varied(system, before, action)) is not None:
+            parts = [f"in place of {words.operation(change.usual)}"] * (change.usual != action.op)
+            parts += [f"the rank takes the reply for {words.value(change.taken)}"] * (change.taken != action.result)
+            found[number] = "; ".join(parts)
+    return found
 
 
 def missing_guards(system: System) -> str:
@@ -54,6 +92,11 @@ def cause(system: System, run: Trace) -> Cause | None:
     actions in states of its own, and the first step that looks different is marked.
     """
     model = entry_of(system)
+    if model.variants(system):
+        for number, how in changes(system, run).items():
+            name = run.actions[number - 1].name
+            return Cause(number, f"Step {number} is the first that the variant of {name} changes:", f"{how}.")
+        return None
     if (sound := model.sound(system)) is system:
         return None
     shadow = _followed(sound, run)

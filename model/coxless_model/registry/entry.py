@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple
 
 from coxless_model.checker.results import Trace
-from coxless_model.checker.system import State, System
+from coxless_model.checker.system import Action, State, System
 from coxless_model.narration.step import Narration, by_action_names
 from coxless_model.narration.values import plain
 from coxless_model.runs import claims, itf
@@ -92,11 +92,19 @@ class Entry:
 
     def missing(self, system: System) -> tuple[str, ...]:
         """The guards that the system lacks."""
-        guard = configuration(system).get("mutant")
+        guard = self.stored(system).get("mutant")
         return (guard,) if guard else ()
 
+    def variants(self, system: Any) -> Mapping[str, Callable[..., Any]]:
+        """By the name of a step, the user's change to its moves."""
+        return {}
+
+    def usual_moves(self, system: Any, state: State, action: Action) -> Iterable[tuple[Any, Any]]:
+        """The process that takes the action, with each move that it has without variants."""
+        return ()
+
     def sound(self, system: System) -> System:
-        """The system with all its guards."""
+        """The system with all its guards, and without variants."""
         return configured(configuration(system) | {"mutant": ""}) if self.missing(system) else system
 
     # -- words

@@ -1,7 +1,7 @@
 """The entries of the store protocols, and of the models that only some commands take."""
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar
 
 from coxless_model import hosts
@@ -17,8 +17,10 @@ from coxless_model.registry.entry import EVERY_USE, Bounds, Entry
 from coxless_model.registry.guards import Guarded
 from coxless_model.runs import itf, random_faults
 from coxless_model.runs.configuration import configuration, configured
+from coxless_model.spec import naive
 from coxless_model.spec.environment import GRAY, STALE, Budgets
 from coxless_model.spec.mutants import EQUIVALENT, MUTANTS, Mutant
+from coxless_model.spec.step_table import moves
 
 EVERY_FAULT = {name: 1 for name in Budgets._fields if name not in ("clock_skews", "stale_reads")}
 """One of each fault that the protocol notices and tolerates."""
@@ -81,6 +83,13 @@ class HardenedEntry(_OnAStore):
     def missing(self, system: Any) -> tuple[str, ...]:
         return tuple(system.setting.missing)
 
+    def variants(self, system: Any) -> Mapping[str, Callable[..., Any]]:
+        return dict(system.setting.variants)
+
+    def usual_moves(self, system: Any, state: State, action: Action) -> Iterable[tuple[Any, Any]]:
+        p = state.ranks[action.rank].processes[int("second process" in action.note)]
+        return ((p, move) for move in moves(system.setting._replace(variants=()), action.rank, p))
+
     def sound(self, system: Any) -> System:
         is_changed = system.setting.missing or system.setting.variants
         return configured({**self.stored(system), "missing": []}) if is_changed else system
@@ -114,14 +123,31 @@ def _rejoins(before: State, action: Action, after: State) -> bool:
     return 0 < then.highest < now.highest and not any(p.member for p in then.processes)
 
 
-class DrawnEntry(_OnAStore):
-    name = "drawn"
+class NaiveEntry(_OnAStore):
+    name = "naive"
     commands = ("check", "hypothesis", "fuzz", "picture", "replay", "explore")
     flaws = ("S1", "S2", "S3", DEADLOCK)
 
     def system(self, guard: str, given: Bounds) -> System:
         sizes, faults = given.over(Bounds(_SMALL, {"crashes": 1}))
         return configured({"protocol": self.name, **sizes, "budgets": faults})
+
+    def variants(self, system: Any) -> Mapping[str, Callable[..., Any]]:
+        return dict(system.variants)
+
+    def usual_moves(self, system: Any, state: State, action: Action) -> Iterable[tuple[Any, Any]]:
+        p = state.ranks[action.rank]
+        return ((p, move) for move in naive.steps(system.ranks, system.iterations, action.rank, p))
+
+    def sound(self, system: Any) -> System:
+        return configured(self.stored(system)) if system.variants else system
+
+    def stored(self, system: Any) -> Mapping[str, Any]:
+        return configuration(system._replace(variants=()))
+
+    def sentence(self, wrong: str) -> str:
+        # The sentence is a part of stored states. The heartbeat of either rank is that of a dead process.
+        return wrong.replace("has just been restarted", "has just crashed or restarted")
 
 
 class TwoPhaseCommitEntry(Entry):

@@ -19,26 +19,29 @@ from coxless_model.savepoints.mirrors.system import PROTOCOL as MIRRORS
 from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.savepoints.system import PROTOCOL as SAVEPOINTS
 from coxless_model.savepoints.system import Savepoints
-from coxless_model.spec.drawn import Budgets as DrawnBudgets
-from coxless_model.spec.drawn import Drawn, drawn
 from coxless_model.spec.environment import Budgets as HardenedBudgets
 from coxless_model.spec.environment import Hardened, hardened
 from coxless_model.spec.mutants import EQUIVALENT, MUTANTS
+from coxless_model.spec.naive import Budgets as NaiveBudgets
+from coxless_model.spec.naive import Naive, naive
 from coxless_model.spec.two_phase_commit import TwoPhaseCommit
 
 BUDGETS: Mapping[str, tuple[str, ...]] = {
     "hardened": HardenedBudgets._fields,
-    "drawn": DrawnBudgets._fields,
+    "naive": NaiveBudgets._fields,
     "two-phase-commit": (),
 }
 """The faults that the environment of each protocol knows."""
 
 BOUNDS: Mapping[str, tuple[str, ...]] = {
     "hardened": ("ranks", "iterations", "min_ranks", "lag", "missing", "beyond"),
-    "drawn": ("ranks", "iterations"),
+    "naive": ("ranks", "iterations", "cold_start"),
     "two-phase-commit": ("ranks", "flaw"),
 }
 """What else each of them can be told."""
+
+FORMERLY_NAIVE = "drawn"
+"""The name of the naive protocol up to 0.6.0. The traces that have it begin with a cold start."""
 
 MOST_RANKS = 256
 """Of a trace. A search takes far fewer."""
@@ -66,7 +69,7 @@ def protocols() -> tuple[str, ...]:
 
 def protocol_of(system: System) -> str:
     """The name of the system's model; empty if it has no configuration."""
-    for kind, name in ((Hardened, "hardened"), (Drawn, "drawn"), (TwoPhaseCommit, "two-phase-commit")):
+    for kind, name in ((Hardened, "hardened"), (Naive, "naive"), (TwoPhaseCommit, "two-phase-commit")):
         if isinstance(system, kind):
             return name
     return str((getattr(system, "configuration", None) or {}).get("protocol", ""))
@@ -76,8 +79,7 @@ def configuration(system: System) -> dict[str, Any]:
     """What it takes to build the system again. Budgets of zero are left out."""
     if isinstance(system, Hardened):
         setting = system.setting
-        if setting.variants:
-            raise ValueError(f"a trace file cannot hold the code of the variant of {setting.variants[0][0]}")
+        _refuse_variants(setting.variants)
         bounds = {
             "ranks": setting.ranks,
             "iterations": setting.iterations,
@@ -92,9 +94,11 @@ def configuration(system: System) -> dict[str, Any]:
             **beyond,
             "budgets": _spent(system.budgets),
         }
-    if isinstance(system, Drawn):
+    if isinstance(system, Naive):
+        _refuse_variants(system.variants)
         bounds = {"ranks": system.ranks, "iterations": system.iterations}
-        return {"protocol": "drawn", **bounds, "budgets": _spent(system.budgets)}
+        start = {"cold_start": True} if system.cold_start else {}
+        return {"protocol": "naive", **bounds, **start, "budgets": _spent(system.budgets)}
     if isinstance(system, TwoPhaseCommit):
         return {"protocol": "two-phase-commit", "flaw": system.flaw, "ranks": system.managers}
     if own := getattr(system, "configuration", None):
@@ -102,11 +106,23 @@ def configuration(system: System) -> dict[str, Any]:
     raise TypeError(f"no configuration is known for {system.name}")
 
 
+def _refuse_variants(variants: tuple[tuple[str, Any], ...]) -> None:
+    if variants:
+        raise ValueError(f"a trace file cannot hold the code of the variant of {variants[0][0]}")
+
+
+def current_name(model: str) -> str:
+    """Today's name of a model that a user has named. Any other name stays as it is."""
+    return "naive" if names.find(model, [FORMERLY_NAIVE]) else model
+
+
 def configured(configuration: Configuration) -> System:
     """The system of a configuration; a ValueError says what is wrong with it."""
     given = dict(configuration)
     protocol = given.pop("protocol", None)
     budgets = given.pop("budgets", {})
+    if protocol == FORMERLY_NAIVE:
+        protocol, given = "naive", {"cold_start": True, **given}
     if not isinstance(protocol, str) or protocol not in (*BUDGETS, *_OF_SAVEPOINTS):
         protocol = names.named(str(protocol), protocols(), "protocol")
     if not isinstance(budgets, Mapping):
@@ -128,21 +144,21 @@ def configured(configuration: Configuration) -> System:
         return make(str(given.pop("mutant", "")), {**given, **budgets})
     strange = sorted(set(given) - set(BOUNDS[protocol]))
     if strange:
-        raise ValueError(
-            f"the {protocol} protocol knows no {', '.join(strange)}; it knows {', '.join(BOUNDS[protocol])}"
-        )
+        known = ", ".join(each for each in BOUNDS[protocol] if each != "cold_start")  # no command has that option
+        raise ValueError(f"the {protocol} protocol knows no {', '.join(strange)}; it knows {known}")
     unknown = sorted(set(budgets) - set(BUDGETS[protocol]))
     if unknown:
         raise ValueError(f"the {protocol} protocol knows no budget for {', '.join(unknown)}")
-    if protocol == "drawn" and given.get("ranks") == 1:
-        raise ValueError("ranks is 1: give 2 or more, since a rank of the drawn model always asks for the others")
+    if protocol == "naive" and given.get("ranks") == 1:
+        raise ValueError("ranks is 1: give 2 or more, since a rank of the naive model always asks for the others")
     if "missing" in given:
         given["missing"] = _guards(given["missing"])
     try:
         if protocol == "two-phase-commit":
             return TwoPhaseCommit(given.pop("ranks"), given.pop("flaw", None), **given)
-        if protocol == "drawn":
-            return drawn(**given, **budgets)
+        if protocol == "naive":
+            cold_start = bool(given.pop("cold_start", False))
+            return naive(**given, **budgets)._replace(cold_start=cold_start)
         beyond = given.pop("beyond", False)
         return hardened(**given, **budgets)._replace(beyond=bool(beyond))
     except (TypeError, KeyError) as error:

@@ -1,6 +1,6 @@
 """The corpus of failure traces.
 
-It has the shortest run for each flaw of the drawn protocol, for each mutant of the hardened one, and for each property
+It has the shortest run for each flaw of the naive protocol, for each mutant of the hardened one, and for each property
 that a stale read breaks. It also has one run for each part of the store-loss clause. The model generates the same bytes
 each time, so the traces can be committed and compared.
 """
@@ -17,8 +17,8 @@ from coxless_model.runs import stale_read_runs as stale
 from coxless_model.runs import store_loss_clause as clause
 from coxless_model.runs.itf import SUFFIX
 from coxless_model.runs.mutant_runs import as_file, check_mutant
-from coxless_model.spec.drawn import FLAWS, Flaw
 from coxless_model.spec.mutants import MUTANTS
+from coxless_model.spec.naive import FLAWS, Flaw
 
 
 class NotFound(Exception):
@@ -34,13 +34,13 @@ class Entry(NamedTuple):
 
 def entries() -> Iterator[Entry]:
     """The whole corpus."""
-    yield from drawn_entries()
+    yield from naive_entries()
     yield from mutant_entries()
     yield from clause_entries()
     yield from stale_entries()
 
 
-def drawn_entries() -> Iterator[Entry]:
+def naive_entries() -> Iterator[Entry]:
     for flaw in FLAWS:
         yield Entry(flaw.name + SUFFIX, shortest(flaw))
 
@@ -90,7 +90,7 @@ def beyond(part: clause.Part) -> itf.TraceFile:
 
 
 def shortest(flaw: Flaw) -> itf.TraceFile:
-    """The shortest run of the drawn protocol that shows the flaw."""
+    """The shortest run of the naive protocol that shows the flaw."""
     system = flaw.bounds
 
     def shown(state: State) -> str | None:

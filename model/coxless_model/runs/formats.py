@@ -27,7 +27,7 @@ _SINCE_1 = _shapes(
     "rank name op result note",
     "instance entries",
     "prepared sent decision ranks",
-    # The drawn protocol.
+    # The naive protocol.
     "store pulse budgets ghost ranks",
     "at iteration next arrived unheard waiting recorded",
     "crashes restarts skews",

@@ -167,7 +167,7 @@ TEXTS: dict[str, Callable[..., str]] = {
     "full": lambda k: f"global_iteration_barrier:{k}:full",
     "arrived": lambda k: f"global_iteration_barrier:{k}:arrived",
     "heartbeat": lambda member: f"heartbeat_{member_text(member)}",
-    # The drawn one, whose keys carry neither iteration nor incarnation.
+    # The naive one, whose keys carry neither iteration nor incarnation. Stored traces have these names.
     "counter": lambda: "global_iteration_counter",
     "ready": lambda: "global_iteration_ready",
     "drawn_heartbeat": lambda rank: f"heartbeat_{rank}",

@@ -11,10 +11,9 @@ from coxless_model.cli.next_commands import next_commands, quoted, why_undrawabl
 from coxless_model.cli.trace_files import names_a_file
 from coxless_model.pictures.scene import scene_of
 from coxless_model.pictures.svg import svg
-from coxless_model.registry.causes import explanation
+from coxless_model.registry.causes import changes, explanation
 from coxless_model.registry.lookup import entry_of
 from coxless_model.runs import claims, files, itf
-from coxless_model.spec.environment import Hardened
 from coxless_model.testing.run import Failure
 
 Folder = str | os.PathLike[str]
@@ -90,7 +89,7 @@ def reason(system: System, failure: Failure) -> str:
 def _save(system: System, failure: Failure, folder: Path, origin: str) -> tuple[Path | None, list[str]]:
     """The file, and the lines about it."""
     name = _name(failure)
-    if not (isinstance(system, Hardened) and system.setting.variants):
+    if not entry_of(system).variants(system):
         path = folder if names_a_file(folder) else folder / f"{name}{itf.SUFFIX}"
         itf.write(path, trace_file(system, failure, origin))
         if why := why_unreadable(path):
@@ -124,5 +123,6 @@ def _steps(system: System, trace: Trace) -> Iterator[str]:
     skipped = max(len(trace.actions) - SHOWN, 0)
     if skipped:
         yield f"      ({skipped} earlier steps)"
-    narration = entry_of(system).narrate(trace)
-    yield from (f"{each + 1:4}  {narration.line(each)}" for each in range(skipped, len(trace.actions)))
+    narration, changed = entry_of(system).narrate(trace), changes(system, trace)
+    for each in range(skipped, len(trace.actions)):
+        yield f"{each + 1:4}  {narration.line(each)}" + "  ← changed by the variant" * (each + 1 in changed)

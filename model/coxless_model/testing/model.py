@@ -10,10 +10,12 @@ from coxless_model.checker.liveness import check_liveness
 from coxless_model.checker.results import Limits, Verdict
 from coxless_model.checker.search import explore, goal_of
 from coxless_model.checker.system import System
+from coxless_model.registry.lookup import entry_of
 from coxless_model.runs import names
-from coxless_model.runs.configuration import configured
+from coxless_model.runs.configuration import BUDGETS, configured, current_name
 from coxless_model.runs.mutant_runs import unrolled
-from coxless_model.spec.environment import Budgets, Hardened
+from coxless_model.spec.environment import Hardened
+from coxless_model.spec.naive import Naive
 from coxless_model.testing.counterexamples import Folder, counterexample, folder_named
 from coxless_model.testing.reach import Reach
 from coxless_model.testing.run import violation
@@ -22,15 +24,19 @@ from coxless_model.testing.variants import Variant, with_variants
 
 T = TypeVar("T")
 _SEARCHED = "Found by the search of all states. No run within these bounds fails sooner."
-_FAULTS = f"the faults are {', '.join(Budgets._fields)}"
 _LASSO = "Found by the search of all fair runs."
 
 
-def bounded(ranks: int, iterations: int, min_ranks: int, faults: Mapping[str, int]) -> Hardened:
+def protocol_named(protocol: str) -> str:
+    """The argument `protocol`, in its usual spelling. Raises ValueError."""
+    return names.named(current_name(str(protocol)), ("hardened", "naive"), "protocol")
+
+
+def bounded(protocol: str, ranks: int, iterations: int, min_ranks: int, faults: Mapping[str, int]) -> Hardened | Naive:
     """The protocol within these bounds. Raises ValueError."""
-    bounds = {"ranks": ranks, "iterations": iterations, "min_ranks": min_ranks}
-    system = configured({"protocol": "hardened", **bounds, "budgets": faults})
-    assert isinstance(system, Hardened)
+    least = {} if type(min_ranks) is int and min_ranks == 1 and protocol == "naive" else {"min_ranks": min_ranks}
+    system = configured({"protocol": protocol, "ranks": ranks, "iterations": iterations, **least, "budgets": faults})
+    assert isinstance(system, Hardened | Naive)
     return system
 
 
@@ -47,14 +53,16 @@ class Model:
     Args:
         ranks: The size of the job.
         iterations: A run ends when this iteration is decided.
+        protocol: "hardened" is that of the library. "naive" has the six phases that fail, for you to repair.
         min_ranks: No iteration is decided with fewer participants.
         properties: Functions of a `Snapshot` that have to hold in every state.
         variants: For the name of a protocol step, a function that changes that step.
         **faults: How often each kind of fault may happen in a run, such as `crashes=1, restarts=1`. The kinds are the
             options of `coxless check`. By default none happens, except that each process's join timeout may pass.
+            The naive protocol has `crashes`, `restarts` and `skews`.
 
     Raises:
-        ValueError: A number is out of range, or a fault or step is unknown.
+        ValueError: A number is out of range, or a protocol, fault or step is unknown.
         TypeError: A property or variant is no function.
     """
 
@@ -63,20 +71,25 @@ class Model:
         ranks: int = 2,
         iterations: int = 2,
         *,
+        protocol: str = "hardened",
         min_ranks: int = 1,
         properties: Iterable[Property] = (),
         variants: Mapping[str, Variant] | None = None,
         **faults: int,
     ) -> None:
-        budgets = {names.named(name, Budgets._fields, "fault", _FAULTS): most for name, most in faults.items()}
-        system = bounded(ranks, iterations, min_ranks, budgets)
-        # Without its join timeout, a process would wait for ever for a rank that crashed at the start.
-        budgets.setdefault("join_timeouts", ranks + system.budgets.restarts + system.budgets.second_processes)
-        system = with_variants(bounded(ranks, iterations, min_ranks, budgets), {} if variants is None else variants)
+        protocol = protocol_named(protocol)
+        listing = f"the faults are {', '.join(BUDGETS[protocol])}"
+        budgets = {names.named(name, BUDGETS[protocol], "fault", listing): most for name, most in faults.items()}
+        system = bounded(protocol, ranks, iterations, min_ranks, budgets)
+        if isinstance(system, Hardened):
+            # Without its join timeout, a process would wait for ever for a rank that crashed at the start.
+            budgets.setdefault("join_timeouts", ranks + system.budgets.restarts + system.budgets.second_processes)
+            system = bounded(protocol, ranks, iterations, min_ranks, budgets)
+        system = with_variants(system, {} if variants is None else variants)
         self._system: System = system._replace(
             own_invariants=tuple(invariant(system, each) for each in listed(properties))
         )
-        self._variants = tuple(name for name, _ in system.setting.variants)
+        self._variants = tuple(entry_of(system).variants(system))
 
     def run_hypothesis(self, *, max_examples: int = 100, seed: int | None = None, output: Folder = ".") -> Reach:
         """Let the Hypothesis state machine look for a run that violates a property. Finding none proves nothing.

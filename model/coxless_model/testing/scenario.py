@@ -10,14 +10,19 @@ from coxless_model.checker.system import ENVIRONMENT, System
 from coxless_model.runs import itf
 from coxless_model.runs.configuration import MOST
 from coxless_model.spec.environment import Hardened
+from coxless_model.spec.naive import Naive
 from coxless_model.testing.counterexamples import Folder, counterexample, folder_named, why_unreadable
-from coxless_model.testing.model import bounded
+from coxless_model.testing.model import bounded, protocol_named
+from coxless_model.testing.naive_scheduler import NaiveScheduler
 from coxless_model.testing.run import Run, violation
 from coxless_model.testing.scheduler import ImpossibleError, Scheduler, Strike, faults_of
 from coxless_model.testing.snapshot import Property, Snapshot, invariant, snapshot
 from coxless_model.testing.variants import Variant, step_named, with_variants
 
-_FAULTS = ("crashes", "restarts", "suspicions", "failed_votes", "lost_replies", "store_losses", "join_timeouts")
+_FAULTS = {
+    "hardened": ("crashes", "restarts", "suspicions", "failed_votes", "lost_replies", "store_losses", "join_timeouts"),
+    "naive": ("crashes", "restarts", "skews"),
+}
 
 
 class Scenario:
@@ -29,21 +34,31 @@ class Scenario:
 
     Args:
         ranks: The size of the job.
+        protocol: "hardened" or "naive". In the naive protocol the ranks take each phase together, and the only faults
+            are `crash`, `restart` and `suspect`. A wait without end violates L1.
         min_ranks: No iteration is decided with fewer participants.
         variants: For the name of a protocol step, a function that changes that step.
         output: The folder for the trace of a counterexample.
     """
 
     def __init__(
-        self, ranks: int, *, min_ranks: int = 1, variants: Mapping[str, Variant] | None = None, output: Folder = "."
+        self,
+        ranks: int,
+        *,
+        protocol: str = "hardened",
+        min_ranks: int = 1,
+        variants: Mapping[str, Variant] | None = None,
+        output: Folder = ".",
     ) -> None:
-        system = bounded(ranks, MOST, min_ranks, dict.fromkeys(_FAULTS, MOST))
+        protocol = protocol_named(protocol)
+        system = bounded(protocol, ranks, MOST, min_ranks, dict.fromkeys(_FAULTS[protocol], MOST))
         self._system = with_variants(system, {} if variants is None else variants)
         self._output = folder_named(output)
         self._run = Run(self._system)
         self._iteration = 0
         self._strikes: list[Strike] = []
-        self._calls = [_call("Scenario", ranks=ranks, min_ranks=None if min_ranks == 1 else min_ranks)]
+        named = None if protocol == "hardened" else protocol
+        self._calls = [_call("Scenario", ranks=ranks, protocol=named, min_ranks=None if min_ranks == 1 else min_ranks)]
 
     def __repr__(self) -> str:
         return ".".join([*self._calls, *(each.call for each in self._strikes)])
@@ -90,7 +105,7 @@ class Scenario:
         run = self._run.branch()
         for iteration in range(self._iteration + 1, target + 1):
             struck = sorted(each.rank for each in strikes)
-            order = tuple(dict.fromkeys((*fastest, *struck, *range(self._system.setting.ranks))))
+            order = tuple(dict.fromkeys((*fastest, *struck, *range(len(run.state.ranks)))))
             self._schedule(run, iteration, order, strikes, calls)
             strikes = []
         self._run, self._iteration = run, target
@@ -101,7 +116,7 @@ class Scenario:
         """The rank's process dies: now, or in the next `advance` just `before` it takes the protocol step so named."""
         self._running(rank)
         if before is not None:
-            return self._strike("crashes", rank, step_named(before), _call("crash", rank, before=before))
+            return self._strike("crashes", rank, step_named(self._system, before), _call("crash", rank, before=before))
         self._inject("crashes", rank, _call("crash", rank))
         return self
 
@@ -114,6 +129,7 @@ class Scenario:
 
     def lose_store(self) -> Self:
         """The store restarts now, without its data. The ranks notice in the next `advance`."""
+        self._refuse_in_naive("lose_store")
         self._inject("store_losses", ENVIRONMENT, _call("lose_store"))
         return self
 
@@ -123,6 +139,7 @@ class Scenario:
 
     def fail_step(self, rank: int) -> Self:
         """The rank's training step fails, so the next `advance` commits no update."""
+        self._refuse_in_naive("fail_step")
         return self._strike("failed_votes", self._participant(rank), "arrive", _call("fail_step", rank))
 
     def lose_reply(self, rank: int, *, of: str | None = None) -> Self:
@@ -131,7 +148,8 @@ class Scenario:
         The operation is the rank's next one, or that `of` the protocol step so named. `sign`, `wake` and the steps
         that write a list have no reply: their operation is lost instead.
         """
-        step = None if of is None else step_named(of)
+        self._refuse_in_naive("lose_reply")
+        step = None if of is None else step_named(self._system, of)
         return self._strike("lost_replies", self._running(rank), step, _call("lose_reply", rank, of=of))
 
     def check(self, *properties: Property) -> Self:
@@ -157,17 +175,21 @@ class Scenario:
         """
         return save_scenario(path, *self._finished(), repr(self))
 
-    def _finished(self) -> tuple[Hardened, Trace]:
+    def _finished(self) -> tuple[Hardened | Naive, Trace]:
         """The system and its run. Raises ValueError if a fault has yet to strike."""
         for strike in self._strikes:
             raise ValueError(f"{strike.call} strikes in the next advance, and none follows: call advance()")
         return self._system, self._run.trace
 
+    def _refuse_in_naive(self, fault: str) -> None:
+        if isinstance(self._system, Naive):
+            raise ValueError(f"the naive protocol has no {fault}: its faults are crash, restart and suspect")
+
     def _rank(self, rank: int) -> int:
-        return checked_number("the rank", rank, 0, self._system.setting.ranks - 1)
+        return checked_number("the rank", rank, 0, len(self._run.state.ranks) - 1)
 
     def _is_running(self, rank: int) -> bool:
-        return bool(self._run.state.ranks[self._rank(rank)].processes)
+        return self._rank(rank) in snapshot(self._system, self._run.state).alive
 
     def _running(self, rank: int) -> int:
         if not self._is_running(rank):
@@ -175,7 +197,7 @@ class Scenario:
         return rank
 
     def _participant(self, rank: int) -> int:
-        if not any(p.member for p in self._run.state.ranks[self._running(rank)].processes):
+        if self._running(rank) not in snapshot(self._system, self._run.state).taking_part:
             raise ValueError(f"rank {rank} does not take part in iteration {self._iteration}: advance() first")
         return rank
 
@@ -195,7 +217,10 @@ class Scenario:
         self, run: Run, target: int, order: Sequence[int], strikes: Sequence[Strike], calls: Sequence[str]
     ) -> None:
         try:
-            Scheduler(self._system, run, target, order, strikes).run()
+            if isinstance(self._system, Naive):
+                NaiveScheduler(run, target, order, strikes).run()
+            else:
+                Scheduler(self._system, run, target, order, strikes).run()
         except ImpossibleError as error:
             raise ValueError(f"{calls[-1]}: {error}") from None
         if run.failure is not None:

@@ -28,6 +28,15 @@ class ImpossibleError(ValueError):
     """The job cannot do what the scenario says."""
 
 
+def missed(strike: Strike, target: int, actions: Sequence[Action]) -> ImpossibleError:
+    """The error for a fault whose step was not among the actions of its advance."""
+    taken = dict.fromkeys(each.name for each in actions if each.rank == strike.rank and each.op)
+    return ImpossibleError(
+        f"{strike.call} cannot happen on the way to iteration {target}. "
+        f"The steps that rank {strike.rank} takes: {', '.join(taken) or 'none'}"
+    )
+
+
 def faults_of(run: Run, budget: str, rank: int) -> list[Option]:
     """The faults of this kind that can strike the rank now."""
     return [each for each in run.options([budget]) if (each.budget, each.action.rank) == (budget, rank)]
@@ -123,11 +132,7 @@ class Scheduler:
     def _check_strikes(self) -> None:
         actions = self._run.actions[self._start :]
         for strike in self._strikes:
-            taken = dict.fromkeys(each.name for each in actions if each.rank == strike.rank and each.op)
-            raise ImpossibleError(
-                f"{strike.call} cannot happen on the way to iteration {self._target}. "
-                f"The steps that rank {strike.rank} takes: {', '.join(taken) or 'none'}"
-            )
+            raise missed(strike, self._target, actions)
         for strike in self._suspected:
             if not any(_reads_heartbeat(each, strike.rank) and "wrong suspicion" in each.note for each in actions):
                 raise ImpossibleError(f"{strike.call} cannot happen: nobody waits for rank {strike.rank}")

@@ -8,6 +8,7 @@ from typing import Any
 from coxless_model.checker.search import DEADLOCK
 from coxless_model.checker.system import Invariant, State, System, Views
 from coxless_model.runs import claims
+from coxless_model.spec import naive
 from coxless_model.spec.environment import Budgets, Hardened
 from coxless_model.spec.process import Process
 from coxless_model.spec.store import REGISTER
@@ -20,6 +21,9 @@ class Snapshot:
 
     The first four fields describe the latest decision: the store's, or after a store loss the latest that a running
     process knows. Before the first decision they are 0, empty and False.
+
+    In the naive protocol, `iteration` is the counter, and `participants` are the arrivals that its last winner had
+    read. That protocol has no `holders`, and nothing is `committed`.
     """
 
     iteration: int
@@ -42,7 +46,13 @@ Property = Callable[[Snapshot], bool | str | None]
 """A function that is violated if it fails an `assert`, returns False, or returns a text that says what is wrong."""
 
 
-def snapshot(system: Hardened, state: State) -> Snapshot:
+def snapshot(system: Hardened | naive.Naive, state: State) -> Snapshot:
+    faults = {name: most - getattr(state.shared.budgets, name) for name, most in system.budgets._asdict().items()}
+    if isinstance(system, naive.Naive):
+        alive = {rank: p for rank, p in enumerate(state.ranks) if p != naive.DOWN}
+        taking_part = {rank: p.iteration for rank, p in alive.items() if p.at not in naive.RESTARTING}
+        counter = state.shared.store.get(naive.COUNTER, 0)
+        return Snapshot(counter, state.shared.ghost.counted, (), False, tuple(alive), taking_part, faults)
     running = [(rank, p) for rank, local in enumerate(state.ranks) for p in _running(local)]
     known = (state.shared.store.get(REGISTER), *(p.record for _, p in running))
     record = max(filter(None, known), key=lambda each: each.iteration, default=genesis(0))
@@ -54,13 +64,14 @@ def snapshot(system: Hardened, state: State) -> Snapshot:
         committed=record.committed,
         alive=tuple(dict.fromkeys(rank for rank, _ in running)),
         taking_part=dict(sorted((rank, p.k) for rank, p in running if p.member)),
-        faults={name: most - getattr(state.shared.budgets, name) for name, most in system.budgets._asdict().items()},
+        faults=faults,
     )
 
 
-def invariant(system: Hardened, function: Property) -> Invariant:
+def invariant(system: Hardened | naive.Naive, function: Property) -> Invariant:
     """The property as an invariant of the system. Raises TypeError or ValueError for what cannot be one."""
-    return invariant_of(system, function, partial(snapshot, system), _described)._replace(views=_VIEWS)
+    views = _VIEWS if isinstance(system, Hardened) else None
+    return invariant_of(system, function, partial(snapshot, system), _described)._replace(views=views)
 
 
 def invariant_of(

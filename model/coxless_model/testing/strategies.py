@@ -60,19 +60,19 @@ def scenarios(
         fault = st.builds(_Fault, st.sampled_from(kinds), rank, st.sampled_from(_STEPS)) if kinds else st.nothing()
         before_advance = st.lists(fault, max_size=3 if kinds else 0)
         for drawn, first in draw(st.lists(st.tuples(before_advance, rank), min_size=1, max_size=max_iterations)):
-            built = _advanced(built, drawn, first)
+            built = _advanced(built, drawn, first, min_ranks)
         return built
 
     return scenario()
 
 
-def _advanced(scenario: Scenario, faults: Sequence[_Fault], first: int) -> Scenario:
+def _advanced(scenario: Scenario, faults: Sequence[_Fault], first: int, min_ranks: int) -> Scenario:
     """The scenario after one more advance. Before it come those of the faults with which the job can advance."""
 
     def advanced(before: Scenario) -> Scenario:
         after = copy(before).advance(first=first if first and before._is_running(first) else None)
         # A rank that has signed and then crashed counts for this decision, but not for the next.
-        if len(after.state.alive) < after._system.setting.min_ranks:
+        if len(after.state.alive) < min_ranks:
             raise ValueError("too few ranks are left for another advance")
         return after
 
@@ -90,7 +90,7 @@ def _with_fault(scenario: Scenario, fault: _Fault) -> Scenario:
             return scenario.crash(fault.rank, before=fault.step)
         case "restart":
             # Few drawn ranks are down, so prefer one that is, and otherwise let the drawn one crash first.
-            down = [rank for rank in range(scenario._system.setting.ranks) if not scenario._is_running(rank)]
+            down = [rank for rank in range(len(scenario._run.state.ranks)) if not scenario._is_running(rank)]
             if down:
                 return scenario.restart(down[fault.rank % len(down)])
             return scenario.crash(fault.rank).restart(fault.rank)

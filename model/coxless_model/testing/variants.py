@@ -2,13 +2,14 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, TypeVar
 
 from coxless_model.runs import names
+from coxless_model.spec import naive, step_table
 from coxless_model.spec.environment import Hardened
-from coxless_model.spec.process import Move, Process
-from coxless_model.spec.step_table import NAMES
-from coxless_model.spec.store import THERE, Operation
+from coxless_model.spec.store import MISSING, PROBE, THERE, Key, Operation
+
+AnyProtocol = TypeVar("AnyProtocol", bound=Hardened | naive.Naive)
 
 _ARGUMENTS = {
     "read": 0,
@@ -40,14 +41,18 @@ class ProtocolStep:
     iteration: int
     """The latest iteration that the process knows; 0 before it knows one."""
     operation: tuple[Any, ...]
-    """The store operation: its name, the key, and the arguments, such as `("compare_set", key, expected, desired)`."""
+    """The store operation: its name, the key, and the arguments, such as `("compare_set", key, expected, desired)`.
+
+    A variant keeps the key. Only in the naive protocol it may add numbers to the keys of the arrivals, the consensus
+    and the ready signal: `(*key, step.iteration)` is a key for each iteration.
+    """
     reply: Callable[[Any], Any] = _unchanged
     """Turns the store's reply into the reply that the process acts on."""
 
     def replace(
         self, *, operation: tuple[Any, ...] | None = None, reply: Callable[[Any], Any] | None = None
     ) -> "ProtocolStep":
-        """The same step with another operation on the same key, with another reading of the reply, or with both."""
+        """The same step with another operation, with another reading of the reply, or with both."""
         return replace(
             self,
             operation=self.operation if operation is None else operation,
@@ -58,31 +63,40 @@ class ProtocolStep:
 Variant = Callable[[ProtocolStep], ProtocolStep]
 
 
-def step_named(name: str) -> str:
-    """The protocol step that is meant. Raises ValueError."""
-    return names.named(str(name), NAMES, "step", f"the steps are {', '.join(NAMES)}")
+def step_named(system: Hardened | naive.Naive, name: str) -> str:
+    """The step of the protocol that is meant. Raises ValueError."""
+    known, other, its = step_table.NAMES, "naive", naive.NAMES
+    if isinstance(system, naive.Naive):
+        known, other, its = its, "hardened", known
+    hint = f"that is a step of protocol={other!r}, and " if names.find(str(name), its) else ""
+    return names.named(str(name), known, "step", f"{hint}the steps are {', '.join(known)}")
 
 
-def with_variants(system: Hardened, variants: Mapping[str, Variant]) -> Hardened:
+def with_variants(system: AnyProtocol, variants: Mapping[str, Variant]) -> AnyProtocol:
     """The system with these steps changed. Raises TypeError or ValueError for what is no variant of a step."""
     if not isinstance(variants, Mapping):
         raise TypeError(f"variants is {variants!r:.60}: give a dict from the name of a step to a function")
     if not variants:
         return system
-    changed = {step_named(name): _changing(name, variant) for name, variant in variants.items()}
-    setting = system.setting._replace(variants=tuple(changed.items()))
-    return system._replace(setting=setting, name=f"{system.name} with a variant of {', '.join(changed)}")
+    changed = {step_named(system, name): _changing(name, variant) for name, variant in variants.items()}
+    pairs, named = tuple(changed.items()), f"{system.name} with a variant of {', '.join(changed)}"
+    if isinstance(system, Hardened):
+        return system._replace(setting=system.setting._replace(variants=pairs), name=named)  # type: ignore[return-value]
+    return system._replace(variants=pairs, name=named)  # type: ignore[return-value]
 
 
-def _changing(name: str, variant: Variant) -> Callable[[int, Process, Move], Move]:
+def _changing(name: str, variant: Variant) -> Callable[[int, Any, Any], Any]:
+    """The variant as a function of the rank, the process and the move of either protocol."""
     if not callable(variant):
         raise TypeError(f"the variant of {name} is {variant!r:.60}: give a function of a ProtocolStep")
 
-    def changed(rank: int, p: Process, move: Move) -> Move:
-        step = variant(ProtocolStep(rank, 0 if p.record is None else p.k, move.op))
-        _check(name, move, step)
+    def changed(rank: int, p: Any, move: Any) -> Any:
+        is_naive = isinstance(p, naive.Process)
+        step = variant(ProtocolStep(rank, p.iteration if is_naive else 0 if p.record is None else p.k, move.op))
+        _check_form(name, step)
+        (_check_naive if is_naive else _check_hardened)(name, step.operation, move.op)
 
-        def then(reply: Any) -> Process:
+        def then(reply: Any) -> Any:
             taken = step.reply(reply)
             try:
                 if not _is_reply(move.op, taken):
@@ -104,6 +118,10 @@ def _is_reply(usual: Operation, reply: object) -> bool:
     match usual:
         case ("read", ("heartbeat", _)):
             return reply in _HEARTBEATS
+        case ("read", (naive.HEARTBEAT, _)):
+            return reply in ("fresh", "stale", PROBE)
+        case ("read", key) if key in (*naive.REUSED, naive.COUNTER) or key[0] == "last_iteration":
+            return reply == PROBE or _can_hold(key, reply)
         case ("add", *_):
             return type(reply) is int
         case ("barrier" | "barrier_reply" | "wait", *_):
@@ -127,23 +145,59 @@ def _kinds_written(operation: Operation) -> set[object]:
     return {tuple, *((type(each),) for each in value)} if type(value) is tuple else {type(value)}
 
 
-def _check(name: str, move: Move, step: object) -> None:
+def _can_hold(key: Key, value: object) -> bool:
+    """Whether a key of the naive protocol can hold the value: the arrivals are ranks, and all others one number."""
+    if key[:1] == naive.ARRIVED:
+        return type(value) is tuple and all(type(each) is int for each in value)
+    return type(value) is int
+
+
+def _check_form(name: str, step: object) -> None:
     if not isinstance(step, ProtocolStep):
         raise TypeError(f"the variant of {name} returned {step!r:.60}: return the step, or `step.replace(...)`")
     if not callable(step.reply):
         raise TypeError(f"the variant of {name} has the reply {step.reply!r:.60}: give a function of the store's reply")
     match step.operation:
-        case tuple((str(kind), key, *arguments)) if _ARGUMENTS.get(kind) == len(arguments):
-            if key != move.op[1]:
-                raise ValueError(f"the variant of {name} uses the key {key!r:.60}: keep that of `step.operation[1]`")
-            if not _writes_alike(step.operation, move.op):
-                raise TypeError(
-                    f"the variant of {name} gives {kind} the value {arguments[-1]!r:.60}, which this key cannot hold: "
-                    f"build it from the arguments of the step's own operation, {move.op!r:.200}"
-                )
+        case tuple((str(kind), _, *arguments)) if _ARGUMENTS.get(kind) == len(arguments):
+            pass
         case other:
             known = ", ".join(f"{kind} ({count})" for kind, count in _ARGUMENTS.items())
             raise ValueError(
                 f"the variant of {name} has the operation {other!r:.80}: give a tuple of a name, the key, and so many "
                 f"arguments: {known}"
             )
+
+
+def _check_hardened(name: str, changed: Operation, usual: Operation) -> None:
+    if changed[1] != usual[1]:
+        raise ValueError(f"the variant of {name} uses the key {changed[1]!r:.60}: keep that of `step.operation[1]`")
+    if not _writes_alike(changed, usual):
+        raise _wrong_value(name, changed, changed[-1], usual)
+
+
+def _check_naive(name: str, changed: Operation, usual: Operation) -> None:
+    (kind, key, *arguments), own = changed, usual[1]
+    if own[0] == naive.HEARTBEAT:
+        if changed != usual:
+            raise ValueError(f"the variant of {name} changes the operation on a heartbeat: change only its reply")
+        return
+    is_longer = (
+        own in naive.REUSED and type(key) is tuple and key[:1] == own and all(type(each) is int for each in key[1:])
+    )
+    if key != own and not is_longer:
+        longer = ", or add numbers to it, as in `(*key, step.iteration)`" if own in naive.REUSED else ""
+        raise ValueError(f"the variant of {name} uses the key {key!r:.60}: keep that of `step.operation[1]`{longer}")
+    if kind.startswith("barrier"):
+        raise ValueError(f"the variant of {name} calls {kind}, which the naive protocol lacks: count with add")
+    if kind == "compare_set" and arguments[0] == MISSING:
+        del arguments[0]
+    for value in arguments:
+        if not _can_hold(key, (value,) if kind == "append" else value) or (kind == "add" and type(value) is not int):
+            raise _wrong_value(name, changed, value, usual)
+
+
+def _wrong_value(name: str, changed: Operation, value: object, usual: Operation) -> TypeError:
+    return TypeError(
+        f"the variant of {name} gives {changed[0]} the value {value!r:.60}, which this key cannot hold: "
+        f"build it from the arguments of the step's own operation, {usual!r:.200}"
+    )

@@ -1,1 +1,1 @@
-"""Tests of the naive protocol (`drawn`)."""
+"""Tests of the naive protocol."""

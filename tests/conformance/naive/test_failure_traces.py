@@ -1,4 +1,4 @@
-"""Each failure trace of the drawn protocol does damage on a real store; the hardened protocol survives its schedule."""
+"""Each failure trace of the naive protocol does damage on a real store; the hardened protocol survives its schedule."""
 
 import re
 from collections.abc import Iterator
@@ -8,10 +8,10 @@ import pytest
 from click.testing import CliRunner
 
 from coxless_model.runs import itf
-from coxless_model.spec.drawn import Drawn
+from coxless_model.spec.naive import Naive
 from coxless_traces.cli.cover_command import cover
 from coxless_traces.cli.replay_command import mapping, replay
-from coxless_traces.conformance.naive.replay import DrawnReplay
+from coxless_traces.conformance.naive.replay import NaiveReplay
 from coxless_traces.conformance.naive.same_schedule import Harm, hardened_on
 from coxless_traces.conformance.protocol.mapping import ENVIRONMENT, ONLY_A_MUTANTS, STEPS, VARIANTS
 from coxless_traces.conformance.targets import Memory, Target, target
@@ -53,9 +53,9 @@ def test_there_are_traces() -> None:
 def test_the_damage_is_seen_on_a_real_store(store: Target, path: Path) -> None:
     trace = itf.read(path)
     system = trace.system
-    assert isinstance(system, Drawn)
+    assert isinstance(system, Naive)
     run = itf.executed(system, trace)
-    replaying = DrawnReplay(system, store)
+    replaying = NaiveReplay(system, store)
     assert len(list(replaying.story(run))) == len(trace.actions)
     damage = replaying.damage(trace.broken)
     replaying.close()
@@ -116,7 +116,7 @@ def harm_of(guard: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     for path in TRACES:
         trace = itf.read(path)
         system = trace.system
-        assert isinstance(system, Drawn)
+        assert isinstance(system, Naive)
         try:
             hardened_on(system, itf.executed(system, trace), Memory())
         except Harm as harm:

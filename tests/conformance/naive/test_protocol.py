@@ -7,7 +7,7 @@ import torch.distributed as dist
 
 import coxless
 from coxless.stores.server import StoreServer
-from coxless_traces.conformance.naive.protocol import AsDrawnRank, Steps, advance, handle_rank_restart
+from coxless_traces.conformance.naive.protocol import BlockingRank, Steps, advance, handle_rank_restart
 
 LONG, SHORT = timedelta(seconds=30), timedelta(seconds=0.5)
 
@@ -26,7 +26,7 @@ class Stepper:
     def __init__(
         self, store: dist.Store, rank: int, world_size: int, iteration: int = 0, *, clock_offset: float = 0.0
     ) -> None:
-        self.runner = AsDrawnRank(store, rank, world_size, iteration, clock_offset)
+        self.runner = BlockingRank(store, rank, world_size, iteration, clock_offset)
         self.steps = advance(rank, world_size, iteration)
         self.operation = next(self.steps)
         self.result: int | None = None
@@ -79,7 +79,7 @@ def test_two_ranks_win_and_the_counter_moves_by_two(store: dist.Store) -> None:
 
 
 def test_the_first_rank_up_advances_alone(store: dist.Store) -> None:
-    alone = AsDrawnRank(store, 0, 4)
+    alone = BlockingRank(store, 0, 4)
     assert alone.advance(timeout=LONG) == 1
 
 
@@ -118,8 +118,8 @@ def _rest(rank: Stepper) -> Steps:
 
 @pytest.mark.slow
 def test_a_restarted_rank_asks_the_store_where_it_is(store: dist.Store) -> None:
-    alone = AsDrawnRank(store, 0, 2)
+    alone = BlockingRank(store, 0, 2)
     alone.advance(timeout=LONG)
-    back = AsDrawnRank(store, 1, 2)
+    back = BlockingRank(store, 1, 2)
     assert back.restart(timeout=LONG) == 1
     assert [operation.step for operation in [next(handle_rank_restart(1))]] == ["read_last_iteration"]

@@ -1,7 +1,7 @@
 """A library without a guard does harm that can be seen from the outside, on a real TCPStore.
 
 It follows the counterexample of the model's mutant. The harm shows in the register, in the lists, and in the decisions
-that the ranks receive. test_failure_traces.py does the same with the schedules of the drawn protocol, in which nobody
+that the ranks receive. test_failure_traces.py does the same with the schedules of the naive protocol, in which nobody
 is suspected, no step fails, and no rank has two processes.
 """
 

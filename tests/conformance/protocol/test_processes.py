@@ -118,7 +118,7 @@ def test_the_command_tells_the_same_story_with_processes_and_without(
     ("arguments", "said"),
     [
         (["mutants/without_founding.itf.json", "--target", "memory"], "several processes cannot share memory"),
-        (["two_winners.itf.json"], "a trace of the drawn protocol is replayed in one process"),
+        (["two_winners.itf.json"], "a trace of the naive protocol is replayed in one process"),
     ],
 )
 def test_what_cannot_be_replayed_with_processes_is_one_sentence(arguments: list[str], said: str) -> None:

@@ -145,7 +145,7 @@ def test_a_torch_that_cannot_list_keys_is_refused_with_a_way_out_that_works(kind
     [
         ("{", "is not JSON"),
         ("[]", "the file is not an object"),
-        (WHOLE.replace('"protocol": "drawn"', '"protocol": "other"'), "unknown protocol 'other'"),
+        (WHOLE.replace('"protocol": "naive"', '"protocol": "other"'), "unknown protocol 'other'"),
         (WHOLE.replace('"name": "signal_arrival"', '"name": "sing"', 1), "is no run of the model"),
     ],
 )

@@ -17,9 +17,9 @@ from coxless_model.checker.system import (
     run,
     successors,
 )
-from coxless_model.spec.drawn import drawn
 from coxless_model.spec.environment import hardened
 from coxless_model.spec.mutants import MUTANTS, Mutant
+from coxless_model.spec.naive import naive
 from coxless_model.spec.two_phase_commit import Flaw, Manager, TwoPhaseCommit
 
 FLAWS: tuple[Flaw | None, ...] = (None, "hasty", "deaf", "silent")
@@ -113,7 +113,7 @@ def test_every_mutant_dies_of_the_same_with_and_without_symmetry(mutant: Mutant)
 @pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "system", [drawn(2, 2, crashes=1), hardened(2, 2, crashes=1, join_timeouts=2)], ids=lambda system: system.name
+    "system", [naive(2, 2, crashes=1), hardened(2, 2, crashes=1, join_timeouts=2)], ids=lambda system: system.name
 )
 def test_the_protocols_fare_the_same_with_and_without_symmetry(system: System) -> None:
     assert_agree(system, None)

@@ -5,12 +5,12 @@ import pytest
 from coxless_model.checker.results import Limits
 from coxless_model.checker.system import State, apply, run, violations
 from coxless_model.checker.ways import Unknown, shortest_way
-from coxless_model.spec.drawn import drawn
 from coxless_model.spec.environment import hardened
+from coxless_model.spec.naive import naive
 
 
 def test_the_way_from_the_beginning_is_the_shortest_counterexample() -> None:
-    system = drawn(2, 1)
+    system = naive(2, 1)
     way = shortest_way(system, system.initial(), "S1")
     assert way is not None
     assert len(way.actions) == 12
@@ -18,7 +18,7 @@ def test_the_way_from_the_beginning_is_the_shortest_counterexample() -> None:
 
 
 def test_the_way_goes_on_from_a_state_in_the_middle() -> None:
-    system = drawn(2, 1)
+    system = naive(2, 1)
     way = shortest_way(system, system.initial(), "S1")
     assert way is not None
     rest = shortest_way(system, way.states[5], "S1")
@@ -52,6 +52,6 @@ def test_a_search_that_is_not_finished_says_so() -> None:
 
 
 def test_an_unknown_target_is_an_error() -> None:
-    system = drawn(2, 1)
-    with pytest.raises(ValueError, match="drawn has no property or situation 'S9'"):
+    system = naive(2, 1)
+    with pytest.raises(ValueError, match="naive has no property or situation 'S9'"):
         shortest_way(system, system.initial(), "S9")

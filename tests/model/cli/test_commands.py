@@ -62,7 +62,7 @@ def test_a_verdict_comes_with_its_bounds_and_its_properties() -> None:
         ("two-phase-commit --property decided", {"decided (liveness)": "holds"}),
         ("two-phase-commit --simulate 2", {"consistent": "undetermined", "deadlock": "undetermined"}),
         ("hardened --property S1 --max-states 10", {"S1": "undetermined"}),
-        ("drawn --iterations 1 --property S1 --property S5", {"S1": "violated", "S5": "undetermined"}),
+        ("naive --iterations 1 --property S1 --property S5", {"S1": "violated", "S5": "undetermined"}),
     ],
 )
 def test_only_what_a_whole_search_has_checked_is_said_to_hold(arguments: str, expected: dict[str, str]) -> None:
@@ -74,16 +74,16 @@ def test_the_full_search_is_asked_for() -> None:
 
 
 @pytest.mark.slow
-def test_the_drawn_protocol_breaks_each_of_its_promises() -> None:
-    result = run_check("drawn")
+def test_the_naive_protocol_breaks_each_of_its_promises() -> None:
+    result = run_check("naive")
     assert result.exit_code == 1
     for name in ("S1", "S2", "S3", "L1"):
         assert f"{name} is violated after" in result.output
-    assert "coxless check drawn\n" in result.output
+    assert "coxless check naive\n" in result.output
     assert "global_iteration_barrier:consensus" in result.output
 
 
-def test_one_property_alone() -> None:
+def test_one_property_alone_and_by_the_former_name() -> None:
     result = run_check("drawn", "--property", "S2", "--iterations", "1")
     assert result.exit_code == 1
     assert "S2 is violated after 14 steps" in result.output
@@ -124,10 +124,10 @@ def test_every_fair_run() -> None:
     [
         (("raft",), "unknown protocol or mutant 'raft'"),
         (("suspicions",), "did you mean suspicion"),
-        (("drawn", "--lost-replies", "1"), "the drawn protocol knows no budget for lost_replies"),
-        (("drawn", "--property", "S9"), "drawn has no property 'S9'"),
+        (("naive", "--lost-replies", "1"), "the naive protocol knows no budget for lost_replies"),
+        (("naive", "--property", "S9"), "naive has no property 'S9'"),
         (("--ranks", "none"), "'none' is not a valid integer range"),
-        (("drawn", "--lag", "3"), "the drawn protocol knows no lag; it knows ranks, iterations"),
+        (("naive", "--lag", "3"), "the naive protocol knows no lag; it knows ranks, iterations"),
         (("two-phase-commit", "--lag", "3"), "the two-phase-commit protocol knows no lag"),
         (("hardened", "--ranks", "2", "--min-ranks", "3"), "min_ranks (3) must be at most the number of ranks (2)"),
     ],
@@ -140,7 +140,7 @@ def test_a_mistake_is_explained_and_exits_with_2(arguments: tuple[str, ...], mes
 
 
 def test_json_can_be_read() -> None:
-    result = run_check("drawn", "--property", "S1", "--iterations", "1", "--json")
+    result = run_check("naive", "--property", "S1", "--iterations", "1", "--json")
     found = json.loads(result.stdout)
     assert (found["verdict"], found["exit_code"], found["counterexamples"][0]["length"]) == ("violated", 1, 12)
     assert found["counterexamples"][0]["trace"][1]["action"]["name"] == "send_heartbeat"

@@ -102,7 +102,7 @@ def test_an_unknown_mutant_is_a_usage_error() -> None:
 
 
 def test_another_protocol_is_a_usage_error() -> None:
-    result = run("drawn")
+    result = run("naive")
     assert result.exit_code == 2
     assert "the proof is about `hardened` and its mutants" in result.output
 

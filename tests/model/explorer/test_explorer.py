@@ -19,8 +19,8 @@ from coxless_model.explorer.server import LARGEST, Explorer, Request, Response, 
 from coxless_model.explorer.tours import entries, tour
 from coxless_model.explorer.tree import Tree
 from coxless_model.runs import itf
-from coxless_model.spec.drawn import drawn
 from coxless_model.spec.environment import hardened
+from coxless_model.spec.naive import naive
 
 HOST = "127.0.0.1:4711"
 TRACE = Path(__file__).parents[3] / "traces" / "two_winners.itf.json"
@@ -88,7 +88,7 @@ def test_faults_stand_apart_with_what_is_left_of_them() -> None:
 
 
 def test_one_can_go_back_and_try_another_step() -> None:
-    explorer = exploring(drawn(2, 1))
+    explorer = exploring(naive(2, 1))
     start = told(ask(explorer, "/state?node=0"))
     one = take(explorer, start, "rank 0", "send_heartbeat")
     other = take(explorer, told(ask(explorer, f"/state?node={one['parent']}")), "rank 1", "send_heartbeat")
@@ -109,10 +109,10 @@ def test_a_trace_can_be_followed_step_by_step() -> None:
 
 
 def test_the_way_to_a_broken_property_is_found_and_saved_as_a_trace_that_the_model_runs() -> None:
-    explorer = exploring(drawn(2, 1))
+    explorer = exploring(naive(2, 1))
     shown = told(ask(explorer, "/reach", {"node": 0, "target": "S1"}))
     assert shown["message"] == "A shortest way to a violation of S1: 12 steps."
-    assert [each["id"] for each in shown["properties"] if each["wrong"]] == ["S1", "S3"]
+    assert [each["id"] for each in shown["properties"] if each["wrong"]] == ["S1"]
     saved = itf.loads(ask(explorer, f"/trace?node={shown['node']}").body)
     assert saved.broken == "S1"
     assert itf.deviation(saved.system, saved) is None
@@ -145,14 +145,14 @@ def test_what_cannot_be_reached_is_said() -> None:
     ],
 )
 def test_what_is_refused(target: str, headers: dict[str, str], status: HTTPStatus) -> None:
-    response = ask(exploring(drawn(2, 1)), target, headers=headers)
+    response = ask(exploring(naive(2, 1)), target, headers=headers)
     assert response.status == status
     assert response.kind == "text/plain"
 
 
 @pytest.mark.parametrize("wanted", [{}, {"node": 0}, {"node": 0, "action": 99}, {"node": "x", "action": 0}, [1]])
 def test_a_request_that_makes_no_sense_changes_nothing(wanted: Any) -> None:
-    tree = Tree(drawn(2, 1))
+    tree = Tree(naive(2, 1))
     explorer = Explorer(Exploration(tree), Storeless())
     assert ask(explorer, "/take", wanted).status == HTTPStatus.BAD_REQUEST
     assert len(tree.nodes) == 1
@@ -160,7 +160,7 @@ def test_a_request_that_makes_no_sense_changes_nothing(wanted: Any) -> None:
 
 @pytest.mark.slow
 def test_the_page_is_served_on_this_machine_only() -> None:
-    explorer = exploring(drawn(2, 1))
+    explorer = exploring(naive(2, 1))
     with server(explorer) as serving:
         assert serving.server_address[0] == "127.0.0.1"
         thread = threading.Thread(target=serving.serve_forever)
@@ -180,7 +180,7 @@ def test_the_page_is_served_on_this_machine_only() -> None:
 
 
 def test_the_real_store_is_asked_only_when_somebody_wants_it() -> None:
-    explorer = exploring(drawn(2, 1))
+    explorer = exploring(naive(2, 1))
     shown = take(explorer, told(ask(explorer, "/state")), "rank 0", "send_heartbeat")
     assert shown["real"] is None
     real = told(ask(explorer, f"/state?node={shown['node']}&real=1"))["real"]
@@ -214,10 +214,10 @@ def test_a_tour_says_something_at_every_step_and_leads_to_its_end(name: str) -> 
 
 def test_one_can_leave_a_tour_and_return() -> None:
     explorer = exploring(hardened(2, 1))
-    start = told(ask(explorer, "/state?tour=drawn-phases"))
-    second = told(ask(explorer, f"/state?tour=drawn-phases&node={start['stop']['next']}"))
+    start = told(ask(explorer, "/state?tour=naive-phases"))
+    second = told(ask(explorer, f"/state?tour=naive-phases&node={start['stop']['next']}"))
     number = next(each["number"] for each in second["actions"] if each["leads"] is None)
-    left = told(ask(explorer, "/take", {"tour": "drawn-phases", "node": second["node"], "action": number}))
+    left = told(ask(explorer, "/take", {"tour": "naive-phases", "node": second["node"], "action": number}))
     assert left["stop"]["left"]
     assert left["stop"]["back"] == second["node"]
     assert told(ask(explorer, "/state"))["stop"] is None, "what one explores by oneself is no tour"

@@ -7,7 +7,7 @@ from coxless_model.cli.trace_files import opened_trace
 from coxless_model.pictures.mermaid import mermaid
 from coxless_model.pictures.scene import scene
 from coxless_model.pictures.svg import svg
-from coxless_model.spec.drawn import FLAWS
+from coxless_model.spec.naive import FLAWS
 from tests.model.pictures.test_pictures import TRACES, near, texts
 
 

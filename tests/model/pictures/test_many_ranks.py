@@ -9,8 +9,8 @@ from coxless_model.checker.results import Trace
 from coxless_model.checker.system import System, successors
 from coxless_model.pictures.scene import MOST_RANKS, NotDrawable, Scene, Step, scene_of
 from coxless_model.pictures.svg import size, svg, width
-from coxless_model.spec.drawn import drawn
 from coxless_model.spec.environment import hardened
+from coxless_model.spec.naive import naive
 from tests.model.pictures.test_pictures import SVG, near, texts
 
 
@@ -46,7 +46,7 @@ def test_every_number_of_a_step_lies_within_its_badge() -> None:
         assert width(number, 10) + 5 <= across, number
 
 
-@pytest.mark.parametrize("protocol", [drawn, hardened])
+@pytest.mark.parametrize("protocol", [naive, hardened])
 def test_more_ranks_are_refused(protocol) -> None:
     system = protocol(MOST_RANKS + 1, 1)
     with pytest.raises(NotDrawable, match="a picture has room for 16 ranks, and this run has 17: 'coxless replay'"):

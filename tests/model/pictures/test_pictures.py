@@ -19,9 +19,9 @@ from coxless_model.pictures.page import page
 from coxless_model.pictures.scene import NotDrawable, Scene, scene
 from coxless_model.pictures.svg import LINE, svg, width
 from coxless_model.runs import itf
-from coxless_model.spec.drawn import drawn as drawn_protocol
 from coxless_model.spec.environment import hardened
 from coxless_model.spec.mutants import by_name
+from coxless_model.spec.naive import naive as naive_protocol
 from coxless_model.spec.two_phase_commit import TwoPhaseCommit
 
 HERE = Path(__file__).parent
@@ -159,7 +159,7 @@ def words_in_pictures(shown: ShownResult) -> list[str]:
 
 @pytest.mark.slow
 def test_a_notebook_shows_the_result_of_a_search_with_the_shortest_way_to_each_broken_property() -> None:
-    system = drawn_protocol(2, 1)
+    system = naive_protocol(2, 1)
     shown = show_result(system, explore(system, properties=["S1"]))
     assert "violated" in shown.verdict
     (picture,) = words_in_pictures(shown)
@@ -172,7 +172,7 @@ def test_a_notebook_shows_the_result_of_a_search_with_the_shortest_way_to_each_b
 
 @pytest.mark.slow
 def test_a_deadlock_is_drawn_with_the_goal_that_it_keeps_the_run_from() -> None:
-    system = drawn_protocol(2, 1, crashes=1)
+    system = naive_protocol(2, 1, crashes=1)
     (picture,) = words_in_pictures(show_result(system, explore(system, properties=["deadlock"])))
     assert "L1 is violated: deadlock: " in picture
 

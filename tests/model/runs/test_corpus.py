@@ -11,8 +11,8 @@ from coxless_model.runs import corpus, itf
 from coxless_model.runs import stale_read_runs as stale
 from coxless_model.runs import store_loss_clause as clause
 from coxless_model.runs.mutant_runs import as_file, check_mutant
-from coxless_model.spec.drawn import FLAWS, Flaw
 from coxless_model.spec.mutants import MUTANTS, by_name
+from coxless_model.spec.naive import FLAWS, Flaw
 
 COMMITTED = Path(__file__).parents[3] / "traces"
 LENGTHS = {
@@ -26,14 +26,14 @@ LENGTHS = {
     "founder_advances_alone": 6,
     "arrival_of_a_dead_incarnation": 10,
     "arrival_lost_by_late_clean_up": 22,
-    "clock_skew_exclusion": 7,
+    "clock_skew_exclusion": 6,
 }
 
 
 @pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("flaw", FLAWS, ids=lambda flaw: flaw.name)
-def test_each_flaw_of_the_drawn_protocol_has_its_shortest_trace(flaw: Flaw) -> None:
+def test_each_flaw_of_the_naive_protocol_has_its_shortest_trace(flaw: Flaw) -> None:
     trace = corpus.shortest(flaw)
     assert len(trace.actions) == LENGTHS[flaw.name]
     assert itf.deviation(trace.system, trace) is None

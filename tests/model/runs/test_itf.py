@@ -12,8 +12,9 @@ from coxless_model.checker.search import explore
 from coxless_model.checker.system import System
 from coxless_model.runs import itf
 from coxless_model.runs.configuration import configuration, configured
-from coxless_model.spec.drawn import drawn
+from coxless_model.runs.corpus import shortest
 from coxless_model.spec.environment import hardened
+from coxless_model.spec.naive import FLAWS, naive
 from coxless_model.spec.two_phase_commit import TwoPhaseCommit
 
 COMMITTED = Path(__file__).parents[3] / "traces"
@@ -57,7 +58,7 @@ def test_a_file_comes_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "system", [drawn(2, 2, crashes=1), hardened(2, 2, crashes=1, restarts=1, join_timeouts=2), TwoPhaseCommit(3)]
+    "system", [naive(2, 2, crashes=1), hardened(2, 2, crashes=1, restarts=1, join_timeouts=2), TwoPhaseCommit(3)]
 )
 def test_every_system_can_be_built_from_its_trace(system: System) -> None:
     again = configured(json.loads(json.dumps(configuration(system))))
@@ -80,7 +81,8 @@ def test_a_file_with_the_old_encoding_of_none_is_read() -> None:
     old = Path(__file__).parent / "old_none.itf.json"
     assert '{"tag": "None", "value": {"#tup": []}}' in old.read_text(encoding="utf-8")
     trace = itf.read(old)
-    assert trace == itf.read(COMMITTED / "two_winners.itf.json")
+    (flaw,) = (each for each in FLAWS if each.name == "two_winners")
+    assert trace == shortest(flaw._replace(bounds=flaw.bounds._replace(cold_start=True)))
     assert itf.deviation(trace.system, trace) is None
 
 
@@ -137,9 +139,9 @@ def test_a_deviation_names_the_step() -> None:
     ("configuration", "message"),
     [
         ({"protocol": "raft"}, "unknown protocol 'raft'"),
-        ({"protocol": "drawn", "ranks": 2, "iterations": 1, "budgets": {"floods": 1}}, "knows no budget for floods"),
-        ({"protocol": "drawn", "ranks": "2", "iterations": 1}, "ranks has to be a number, not '2'"),
-        ({"protocol": "drawn", "ranks": 2}, "cannot be configured so"),
+        ({"protocol": "naive", "ranks": 2, "iterations": 1, "budgets": {"floods": 1}}, "knows no budget for floods"),
+        ({"protocol": "naive", "ranks": "2", "iterations": 1}, "ranks has to be a number, not '2'"),
+        ({"protocol": "naive", "ranks": 2}, "cannot be configured so"),
     ],
 )
 def test_a_wrong_configuration_is_told(configuration: dict[str, Any], message: str) -> None:

@@ -40,10 +40,9 @@ SAVED = {
 
 @pytest.mark.parametrize("how", SAVED)
 def test_a_file_is_the_same_trace_however_it_was_saved(how, tmp_path):
-    of_version_1 = (Path(__file__).parent / "old_none.itf.json").read_text(encoding="utf-8")
-    for name, text in (("without_founding", text_of("without_founding")), ("two_winners", of_version_1)):
-        (path := tmp_path / "saved.json").write_bytes(SAVED[how](text))
-        assert open_trace(str(path))[1:] == open_trace(name)[1:]
+    for original in (named_traces()["without_founding"], Path(__file__).parent / "old_none.itf.json"):
+        (path := tmp_path / "saved.json").write_bytes(SAVED[how](original.read_text(encoding="utf-8")))
+        assert open_trace(str(path))[1:] == open_trace(str(original))[1:]
 
 
 def test_a_violation_that_only_an_earlier_model_saw_opens_without_its_claim(tmp_path):

@@ -9,8 +9,8 @@ from itertools import permutations
 import pytest
 
 from coxless_model.checker.system import Action, State, System, apply, describe, enabled, run, successors
-from coxless_model.spec.drawn import drawn
 from coxless_model.spec.environment import hardened
+from coxless_model.spec.naive import naive
 
 FAULTS = {
     "crashes": 2,
@@ -27,7 +27,7 @@ FAULTS = {
     "stale_reads": 2,
     "monotonic_stale_reads": 2,
 }
-SYSTEMS: tuple[System, ...] = (hardened(3, 3, missing=(), **FAULTS), drawn(3, 3, crashes=2, restarts=2, skews=1))
+SYSTEMS: tuple[System, ...] = (hardened(3, 3, missing=(), **FAULTS), naive(3, 3, crashes=2, restarts=2, skews=1))
 
 
 def walk(system: System, seed: int, steps: int = 400) -> Iterator[State]:

@@ -11,9 +11,9 @@ from coxless_model.checker.system import violations
 from coxless_model.hypothesis_machine import CI, EVERY_FAULT, FIND, check, state_machine
 from coxless_model.runs import itf
 from coxless_model.runs.opening import open_trace
-from coxless_model.spec.drawn import drawn
 from coxless_model.spec.environment import hardened
 from coxless_model.spec.mutants import MUTANTS, by_name
+from coxless_model.spec.naive import naive
 from coxless_model.spec.two_phase_commit import TwoPhaseCommit
 from coxless_model.testing.reach import count, nothing_yet
 from coxless_model.testing.run import Run
@@ -66,7 +66,7 @@ def test_the_reach_counts_what_a_known_run_has_done():
 
 
 @pytest.mark.parametrize(
-    "system", [drawn(2, 2, crashes=1), by_name("founding").system, by_name("votes").system], ids=lambda each: each.name
+    "system", [naive(2, 2, crashes=1), by_name("founding").system, by_name("votes").system], ids=lambda each: each.name
 )
 def test_a_failure_is_shrunk_to_a_trace_that_replays(system, tmp_path):
     error = counterexample(system, tmp_path)

@@ -213,7 +213,7 @@ def test_command_lines_are_found_in_every_kind_of_code():
     ("text", "error"),
     [
         ("simulate --ranks 5 --hosts 2", "cannot be shared evenly"),
-        ("check drawn --lag 1", "knows no lag"),
+        ("check naive --lag 1", "knows no lag"),
         ("replay --processes two_winners", "leave out --processes"),
         ("run --ranks 2 no_such.py", "there is no file"),
         ("run --nnodes 2 train.py", "need one store"),

@@ -37,7 +37,7 @@ def output(*words: str) -> Any:
 @pytest.mark.parametrize(
     "words",
     [
-        ("check", "drawn"),
+        ("check", "naive"),
         ("check", "hardened", "--iterations", "1", "--crashes", "0", "--liveness"),
         ("mutants", "founding"),
         ("cover", "--iterations", "1", "--target", "memory", "--share", "0.1"),

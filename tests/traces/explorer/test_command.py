@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from coxless_model.explorer.meanings import DRAWN, EVENTS, HARDENED, NOTES
+from coxless_model.explorer.meanings import EVENTS, HARDENED, NAIVE, NOTES
 from coxless_model.explorer.server import Explorer
 from coxless_model.explorer.tours import entries, tour
-from coxless_model.spec.drawn import Drawn
+from coxless_model.spec.naive import Naive
 from coxless_traces.cli import explore_command
 from coxless_traces.conformance.protocol.mapping import ENVIRONMENT, ONLY_A_MUTANTS, STEPS, VARIANTS
 
@@ -52,7 +52,7 @@ class Closed:
     [
         ((), "/?token="),
         (("--port", "4711"), "/?token="),
-        (("drawn",), "/explore?token="),
+        (("naive",), "/explore?token="),
         (("--ranks", "3"), "/explore"),
     ],
 )
@@ -70,7 +70,7 @@ def test_who_asks_for_nothing_gets_the_tours(
 def test_the_page_says_what_each_step_is_for() -> None:
     assert HARDENED.keys() | EVENTS.keys() >= {row.step for row in (*STEPS, *ONLY_A_MUTANTS, *ENVIRONMENT)}
     unsaid = {"", "second process", "a higher nonce", "a lower nonce"}
-    of_the_drawing = {"clock skew"}
-    assert NOTES.keys() == VARIANTS.keys() - unsaid | of_the_drawing
-    drawn = [tour(each.name).run for each in entries() if isinstance(tour(each.name).system, Drawn)]
-    assert {action.name for run in drawn for action in run.actions} - EVENTS.keys() == DRAWN.keys()
+    of_naive = {"clock skew"}
+    assert NOTES.keys() == VARIANTS.keys() - unsaid | of_naive
+    drawn = [tour(each.name).run for each in entries() if isinstance(tour(each.name).system, Naive)]
+    assert {action.name for run in drawn for action in run.actions} - EVENTS.keys() == NAIVE.keys()

@@ -10,8 +10,8 @@ from coxless_model.checker.results import Trace
 from coxless_model.checker.system import System, successors
 from coxless_model.explorer.other_side import Comparison, NotThere
 from coxless_model.explorer.tours import entries, tour
-from coxless_model.spec.drawn import drawn
 from coxless_model.spec.environment import hardened
+from coxless_model.spec.naive import naive
 from coxless_traces.explorer import real_store
 from coxless_traces.explorer.real_store import RealStore
 from tests.conformance.protocol.library_mutants import MUTANTS, apply
@@ -56,19 +56,20 @@ def test_both_sides_agree_at_every_step_of_every_tour(store: RealStore, name: st
 
 
 def test_another_branch_begins_with_an_empty_store(store: RealStore) -> None:
-    system = drawn(2, 1)
+    system = naive(2, 1)
     one = store.follow(system, run_of(system, "0 send_heartbeat", "0 signal_arrival"))
     assert [(row.what, row.real) for row in one.store] == [
         ("global_iteration_barrier:arrived", "0,"),
         ("heartbeat_0", "beat"),
+        ("heartbeat_1", "beat"),
     ]
     other = store.follow(system, run_of(system, "1 send_heartbeat"))
-    assert [(row.what, row.real) for row in other.store] == [("heartbeat_1", "beat")]
+    assert [(row.what, row.real) for row in other.store] == [("heartbeat_0", "beat"), ("heartbeat_1", "beat")]
     assert [(row.what, row.real) for row in other.step] == [("operation", "set(heartbeat_1, beat)")]
 
 
 def test_a_step_in_an_order_that_only_the_model_has_is_no_fault(store: RealStore) -> None:
-    system = drawn(3, 1)
+    system = naive(3, 1)
     steps = ("0 send_heartbeat", "0 signal_arrival", "0 read_arrived", "0 read_heartbeat 2", "0 read_heartbeat 1")
     found = store.follow(system, run_of(system, *steps))
     assert found.diverged == 4
@@ -96,7 +97,7 @@ def test_a_fault_of_the_library_is_seen(store: RealStore, monkeypatch: pytest.Mo
 
 @pytest.mark.slow
 def test_a_store_that_has_died_is_replaced_by_another_one() -> None:
-    system = drawn(2, 1)
+    system = naive(2, 1)
     run = run_of(system, "0 send_heartbeat", "0 signal_arrival")
     with closing(RealStore()) as store:
         before = store.follow(system, run)
@@ -111,6 +112,6 @@ def test_a_store_that_does_not_start_is_said(monkeypatch: pytest.MonkeyPatch) ->
         raise StoreUnreachableError("the store server was not ready within 90 s")
 
     monkeypatch.setattr(real_store, "start_server", fails)
-    system = drawn(2, 1)
+    system = naive(2, 1)
     with closing(RealStore()) as store, pytest.raises(NotThere, match="was not ready within 90 s"):
         store.follow(system, run_of(system))

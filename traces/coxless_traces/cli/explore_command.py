@@ -23,7 +23,7 @@ COMMANDLINE = click.core.ParameterSource.COMMANDLINE
 
 
 @click.command()
-@click.argument("what", metavar="[drawn|hardened|MUTANT|TRACE[@STEP]]", default="hardened")
+@click.argument("what", metavar="[naive|hardened|MUTANT|TRACE[@STEP]]", default="hardened")
 @click.option("--from", "begin", metavar="TRACE[@STEP]", help="The same as the argument TRACE[@STEP].")
 @click.option("--port", type=click.IntRange(0, 65535), default=0, help="[default: a free one]")
 @bounds
@@ -80,7 +80,7 @@ def explore(context: click.Context, /, what: str, begin: str | None, port: int, 
 def _explorable(system: System) -> System:
     if not is_explorable(system):
         raise click.UsageError(
-            f"{system.name} cannot be explored; drawn, hardened and its mutants can. `coxless picture` draws its traces"
+            f"{system.name} cannot be explored; naive, hardened and its mutants can. `coxless picture` draws its traces"
         )
     return system
 

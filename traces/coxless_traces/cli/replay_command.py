@@ -21,13 +21,13 @@ from coxless_model.runs import claims, itf
 from coxless_model.runs.opening import Opened
 from coxless_model.savepoints.failover.system import Failover
 from coxless_model.savepoints.mirrors.system import Mirrors
-from coxless_model.spec.drawn import Drawn
 from coxless_model.spec.environment import Hardened
+from coxless_model.spec.naive import Naive
 from coxless_model.testing.run import option
 from coxless_traces.cli.options import SHARED, in_lockstep, opened, target_options
 from coxless_traces.conformance.drivers import DRIVERS
 from coxless_traces.conformance.mirrors.plans import plan_differences
-from coxless_traces.conformance.naive.replay import Differs, DrawnReplay
+from coxless_traces.conformance.naive.replay import Differs, NaiveReplay
 from coxless_traces.conformance.naive.same_schedule import Harm, hardened_on
 from coxless_traces.conformance.protocol import mapping as table
 from coxless_traces.conformance.protocol.damage import DECIDED_TWICE, Decisions
@@ -304,11 +304,11 @@ def _why_invisible(missing: tuple[str, ...]) -> str | None:
     return "; ".join(INVISIBLE[guard] for guard in missing)
 
 
-def _replay_drawn(opened: Opened, asked: _Asked) -> int:
+def _replay_naive(opened: Opened, asked: _Asked) -> int:
     (_, trace, system, run), store, quiet, raw = opened, asked.store(), asked.quiet, asked.raw
-    assert isinstance(system, Drawn)
+    assert isinstance(system, Naive)
     _introduce(trace)
-    replaying = DrawnReplay(system, store)
+    replaying = NaiveReplay(system, store)
     steps = run.steps
     try:
         for number, (rank, step, operation, reply, changed) in enumerate(replaying.story(run), start=1):
@@ -340,7 +340,7 @@ def _replay_drawn(opened: Opened, asked: _Asked) -> int:
 
 _REPLAYS: Mapping[str, Callable[[Opened, _Asked], int]] = dict.fromkeys(DRIVERS, _replay_job) | {
     "hardened": _replay_protocol,
-    "drawn": _replay_drawn,
+    "naive": _replay_naive,
     "mirrors": _replay_mirrors,
     "training": _replay_training,
 }

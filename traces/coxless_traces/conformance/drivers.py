@@ -26,10 +26,18 @@ class Driver(NamedTuple):
     uses_store: bool = True
     duties: tuple[str, ...] = ()
     """The guards in code that the driver does not run."""
+    takes_variants: bool = False
+    """It can follow a user's changes to the protocol."""
 
 
 def _of_the_protocol(system: Any, store: Any) -> AbstractContextManager[NewRun]:
     from coxless_traces.conformance.protocol.run import LockstepRun
+
+    return nullcontext(partial(LockstepRun, system, store))
+
+
+def _of_the_naive_protocol(system: Any, store: Any) -> AbstractContextManager[NewRun]:
+    from coxless_traces.conformance.naive.run import LockstepRun
 
     return nullcontext(partial(LockstepRun, system, store))
 
@@ -60,4 +68,5 @@ DRIVERS: Mapping[str, Driver] = {
         uses_store=False,
         duties=FAILOVER_DUTIES,
     ),
+    "naive": Driver(_of_the_naive_protocol, "its calls on the store {}", needs_torch=False, takes_variants=True),
 }

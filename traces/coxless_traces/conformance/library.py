@@ -59,7 +59,7 @@ class Library:
         """Let the library take the steps of a scenario, or of a trace file, and return their number.
 
         A `JobScenario` runs on real launchers, with their slots, mirrors and checkpoints. That needs Linux, and the
-        store "tcp" or "etcd".
+        store "tcp" or "etcd". A run of the naive protocol makes its calls on the store, with those of its variants.
 
         Args:
             scenario: A scenario, the path of a trace, or a name from `coxless trace --list`.
@@ -87,7 +87,7 @@ class Library:
 
         Raises:
             CounterexampleError: The library differs, or a property is violated. The run is shrunk and saved.
-            ValueError: The model has variants.
+            ValueError: The model has variants of the library's protocol.
             StoreUnreachableError: The store does not answer.
         """
         if not isinstance(model, Model):
@@ -106,7 +106,7 @@ class Library:
 
     def _lockstep(self, system: System) -> AbstractContextManager[NewRun]:
         model = entry_of(system)
-        if model.sound(system) is not system:
+        if model.sound(system) is not system and not DRIVERS[model.name].takes_variants:
             raise ValueError(
                 f"the library cannot follow a changed protocol ({system.name}): test it on the model alone"
             )

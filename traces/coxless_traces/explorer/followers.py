@@ -1,23 +1,22 @@
 """Each takes the steps of one run on a real store, and compares them with those of the model.
 
 The generators of the library take the steps of the hardened protocol, and those of `conformance.naive` the
-steps of the drawn one.
+steps of the naive one.
 """
 
 from collections.abc import Iterator
-from typing import Any, Protocol
+from typing import Protocol
 
 from coxless.errors import CoxlessError, StoreUnreachableError
-from coxless.protocol import Operation
 from coxless.protocol.operations import Add, Append, Barrier, CompareSet, Delete, Read, ReadHeartbeat, Set, Wait
 from coxless_model.checker.system import Action, State
 from coxless_model.explorer.other_side import Both
-from coxless_model.spec.drawn import Drawn
 from coxless_model.spec.environment import Hardened
-from coxless_model.spec.store import PROBE, REPLYLESS, THERE, key_text
+from coxless_model.spec.naive import Naive
+from coxless_model.spec.store import REPLYLESS
 from coxless_traces import translation
-from coxless_traces.conformance.naive import protocol as as_drawn
-from coxless_traces.conformance.naive.replay import Differs, DrawnReplay
+from coxless_traces.conformance.naive import translation as of_naive
+from coxless_traces.conformance.naive.replay import Differs, NaiveReplay
 from coxless_traces.conformance.protocol.lockstep import Lockstep, Mismatch
 from coxless_traces.conformance.protocol.walks import replayable
 from coxless_traces.explorer.watched import Watched
@@ -97,17 +96,18 @@ class ByTheLibrary:
         self._lockstep.close()
 
 
-class ByTheDrawing:
+class ByTheNaiveCode:
     """The generators of the naive protocol take the steps."""
 
-    def __init__(self, system: Drawn, store: Watched) -> None:
+    def __init__(self, system: Naive, store: Watched) -> None:
         self._store = store
-        self._replay = DrawnReplay(system, store)
+        self._replay = NaiveReplay(system, store)
 
     def take(self, before: State, action: Action, after: State) -> tuple[Both, ...]:
         rows: tuple[Both, ...] = ()
         if action.op is not None:
-            wanted, issued = drawn_operation(action), performed(self._replay.ranks[action.rank].next_operation())
+            wanted = of_naive.operation(action.name, action.op)
+            issued = of_naive.performed(self._replay.ranks[action.rank].next_operation())
             rows = (both("operation", wanted, issued),)
             if wanted != issued:
                 raise Diverged(rows, ORDERED if wanted.step == issued.step else "")
@@ -116,71 +116,18 @@ class ByTheDrawing:
         except Differs as differs:
             raise Diverged((*rows, both("the step", "is possible", str(differs)))) from None
         if action.name == "read_heartbeat":
-            rows = (*rows, Both("reply", drawn_text(action.result), BY_THE_MODEL, False))
+            rows = (*rows, Both("reply", text(of_naive.reply(("read",), action.result)), BY_THE_MODEL, False))
         elif action.op is not None and action.op[0] not in (*REPLYLESS, "delete_key"):
-            rows = (*rows, both("reply", drawn_reply(action), settled(action, reply)))
+            rows = (*rows, both("reply", of_naive.reply(action.op, action.result), of_naive.settled(action, reply)))
         if differences := tuple(row for row in (*rows, *self.contents(after)) if row.differs):
             raise Diverged(differences)
         return rows
 
     def contents(self, state: State) -> tuple[Both, ...]:
-        wanted = {key_text(key): drawn_text(value) for key, value in state.shared.store.entries}
-        beats = {as_drawn.heartbeat(rank): "beat" for rank, seen in enumerate(state.shared.pulse) if seen != "never"}
-        found = self._store.contents()
-        if as_drawn.ARRIVED in found:
-            found[as_drawn.ARRIVED] = translation.settled(found[as_drawn.ARRIVED])
-        return side_by_side(wanted | beats, found)
+        return side_by_side(of_naive.contents(state), of_naive.normal(self._store.contents()))
 
     def close(self) -> None:
         self._replay.close()
-
-
-def performed(operation: as_drawn.DrawnOperation) -> Operation:
-    """What an operation of the drawn protocol asks the store."""
-    match operation:
-        case as_drawn.SendHeartbeat(step, rank):
-            return Set(step, as_drawn.heartbeat(rank), "beat")
-        case as_drawn.ReadHeartbeatAge(step, rank):
-            return Read(step, as_drawn.heartbeat(rank))
-    return operation
-
-
-def drawn_operation(action: Action) -> Operation:
-    """The operation of a step of the drawn protocol, as the model has it. The step must have one."""
-    assert action.op is not None
-    name, where, *arguments = action.op
-    step, key = action.name, key_text(where)
-    match name:
-        case "add":
-            return Add(step, key, arguments[0])
-        case "set":
-            return Set(step, key, str(arguments[0]))
-        case "append":
-            return Append(step, key, f"{arguments[0]},")
-        case "read":
-            return Read(step, key)
-        case "wait":
-            return Wait(step, key)
-        case "delete_key":
-            return Delete(step, key)
-    raise ValueError(f"the drawn protocol has no operation {name!r}")
-
-
-def drawn_reply(action: Action) -> object:
-    match action.result:
-        case str() as word if word == PROBE:
-            return None
-        case str() as word if word == THERE:
-            return True
-        case int() as number if action.op is not None and action.op[0] == "add":
-            return number
-        case value:
-            return drawn_text(value)
-
-
-def drawn_text(value: Any) -> str:
-    """A value of the drawn protocol as the store holds it."""
-    return "".join(f"{rank}," for rank in value) if isinstance(value, tuple) else str(value)
 
 
 def settled(action: Action, reply: object) -> object:

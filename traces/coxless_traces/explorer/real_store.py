@@ -10,10 +10,10 @@ from coxless.stores.server import StoreServer, start_server
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import Action, System
 from coxless_model.explorer.other_side import Both, Comparison, NotThere
-from coxless_model.spec.drawn import Drawn
 from coxless_model.spec.environment import Hardened
+from coxless_model.spec.naive import Naive
 from coxless_traces.conformance.targets import target
-from coxless_traces.explorer.followers import ByTheDrawing, ByTheLibrary, Diverged, Follower
+from coxless_traces.explorer.followers import ByTheLibrary, ByTheNaiveCode, Diverged, Follower
 from coxless_traces.explorer.watched import Watched
 
 
@@ -75,8 +75,8 @@ class RealStore:
         if self._follower is not None:
             self._follower.close()
         self._forget()
-        assert isinstance(system, Drawn | Hardened), system.name
-        self._follower = ByTheLibrary(system, store) if isinstance(system, Hardened) else ByTheDrawing(system, store)
+        assert isinstance(system, Naive | Hardened), system.name
+        self._follower = ByTheLibrary(system, store) if isinstance(system, Hardened) else ByTheNaiveCode(system, store)
         self._system = system
 
     def _started(self) -> Watched:

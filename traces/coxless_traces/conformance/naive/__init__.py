@@ -1,4 +1,4 @@
-"""The naive protocol (`drawn`) on a real store, to show the damage of each flaw.
+"""The naive protocol on a real store, to show the damage of each flaw.
 
 Start with `protocol.py`.
 """

@@ -1,4 +1,4 @@
-"""The naive protocol (`drawn`), as generators that run on a real store.
+"""The naive protocol, as generators that run on a real store.
 
 **It does not work. Do not train with it.** It is here to show how it fails. It has six phases, and its keys carry
 neither iteration nor incarnation. A `set` decides the race. It compares the wall clocks of different hosts. The winner
@@ -53,8 +53,8 @@ class ReadHeartbeatAge(NamedTuple):
     rank: int
 
 
-DrawnOperation = Operation | SendHeartbeat | ReadHeartbeatAge
-Steps = Generator[DrawnOperation, Any, int]
+NaiveOperation = Operation | SendHeartbeat | ReadHeartbeatAge
+Steps = Generator[NaiveOperation, Any, int]
 
 
 def advance(rank: int, world_size: int, iteration: int) -> Steps:
@@ -76,7 +76,7 @@ def advance(rank: int, world_size: int, iteration: int) -> Steps:
             return int(ready)
 
 
-def every_active_rank_has_arrived(rank: int, world_size: int) -> Generator[DrawnOperation, Any, bool]:
+def every_active_rank_has_arrived(rank: int, world_size: int) -> Generator[NaiveOperation, Any, bool]:
     """Whether all active ranks have arrived (`get_active_ranks_for_coordination`).
 
     A rank is active if its heartbeat is fresh by the clock of the host that reads it. So a rank that has sent no
@@ -117,7 +117,7 @@ def handle_rank_restart(rank: int) -> Steps:
 
 
 @dataclass
-class AsDrawnRank:
+class BlockingRank:
     """Runs the generators on a real store, for demonstrations.
 
     `clock_offset` (s) is added to this host's wall clock.
@@ -156,7 +156,7 @@ class AsDrawnRank:
             "in the naive protocol it would wait for ever"
         )
 
-    def perform(self, operation: DrawnOperation) -> object:
+    def perform(self, operation: NaiveOperation) -> object:
         """Perform one operation on the real store."""
         connection, now = self._connection, time.time() + self.clock_offset
         match operation:
@@ -178,7 +178,7 @@ class AsDrawnRank:
             case Delete(_, key):
                 connection.delete(key)
             case _:
-                raise AssertionError(f"the drawn protocol has no {operation!r}")
+                raise AssertionError(f"the naive protocol has no {operation!r}")
         return None
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""Replays failure traces of the drawn protocol on a real store, and describes the damage that can be seen there.
+"""Replays failure traces of the naive protocol on a real store, and describes the damage that can be seen there.
 
 The generators of `protocol.py` take the trace's steps. `same_schedule` then tries the same schedule on the hardened
 protocol.
@@ -9,12 +9,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from coxless.protocol.operations import Add, Set, Wait
+from coxless.protocol.operations import Set, Wait
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import Action
-from coxless_model.spec.drawn import Drawn
-from coxless_model.spec.store import PROBE, THERE, key_text
-from coxless_traces.conformance.naive import protocol as as_drawn
+from coxless_model.registry.causes import Varied
+from coxless_model.spec.naive import HEARTBEAT, Naive
+from coxless_model.spec.store import key_text
+from coxless_traces.conformance.naive import protocol as naive
+from coxless_traces.conformance.naive import translation
 from coxless_traces.conformance.targets import Line, Target
 
 ROUNDS = 60
@@ -32,23 +34,23 @@ class Told(NamedTuple):
 
 
 @dataclass
-class DrawnRank:
+class NaiveRank:
     rank: int
     world_size: int
     line: Line
     iteration: int = 0
     returned: list[int] = field(default_factory=list)
-    steps: as_drawn.Steps | None = None
-    operation: as_drawn.DrawnOperation | None = None
+    steps: naive.Steps | None = None
+    operation: naive.NaiveOperation | None = None
     restarting: bool = False
     ages: dict[int, object] = field(default_factory=dict)
     """Heartbeats that the trace has read before the rank asks for them: the model reads them in any order."""
 
-    def next_operation(self) -> as_drawn.DrawnOperation:
+    def next_operation(self) -> naive.NaiveOperation:
         """What the rank does next. After an iteration, or a restart, it begins with new steps."""
         if self.operation is None:
-            restart = as_drawn.handle_rank_restart(self.rank)
-            self.steps = restart if self.restarting else as_drawn.advance(self.rank, self.world_size, self.iteration)
+            restart = naive.handle_rank_restart(self.rank)
+            self.steps = restart if self.restarting else naive.advance(self.rank, self.world_size, self.iteration)
             self.operation = next(self.steps)
         return self.operation
 
@@ -65,22 +67,24 @@ class DrawnRank:
 
 
 class Differs(AssertionError):
-    """The implementation of the drawn protocol does not do what the trace says."""
+    """The implementation of the naive protocol does not do what the trace says."""
 
 
-class DrawnReplay:
-    def __init__(self, system: Drawn, target: Target) -> None:
+class NaiveReplay:
+    def __init__(self, system: Naive, target: Target) -> None:
         self.system = system
         self.target = target
         target.clear()
-        self.ranks: dict[int, DrawnRank] = {r: self._new(r) for r in range(system.ranks)}
+        self.ranks: dict[int, NaiveRank] = {r: self._new(r) for r in range(system.ranks)}
         self.winners: dict[int, list[int]] = defaultdict(list)
         """For each iteration, the ranks that have read their own number from `consensus`."""
         self.absent: list[str] = []
         self.stale: set[int] = set()
+        for rank in () if system.cold_start else self.ranks.values():
+            self.perform(rank, naive.SendHeartbeat("send_heartbeat", rank.rank), None)
 
-    def _new(self, rank: int) -> DrawnRank:
-        return DrawnRank(rank, self.system.ranks, self.target.open())
+    def _new(self, rank: int) -> NaiveRank:
+        return NaiveRank(rank, self.system.ranks, self.target.open())
 
     def close(self) -> None:
         for rank in self.ranks.values():
@@ -99,7 +103,11 @@ class DrawnReplay:
             call = "" if action.op is None else f"{action.op[0]} {key_text(action.op[1])}"
             yield Told(action.rank, action.name, call, reply, changed)
 
-    def take(self, action: Action) -> object:
+    def take(self, action: Action, varied: Varied | None = None) -> object:
+        """Take the step, and return the store's reply. Raises Differs.
+
+        A varied step sends the variant's operation to the store, and gives the rank the reply as the variant reads it.
+        """
         match action.name:
             case "crash":
                 self.ranks.pop(action.rank).line.close()
@@ -115,56 +123,52 @@ class DrawnReplay:
         operation = rank.next_operation()
         if operation.step != action.name:
             raise Differs(f"the next step of rank {rank.rank} is {operation.step}; the trace says {action.name}")
-        given = {PROBE: None}.get(action.result, action.result) if isinstance(action.result, str) else action.result
         assert action.op is not None
-        if action.name == "read_heartbeat":
-            rank.ages[action.op[1][1]] = given
-            while isinstance(rank.operation, as_drawn.ReadHeartbeatAge) and rank.operation.rank in rank.ages:
+        usual, taken = varied or (action.op, action.result)
+        if usual[0] == "read" and usual[1][0] == HEARTBEAT:
+            rank.ages[usual[1][1]] = age = translation.reply(usual, taken)
+            while isinstance(rank.operation, naive.ReadHeartbeatAge) and rank.operation.rank in rank.ages:
                 rank.resume(rank.ages.pop(rank.operation.rank))
-            return given
-        if isinstance(operation, Set) and action.name == "record_iteration_for_rank":  # in any order, too
-            operation = Set(operation.step, as_drawn.last_iteration(action.op[1][1]), operation.value)
-        reply = self.perform(rank, operation, given)
-        if action.name == "await_ready" and reply != (action.result == THERE):
-            raise Differs(
-                f"rank {rank.rank}: {key_text(('ready',))} "
-                f"{'exists' if reply else 'is missing'}; the trace says otherwise"
-            )
-        if isinstance(operation, Add) and reply != action.result:
-            raise Differs(f"rank {rank.rank}: the counter says {reply}; the trace says {action.result}")
-        self._resume(rank, operation, reply)
+            return age
+        issued, wanted = translation.performed(operation), translation.operation(action.name, usual)
+        if isinstance(issued, Set) and isinstance(wanted, Set) and action.name == "record_iteration_for_rank":
+            issued = issued._replace(key=wanted.key)  # in any order, too
+        if issued != wanted:
+            raise Differs(f"rank {rank.rank} calls {issued}; the trace says {wanted}")
+        reply = self.perform(rank, translation.operation(action.name, action.op), None)
+        if (real := translation.settled(action, reply)) != (model := translation.reply(action.op, action.result)):
+            raise Differs(f"rank {rank.rank} gets the reply {real!r} in {action.name}; the trace says {model!r}")
+        self._resume(rank, operation, translation.reply(usual, taken) if varied else reply)
         return reply
 
-    def perform(self, rank: DrawnRank, operation: as_drawn.DrawnOperation, age: object) -> object:
+    def perform(self, rank: NaiveRank, operation: naive.NaiveOperation, age: object) -> object:
         """Perform an operation on the real store. The trace gives the age of a heartbeat, so nobody has to wait."""
         match operation:
-            case as_drawn.SendHeartbeat(step, number):
-                return rank.line.perform(Set(step, as_drawn.heartbeat(number), "beat"))
-            case as_drawn.ReadHeartbeatAge():
+            case naive.SendHeartbeat(step, number):
+                return rank.line.perform(Set(step, naive.heartbeat(number), "beat"))
+            case naive.ReadHeartbeatAge():
                 return age
             case Wait(_, key) if key not in self.target.contents():
                 return False
         return rank.line.perform(operation)
 
-    def _resume(self, rank: DrawnRank, operation: as_drawn.DrawnOperation, reply: object) -> None:
+    def _resume(self, rank: NaiveRank, operation: naive.NaiveOperation, reply: object) -> None:
         k = rank.iteration
         rank.resume(reply)
         if operation.step == "read_consensus" and reply == str(rank.rank):
             self.winners[k + 1].append(rank.rank)
-            arrived = self.target.contents().get(as_drawn.ARRIVED, "")
+            arrived = self.target.contents().get(naive.ARRIVED, "")
             for number in range(self.system.ranks):
                 other = self.ranks.get(number)
                 if other is None and f"{number}," in arrived:
                     self.absent.append(
                         f"rank {rank.rank} advances to {k + 1} with rank {number}, which arrived and then died"
                     )
-                elif (
-                    other is None and as_drawn.heartbeat(number) in self.target.contents() and number not in self.stale
-                ):
+                elif other is None and naive.heartbeat(number) in self.target.contents() and number not in self.stale:
                     self.absent.append(
                         f"rank {rank.rank} advances to {k + 1} without rank {number}, whose heartbeat is fresh"
                     )
-                elif other is None and as_drawn.heartbeat(number) not in self.target.contents():
+                elif other is None and naive.heartbeat(number) not in self.target.contents():
                     self.absent.append(
                         f"rank {rank.rank} advances to {k + 1} without rank {number}, which it never saw"
                     )
@@ -182,7 +186,7 @@ class DrawnReplay:
                 if rank.iteration >= goal and rank.operation is None:
                     continue
                 operation = rank.next_operation()
-                alive = isinstance(operation, as_drawn.ReadHeartbeatAge) and operation.rank in self.ranks
+                alive = isinstance(operation, naive.ReadHeartbeatAge) and operation.rank in self.ranks
                 self._resume(rank, operation, self.perform(rank, operation, "fresh" if alive else "stale"))
 
     def damage(self, broken: str) -> list[str]:
@@ -195,7 +199,7 @@ class DrawnReplay:
         if broken == "S3":
             seen = list(self.absent)
         self.go_on()
-        counter = int(self.target.contents().get(as_drawn.COUNTER, "0"))
+        counter = int(self.target.contents().get(naive.COUNTER, "0"))
         if broken in ("S1", "S2") and counter > self.system.iterations:
             seen.append(f"the counter says {counter} after {self.system.iterations} iteration(s): it moved by two")
         numbers = {rank.rank: rank.returned for rank in self.ranks.values() if rank.returned}
@@ -216,7 +220,7 @@ class DrawnReplay:
         return seen
 
 
-def has_arrived(rank: DrawnRank, iteration: int) -> bool:
+def has_arrived(rank: NaiveRank, iteration: int) -> bool:
     """Whether the rank is at the barrier of this iteration, or beyond it."""
     if rank.iteration != iteration or rank.operation is None:
         return rank.iteration > iteration

@@ -1,4 +1,4 @@
-"""Tries the schedule of a failure trace of the drawn protocol on the hardened protocol.
+"""Tries the schedule of a failure trace of the naive protocol on the hardened protocol.
 
 The same ranks take turns in the same order, and crash and restart at the same places. After each operation, the
 properties that can be seen from the outside are checked.
@@ -12,7 +12,7 @@ from coxless.protocol import Decision, RankState, advance, enter, keys
 from coxless.protocol.operations import Delete, ReadHeartbeat, Wait
 from coxless.protocol.values import Listed, Member, Record, parse_members, parse_record
 from coxless_model.checker.results import Trace
-from coxless_model.spec.drawn import Drawn
+from coxless_model.spec.naive import Naive
 from coxless_traces.conformance.protocol.lockstep import Replica
 from coxless_traces.conformance.targets import Target
 
@@ -135,7 +135,7 @@ def _listed(epoch: str, text: str) -> tuple[Listed, ...]:
 
 
 class SameSchedule:
-    def __init__(self, system: Drawn, target: Target) -> None:
+    def __init__(self, system: Naive, target: Target) -> None:
         target.clear()
         self.system = system
         self.target = target
@@ -205,7 +205,7 @@ class SameSchedule:
             replica.state.deletions = []
 
 
-def hardened_on(system: Drawn, trace: Trace, target: Target) -> Harmless:
+def hardened_on(system: Naive, trace: Trace, target: Target) -> Harmless:
     """Take the schedule's turns. Then all living ranks take turns until they have reached the trace's last iteration.
 
     Raises:

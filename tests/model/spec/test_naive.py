@@ -1,11 +1,14 @@
-"""The drawn protocol does not keep its promises, each in its own way."""
+"""The naive protocol does not keep its promises, each in its own way."""
 
 import pytest
 
 from coxless_model.checker.search import explore
 from coxless_model.checker.system import describe
 from coxless_model.runs.corpus import shortest
-from coxless_model.spec.drawn import FLAWS, drawn
+from coxless_model.runs.opening import open_trace
+from coxless_model.spec.drawn import drawn
+from coxless_model.spec.naive import FLAWS, naive
+from coxless_model.spec.store import PROBE
 
 
 def test_the_first_rank_to_start_trains_alone() -> None:
@@ -22,10 +25,16 @@ def test_the_first_rank_to_start_trains_alone() -> None:
     ]
 
 
+def test_only_the_flaw_of_the_start_reads_a_heartbeat_that_is_missing() -> None:
+    runs = {flaw.name: open_trace(flaw.name).run.actions for flaw in FLAWS}
+    missing = [name for name, run in runs.items() if ("read_heartbeat", PROBE) in [(a.name, a.result) for a in run]]
+    assert missing == ["founder_advances_alone"]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["S1", "S2", "S3", "S4", "S5", "L1"])
 def test_it_breaks_every_promise(name: str) -> None:
-    assert explore(drawn(2, 2), properties=[name]).counterexamples
+    assert explore(naive(2, 2, skews=int(name == "S4")), properties=[name]).counterexamples
 
 
 def test_the_arrival_that_counts_is_of_an_incarnation_that_has_died() -> None:

@@ -1,13 +1,13 @@
-"""Tours of the naive protocol (`drawn`): its six phases, and what a crash and a restart do to it."""
+"""Tours of the naive protocol: its six phases, and what a crash and a restart do to it."""
 
 from coxless_model.explorer.written import Stop, Written
-from coxless_model.spec.drawn import drawn
+from coxless_model.spec.naive import naive
 
 PHASES = Written(
-    "drawn-phases",
+    "naive-phases",
     "The naive protocol: six phases",
     "Two ranks agree that iteration 1 comes next. This works as long as nothing goes wrong.",
-    drawn(2, 1),
+    naive(2, 1),
     "Two ranks train together, without a coordinator. They can only write to a store that both can reach. "
     "How do they agree that the next iteration begins?",
     (
@@ -42,10 +42,10 @@ PHASES = Written(
     ),
 )
 CRASH = Written(
-    "drawn-crash",
+    "naive-crash",
     "The naive protocol: a rank crashes",
     "The winner dies before it has told the others. They wait for ever.",
-    drawn(2, 1, crashes=1),
+    naive(2, 1, crashes=1),
     "Both ranks have trained and are ready, and both have seen that the other one is there too. "
     "This time, one of them will crash.",
     (
@@ -66,10 +66,10 @@ CRASH = Written(
     ),
 )
 RESTART = Written(
-    "drawn-restart",
+    "naive-restart",
     "The naive protocol: a rank restarts",
     "A rank comes back before the iteration advances. The others take it for the process that died.",
-    drawn(2, 1, crashes=1, restarts=1),
+    naive(2, 1, crashes=1, restarts=1),
     "Two ranks train. One of them will crash, and be back before anybody has noticed.",
     (
         Stop("1 send_heartbeat", "Rank 1 is alive."),
