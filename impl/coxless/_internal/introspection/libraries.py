@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from coxless._internal.introspection.frames import package_of, stack
+from coxless._internal.introspection.started import SITE_FOLDERS, started_packages
 
 _LIGHTNING = ("lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric")
 _REPORTERS = frozenset(
@@ -106,13 +107,19 @@ def is_framework(namespace: Mapping[str, Any]) -> bool:
 
 
 def is_script(namespace: Mapping[str, Any], home: str) -> bool:
-    """Whether the module with these globals is the user's: not installed, or of the package `home`."""
-    package, file = package_of(namespace), str(namespace.get("__file__", ""))
+    """Whether the module with these globals is the user's: not installed, started by the command, or of `home`."""
+    package = package_of(namespace)
     if package in (home, "__main__"):
         return True
     if is_framework(namespace):
         return False
-    return not (file.startswith(_INSTALLED) or "site-packages" in file or "dist-packages" in file)
+    return not is_installed(namespace) or package in started_packages()
+
+
+def is_installed(namespace: Mapping[str, Any]) -> bool:
+    """Whether the module with these globals lies in the standard library or in `site-packages`."""
+    file = str(namespace.get("__file__", ""))
+    return file.startswith(_INSTALLED) or any(each in file for each in SITE_FOLDERS)
 
 
 def script_frames() -> list[FrameType]:

@@ -18,7 +18,8 @@ from typing import Any, Self
 import xxhash
 from torch import Tensor
 
-from coxless._internal.introspection.libraries import is_script, script_frames
+from coxless._internal.introspection.frames import module_of
+from coxless._internal.introspection.libraries import is_installed, is_script, script_frames
 from coxless._internal.trees.checksum import checksum
 from coxless.inference.script.flow import flow_of
 from coxless.inference.script.frame_variables import loop_targets, read
@@ -47,10 +48,10 @@ class InferredSite(Site):
         if saved.function != self.function or not self._has_calls_of(saved):
             return False
         if saved.label != self.label:
-            if saved.label != _legacy_label():
+            if saved.label not in _legacy_labels(saved):
                 return False
             logger.warning(
-                "The savepoint does not name the variables of the comprehension, so %s resumes it by its order. "
+                "The savepoint does not name all variables of the loops, so %s resumes it by its order. "
                 "If the script skips finished trainings, that is another training's state: stop, and let it skip none.",
                 self,
             )
@@ -67,11 +68,21 @@ def _label(targets: Mapping[str, object]) -> str:
     return ", ".join(f"{name}={_shown(value)}" for name, value in targets.items())
 
 
-def _legacy_label() -> str:
-    """The label in a checkpoint of 0.4.0, which lacks the variables that an inlined comprehension has or hides."""
+def _legacy_labels(saved: Site) -> list[str]:
+    """The labels that earlier releases would have given this site.
+
+    Up to 0.6.0 they lack the frames of an installed project, and in 0.4.0 what an inlined comprehension has or hides.
+    """
+    frames = script_frames()
+    seen = [each for each in frames if module_of(each) == "__main__" or not is_installed(each.f_globals)]
+    frames = seen if len(saved.calls) == len(seen) else frames
+    return [_label_of(frames, inlined=each) for each in (True, False)]
+
+
+def _label_of(frames: list[FrameType], *, inlined: bool) -> str:
     found: dict[str, Any] = {}
-    for frame in script_frames():
-        names = [each for each in targets_at(frame.f_code, frame.f_lasti, inlined=False) if each in frame.f_locals]
+    for frame in frames:
+        names = [each for each in targets_at(frame.f_code, frame.f_lasti, inlined=inlined) if each in frame.f_locals]
         found = read(frame, names) | found
     return _label(found)
 
