@@ -44,6 +44,11 @@ class InferredContents(Contents):
         roots["sampler"] = parts.samplers[0]
         self._attributes = watch_without_models(roots, left_alone, lambda *_: None)
 
+    @staticmethod
+    def counted_within(parts: Anatomy) -> dict[str, object]:
+        """Return none: their counters are watched with all else that the loader reaches."""
+        return {}
+
     def state_dict(self) -> dict[str, Any]:
         """Return what has changed since this was made."""
         return self._attributes.state_dict()

@@ -27,8 +27,27 @@ from coxless.inference.script.restored import Restored
 from coxless.inference.variables.attributes import Attributes
 from coxless.inference.variables.carried import Carried
 from coxless.inference.variables.uncarried import Uncarried
-from coxless.tracking.extensions.layer import Layer, Training
+from coxless.tracking.extensions.layer import InitialNumbers, Layer, Training
+from coxless.tracking.extensions.variables import NamedNumbers
 from coxless.tracking.parts.part import LoopStart, Part
+
+
+class _WithNumbers(Carried):
+    """A loop's variables, with the `NamedNumbers` if it is an outermost one."""
+
+    numbers: NamedNumbers | None = None
+
+    @override
+    def state_dict(self) -> dict[str, Any]:
+        with self._around():
+            numbers = self.numbers.state_dict() if self.numbers else {}
+        return numbers | super().state_dict()
+
+    @override
+    def load_state_dict(self, tree: Mapping[str, Any], *, only_carried: bool = False) -> None:
+        super().load_state_dict(tree, only_carried=only_carried)
+        if self.numbers:
+            self.numbers.load_state_dict(tree)
 
 
 class Search(Layer):
@@ -45,7 +64,8 @@ class Search(Layer):
     ) -> LoopStart:
         others, undone = self._saved_otherwise(left_alone), self.training.signals.undone
         roots = self._roots() | (task_numbers() if self.restores_variables else {})
-        carried = Carried(frame, left_alone=others, warn=warn, roots=roots, alone=False, around=undone)
+        carried = _WithNumbers(frame, left_alone=others, warn=warn, roots=roots, alone=False, around=undone)
+        carried.numbers = None if place[0] else NamedNumbers(self.training.values)
         read = partial(_constants, frame, carried.objects, others, self.training.client.began)
         return LoopStart(*place, carried, frame, read)
 
@@ -103,6 +123,7 @@ class Inference(Search):
             Inputs(tensors),
             self._variables,
             *tracked,
+            InitialNumbers(self.training.values),
             RestoredPart(self.restored, warn),
             self._in_place,
             Bars(),

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from coxless.tracking.loading.anatomy import Anatomy, datasets_within
+from coxless.tracking.loading.anatomy import Anatomy, datasets_within, loaders_within
 from coxless.tracking.loading.sources import State, differing, is_counter, numbers_of, set_numbers
 
 
@@ -12,6 +12,11 @@ class Contents:
 
     def __init__(self, parts: Anatomy, left_alone: list[object]) -> None:
         """left_alone: what the cursor restores."""
+
+    @staticmethod
+    def counted_within(parts: Anatomy) -> dict[str, object]:
+        """Return the loaders and samplers in a wrapper or a stream whose counters the cursor has to save too."""
+        return loaders_within(parts)
 
     def state_dict(self) -> State | None:
         """Return what has changed since this was made."""

@@ -47,7 +47,7 @@ class Layer:
 
     def parts(self, edits: Part, tracked: list[Part]) -> list[Part]:
         """Return these parts of the engine with the layer's own, in the order in which they pass each phase."""
-        return [edits, *tracked, _InitialNumbers(self.training.values)]
+        return [edits, *tracked, InitialNumbers(self.training.values)]
 
     def watch_loop(
         self, frame: FrameType, place: tuple[int, str], left_alone: list[object], warn: Callable[..., None]
@@ -81,7 +81,7 @@ class Layer:
         return []
 
 
-class _InitialNumbers(Part):
+class InitialNumbers(Part):
     """Keeps the named numbers at their initial values until the loops begin, if the outermost loop is a pass.
 
     No tracked loop counts the epochs then, and `while state.step < n` has to lead back to that pass.

@@ -67,7 +67,7 @@ class NamedNumbers(Variables):
 
     def load_state_dict(self, tree: Mapping[str, Any], *, only_carried: bool = False) -> None:
         """Undo `state_dict`."""
-        vars(self._values).update(tree["numbers"])
+        vars(self._values).update(tree.get("numbers", {}))  # up to 0.6.0 inferred state has none
 
 
 class HandlerWrites:

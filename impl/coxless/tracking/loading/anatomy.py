@@ -243,6 +243,16 @@ def datasets_within(dataset: object) -> dict[str, object]:
     return found
 
 
+def loaders_within(parts: Anatomy) -> dict[str, object]:
+    """Return the loaders, samplers and streams that an unknown wrapper or a stream holds, by names without a dot."""
+    held = reached({"within": parts.loader}) if parts.base is None or parts.stream else {}
+    return {
+        path.replace(".", "/"): each
+        for path, each in held.items()
+        if each is not parts.loader and (is_loader(each) or hasattr(type(each), "set_epoch"))
+    }
+
+
 def _chain(sampler: object) -> list[Any]:
     chain = [sampler]
     while (name := inner_sampler(chain[-1])) and len(chain) < _DEEPEST:

@@ -74,8 +74,14 @@ class Cursor:
         self._counters |= {f"stream{number}": each for number, each in enumerate(streams) if each is not parts.dataset}
         if parts.base is not None and parts.base is not loader:
             self._counters["loader"] = loader
+        within = extended(Contents).counted_within(parts)
+        known = set(map(id, self._counters.values()))
+        within = {name: each for name, each in within.items() if id(each) not in known}
+        self._counters |= within
         self._first_numbers = numbers_of(self._counters)
         self._moved = {path for path in self._first_numbers if path.endswith(("epoch", ".iteration"))}
+        self._optional = self._moved.intersection(numbers_of(within))
+        """Checkpoints up to 0.6.0 lack these counters, so they stay as the script's `set_epoch` has left them."""
         self._layout = self._own_layout = layout_of(parts.samplers, size) | {"full": size == full_size}
         self._resplit: Resplit | None = None
         self.weighted = False
@@ -404,7 +410,7 @@ class Cursor:
         self._find_generators()
         self._own.set(generators)
         self._moved |= values["numbers"].keys()
-        unmoved = {path: value for path, value in self._first_numbers.items() if path in self._moved}
+        unmoved = {path: value for path, value in self._first_numbers.items() if path in self._moved - self._optional}
         set_numbers(self._counters, unmoved | values["numbers"])
 
     def _numbers(self) -> State:

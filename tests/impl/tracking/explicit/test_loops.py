@@ -5,7 +5,7 @@ import io
 import pytest
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
-from torch.utils.data import DataLoader, IterableDataset, default_collate
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, default_collate
 from tqdm import tqdm
 
 import coxless
@@ -146,7 +146,10 @@ def test_a_fault_at_each_place_changes_no_bit(script, every, warned, caplog):
     assert warned() == []
 
 
-def test_a_while_statement_on_named_numbers_leads_back_to_its_pass():
+@pytest.mark.parametrize("mode", ["explicit", pytest.param("inferred", marks=pytest.mark.slow)])
+def test_a_while_statement_on_named_numbers_leads_back_to_its_pass(mode, monkeypatch):
+    monkeypatch.setenv("COXLESS_STATE", mode)
+
     def script(track, fault):
         model, optimizer, loader = parts()
         state = track(model, optimizer, loader, step=0, epoch=0)
@@ -159,6 +162,50 @@ def test_a_while_statement_on_named_numbers_leads_back_to_its_pass():
             state.epoch += 1
         fault("end")
         return outcome(model, epochs=state.epoch)
+
+    assert disturbed(script) == script(untracked, calm)
+
+
+class CountingEpochs(DataLoader):
+    """Counts its epochs itself, as the loaders of Accelerate do."""
+
+    iteration = 0
+
+    def __iter__(self):
+        self.sampler.set_epoch(self.iteration)
+        yield from super().__iter__()
+        self.iteration += 1
+
+
+class Forwarding:
+    def __init__(self, inner):
+        self.inner = inner
+
+    def __iter__(self):
+        yield from self.inner
+
+
+class AsStream(Forwarding, IterableDataset):
+    pass
+
+
+@pytest.mark.long_after_first
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "wrap",
+    [Forwarding, lambda it: Forwarding(Forwarding(it)), AsStream, lambda it: DataLoader(AsStream(it), batch_size=None)],
+)
+def test_a_loader_within_a_wrapper_keeps_its_epoch(wrap):
+    def script(track, fault):
+        model, optimizer, _ = parts()
+        loader = wrap(CountingEpochs(samples(), 8, sampler=DistributedSampler(samples(), 1, 0)))
+        state = track(model, optimizer, loader)
+        for epoch in state.range(3):
+            for number, batch in state.enumerate(loader):
+                update(model, optimizer, batch)
+                if (epoch, number) in ((1, 1), (2, 0)):
+                    fault(epoch)
+        return outcome(model)
 
     assert disturbed(script) == script(untracked, calm)
 
