@@ -127,6 +127,8 @@ class Entry:
         else:
             self._end()
         self._vote()
+        if not self._is_replayed:
+            self.session.save_last_weights()
         self._barrier("end", self._groups.longest_timeout)
 
     def _end(self) -> None:

@@ -42,6 +42,14 @@ class Record(NamedTuple):
     """See `Frozen.changing`."""
     is_explicit: bool = False
     """Whether it was written under `--state explicit`."""
+    resume_step: int | None = None
+    """Set if the script has ended between two boundaries. The exported weights are then its last ones, and all other
+    state is that of the savepoint of this earlier step."""
+
+    @property
+    def has_only_weights(self) -> bool:
+        """Whether the script has ended before its first savepoint, so that a resume has nothing to restore."""
+        return self.resume_step is not None and self.training is None
 
     @classmethod
     def of(cls, slot: Reader) -> Self:

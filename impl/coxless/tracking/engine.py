@@ -299,6 +299,18 @@ class SlotEngine:
         if self._things.optimizers:
             checks.look_for_nan(self._tensors.parameters, self._warn)
 
+    def save_last_weights(self) -> None:
+        """The script has ended: give the last checkpoint its weights, wherever it has left its loops."""
+        client, stepped = self._client, self.gradients.steps != self._steps
+        if not client.checkpoint or client.replays or not (self.count or stepped):
+            return
+        with self._signals.uninterrupted(), observing("put the last weights into the checkpoint"):
+            if not self._things.adapters or self._things.adapters.can_save():
+                self._tensors.find()
+                state = trees.Flattened(self._tensors.state_dict())
+                weights = {key: each for key, each in self._tensors.weights().items() if state.name_of(each)}
+                client.save_last_weights(weights, stepped=stepped)
+
     # --- Restoring
 
     def _restoring(self) -> AbstractContextManager[None]:

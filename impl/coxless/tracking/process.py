@@ -30,10 +30,9 @@ _LONGEST_MESSAGE = 300
 class Process:
     """Its handlers stay until the process ends. In a fork they do nothing."""
 
-    def __init__(self, client: Client) -> None:
-        self._client, self._pid = client, os.getpid()
-        self.at_exit: list[Callable[[], object]] = []
-        """Called when the script has ended. A CoxlessError from one of them makes the start a failure."""
+    def __init__(self, client: Client, check: Callable[[], None], save: Callable[[], None]) -> None:
+        """check, save: are called at the script's end, `save` only without an error. A CoxlessError fails the start."""
+        self._client, self._pid, self._check, self._save = client, os.getpid(), check, save
         self._has_raised, self._callers = False, extended(Callers)()
         self._outermost = [*frames.stack()][-1] if threading.current_thread() is threading.main_thread() else None
         self._print, sys.excepthook = sys.excepthook, self._uncaught
@@ -62,10 +61,13 @@ class Process:
     def _exit(self) -> None:
         if os.getpid() != self._pid:
             return
-        self._client.row[RELEASED] = 1  # multiprocessing is about to end the loaders' workers
         try:
-            for each in self.at_exit:
-                each()
+            try:
+                self._check()
+                if not self._has_raised:  # Python tells no handler of `atexit` the code of a `sys.exit`
+                    self._save()
+            finally:
+                self._client.row[RELEASED] = 1  # multiprocessing is about to end the loaders' workers
             if not self._has_raised and self._outermost and self._callers.has_returned(self._outermost):
                 self._client.call(Finished())
         except CoxlessError as error:

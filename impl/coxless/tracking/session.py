@@ -66,6 +66,8 @@ class Session:
         self.at_attach: Callable[[], object] = lambda: None
         self.mark: Callable[[], None] | None = None
         """What `coxless.savepoint` does."""
+        self.save_last_weights: Callable[[], None] = lambda: None
+        """Called when the script or the elastic function has ended without an error."""
         self.trainings: list[str] = []
         """The addresses of those that have begun."""
         self._function = function or 0  # so the decorator can be added before a resume
@@ -126,6 +128,7 @@ class Session:
     def _end_training(self, *, completed: bool) -> None:
         self.before_return.clear()
         self.mark, self.is_running, self._has_begun = None, lambda: False, False
+        self.save_last_weights = lambda: None
         while self.at_exit:
             self.at_exit.pop()(completed)
 
@@ -216,7 +219,7 @@ def attach(owner: str) -> Session | None:
             return None
         be_represented()
         _current.append(new := Session(client))
-        Process(client).at_exit = [new.check_end]
+        Process(client, new.check_end, lambda: new.save_last_weights())
     if (session := _current[0]) is None:
         return None
     session.claim(owner)

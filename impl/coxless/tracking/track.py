@@ -61,6 +61,12 @@ def track(*things: Any, **named: Any) -> State:
                 "do not fit into memory has skipped them all: forbid fewer ranks with --min-ranks"
             )
 
+    def save_last_weights() -> None:
+        if loops.stack:  # on this rank the script still holds their iterators
+            loops.end(loops.stack[0], exhausted=False)
+        engine.save_last_weights()
+
+    session.save_last_weights = save_last_weights
     session.before_return += [link.cut, loops.check_return, check_progress]
     session.at_exit.append(close)
     session.is_running = lambda: bool(loops.stack) or not (loops.has_begun or loops.is_marked)

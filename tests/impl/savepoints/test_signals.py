@@ -21,7 +21,7 @@ def test_what_the_scripts_handler_assigns_is_not_resumed(flag, tmp_path, caplog)
     settings = {"checkpoint": tmp_path / "saved", "FLAG": flag}
     first = Job("handlers.py", 1, tmp_path, every=3, SIGUSR1=1, **settings).run()
     assert (first.code, first.steps()[-1]) == (0, 20), first.errors
-    assert "the last savepoint is that of step 18" in caplog.text and "a break does not" in caplog.text
+    assert max((tmp_path / "saved").glob("savepoint-*")).name == "savepoint-000000020"
     second = Job("handlers.py", 1, tmp_path, **settings).run()
     assert (second.code, second.results, second.errors) == (0, unmodified("handlers.py", 1), "")
     assert second.steps()[0] > 12

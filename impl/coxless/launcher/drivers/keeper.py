@@ -33,10 +33,7 @@ _TOO_LATE = (
 _HOW_TO_SEED = "Or let 'coxless run' start the script itself, or give it --savepoints and keep its PYTHONPATH"
 _STOPPING = calls.Unparked(over="the job is being stopped")
 _LEFT = Raised("CoxlessError", "it has left its elastic function", "a call of its launcher", "", in_collective=False)
-_NO_FINAL_ONE = (
-    "only a state.range() that runs out ends with one, and a break does not. So no checkpoint has the final weights: "
-    "let the script save them"
-)
+_NO_FINAL_ONE = "no checkpoint has the last weights. Let the script save them"
 
 
 class Keeper:
@@ -257,7 +254,7 @@ class Keeper:
             text = "this machine has written its part of step %d. If another has not, a job goes on from step %d"
             logger.warning(text, written, committed)
         elif steps > committed:
-            why = f"a later one has failed ({history.refusal}), and " * bool(history.refusal) + _NO_FINAL_ONE
+            why = f"a later one has failed ({history.refusal}), so " * bool(history.refusal) + _NO_FINAL_ONE
             logger.warning(
                 "the ranks have come to step %d, and %s: %s",
                 steps,

@@ -28,6 +28,7 @@ from coxless.savepoints.messages import BOUNDARY, DUE, IN_LOOP, PRIVATE, READY, 
 from coxless.savepoints.slots import IndexEncoder, Reader
 from coxless.savepoints.trainings import Earlier, Record, within
 from coxless.tracking.client import devices
+from coxless.tracking.client.last_weights import LastWeights
 from coxless.tracking.client.resumed import resumed
 from coxless.tracking.client.sampler import SAMPLING, Sampler
 from coxless.tracking.client.writer import WORTH_SHARING, Layout, Mapped, Replicated, checksums
@@ -116,6 +117,8 @@ class Client:
         self.is_over = False
         """For `Record.is_over`."""
         self.earlier, self._first_tick = Earlier(self.rank, self.size), 0
+        self._weights_step = -1
+        """That of the last weights in the checkpoint. A savepoint of a step up to this one would count as older."""
         self._drills_at = self.step + _DRILL if welcome.drills and not self.restarted else -1
         self.checkpoint: str = welcome.checkpoint
         """The job's checkpoint folder, or ""."""
@@ -174,6 +177,7 @@ class Client:
         if not self.rank and (failure := self.call(calls.RollBack(argument)).failure):
             raise CoxlessError(f"{argument} asks for a rollback, but the job's checkpoints cannot be kept: {failure}")
         self.discard()
+        self.step = max(self.step, self._weights_step)
         self.earlier.drop([self.training or ""])
         self._first_tick = self.tick + 1
 
@@ -183,6 +187,11 @@ class Client:
             self._sampler = self._sampler or Sampler(self.row, *self.exchange(calls.Watch())[1])
             self._sampler.follow()
         record = self.record
+        if record.has_only_weights:
+            self.discard()
+        if record.resume_step is not None and self._weights_step < 0 and (self._latest or record.has_only_weights):
+            self._weights_step = self.step
+            self.step = self.row[STEP] = record.resume_step
         self._frozen = Frozen(record.changing if self._latest else ())
         if self.training is not None and self.training not in self.earlier.sizes:
             last = self.call(calls.GetLast()).saved
@@ -239,6 +248,7 @@ class Client:
         row[IN_LOOP] = 1
         wanted = wanted or (stepped and (self.step % self._every == 0 or (self.step == 1 and self._saves_first_step)))
         wanted = wanted or (stepped and (self.step == self._drills_at or self.step % self._keep_every == 0))
+        unfit = unfit or (self.step <= self._weights_step and not final)
         if (wanted or self.tick >= row[DUE]) and not unfit:
             return self._ask(wanted=wanted, final=final) or self._has_to_prepare()
         if self._is_new:
@@ -263,7 +273,7 @@ class Client:
             self._grant = None
             return False
         self._began, self._is_final = time.perf_counter(), final
-        answer = self.call(calls.Ask(self.tick, self.step, self._plan, wanted, final))
+        answer = self.call(calls.Ask(self.tick, max(self.step, self._weights_step), self._plan, wanted, final))
         self._began += answer.waited
         self._learn(answer.owners)
         self._grant = None if answer.slot is None else answer
@@ -321,6 +331,33 @@ class Client:
             )
             self._toucher.start()
         return [each for name, each in flat.tensors.items() if self._owners.get(name) == PRIVATE]
+
+    def save_last_weights(self, weights: Mapping[str, Tensor], *, stepped: bool) -> None:
+        """The script has ended: write a savepoint with these weights, unless its loop has ended with one.
+
+        stepped: there was a step since the last boundary.
+        """
+        saved = self.call(calls.GetLast()).saved
+        last = resumed(self.exchange, saved) if saved else ()
+        if len(last) != self.size and (last or self.released):  # this rank has no slot in what a resume needs
+            return
+        record = Record.of(last[self.rank]) if last else Record(self.record.name, is_explicit=self.is_explicit)
+        if saved and record.is_over and saved.tick == self.row[BOUNDARY] and not stepped:
+            return
+        if record.resume_step is None:
+            record = record._replace(resume_step=saved.step if saved else 0)
+        contents = LastWeights(weights, last, self.rank, record._replace(is_final=True), under=SHARED)
+        self.loop_ended(outermost=True)
+        self.step, self.tick = self.step + stepped, self.tick + 1
+        self.row[STEP], self.row[TICK], self.row[BOUNDARY] = self.step, self.tick, self.tick
+        if not saved or saved.tick < self._first_tick:  # the copy is no savepoint of the present training either
+            self._first_tick = self.tick + 1
+        self._devices = [*dict.fromkeys(each.device for each in weights.values() if not each.is_cpu)]
+        if self._ask(wanted=True, final=True) and self._grant is not None:
+            digests = self._survey(contents.tree, {}, {})
+            layout = Layout(contents.tree, contents.names, self.rank, self._owners, kept=contents.kept)
+            self._write(self._grant, layout, digests, ["end", saved and saved.number])
+            self._grant = None
 
     def _write(self, grant: calls.Grant, layout: Layout, digests: Mapping[str, str], place: object) -> None:
         assert grant.slot is not None

@@ -31,6 +31,21 @@ class Replicated(NamedTuple):
     parameters: Sequence[Tensor]
 
 
+class Kept(NamedTuple):
+    """Tensors of an earlier savepoint that a new one holds too, with the same names, owners and offsets."""
+
+    stored: Mapping[str, Stored]
+    tensors: Mapping[str, Tensor]
+    """Views of those whose bytes this rank has."""
+    base: Base | None
+
+    @property
+    def end(self) -> int:
+        """The offset from which the slot is free."""
+        own = (each for each in self.stored.values() if not each.in_base)
+        return max([slots.DATA, *(each.offset + slots.aligned(each.nbytes) for each in own if each.offset is not None)])
+
+
 class Layout:
     """Where the tensors of a savepoint go."""
 
@@ -43,25 +58,27 @@ class Layout:
         models: Sequence[Replicated] = (),
         frozen: Mapping[str, str] = {},
         encoder: IndexEncoder | None = None,
+        kept: Kept | None = None,
     ) -> None:
         """owners: by name, the rank that copies a tensor which several have. frozen: checksums of those for bases."""
-        self._tensors, self._rank = tree.tensors, rank
-        self._stored: dict[str, Stored] = {}
+        kept = kept or Kept({}, {}, None)
+        self._tensors, self._rank = {**kept.tensors, **tree.tensors}, rank
+        self._stored = dict(kept.stored)
         self._shared = {name for name in tree.tensors if owners.get(name, PRIVATE) != PRIVATE}
         self._models = [(ranks, list(filter(None, map(tree.name_of, parameters)))) for ranks, parameters in models]
         self._digests: dict[str, str] = {}
-        ends = [slots.DATA, slots.BASE]
+        ends = [kept.end, slots.BASE]
         for name, tensor in tree.tensors.items():
             owner, area = owners[name] if name in self._shared else rank, name in frozen
             self._stored[name] = stored = trees.described(name, tensor, owner, ends[area] if owner == rank else None)
             if owner == rank:
                 ends[area] += slots.aligned(stored.nbytes)
         self._end = ends[0]
-        self.in_base = [
-            (each, tree.tensors[name]) for name, each in self._stored.items() if name in frozen and each.in_base
-        ]
-        key = xxhash.xxh3_128_hexdigest(repr([(each.name, frozen[each.name]) for each, _ in self.in_base]).encode())
-        self.base = Base(key, ends[1] - slots.BASE) if self.in_base else None
+        self.in_base = [(each, self._tensors[name]) for name, each in self._stored.items() if each.in_base]
+        self.base = kept.base
+        if self.in_base and self.base is None:
+            key = xxhash.xxh3_128_hexdigest(repr([(each.name, frozen[each.name]) for each, _ in self.in_base]).encode())
+            self.base = Base(key, ends[1] - slots.BASE)
         self._index = (encoder or IndexEncoder()).encode(Index(tree.text, self._stored, weights))
         self.size = self._end + len(self._index)
         """The bytes that the slot needs."""

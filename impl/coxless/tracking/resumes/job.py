@@ -46,7 +46,8 @@ def job_info() -> JobInfo:
 
 
 def _of(client: Client) -> JobInfo:
-    return JobInfo(client.record.name, client.restarted or client.resumes, client.resumes)
+    resuming = client.resumes and not client.record.has_only_weights
+    return JobInfo(client.record.name, client.restarted or client.resumes, resuming)
 
 
 _own_name = functools.cache(new_name)
