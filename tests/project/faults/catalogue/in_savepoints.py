@@ -27,6 +27,7 @@ ADAPTERS = "impl/adapters/test_interface.py::"
 GENERATORS = "impl/inference/test_generators.py::"
 CARRIED = "impl/inference/variables/test_carried.py::"
 TRAININGS = "impl/tracking/resumes/test_trainings.py::"
+LAST_WEIGHTS = "impl/tracking/resumes/test_last_weights.py::"
 TRANSFORMERS = "impl/integrations/test_transformers.py::"
 LIGHTNING = "impl/integrations/test_lightning.py::"
 
@@ -270,4 +271,24 @@ FAULTS: tuple[Fault, ...] = (
         "not same_trees(read_state(each), saved[name])", "False",
         "a resume is called exact although an adapter has lost state",
         (f"{ADAPTERS}test_the_check_of_a_resume_names_what_an_adapter_has_lost",)),
+    Fault("tracking.client.client:Client.begin_training",
+        "self.step = self.row[STEP] = record.resume_step", "pass",
+        "the steps that a job repeats after a `break` are counted twice",
+        (f"{LAST_WEIGHTS}test_a_later_launch_goes_on_from_the_savepoint_before_the_last_weights",)),
+    Fault("tracking.client.client:Client.begin_training",
+        "if record.has_only_weights:\n    self.discard()", "pass",
+        "a job that has ended before its first savepoint cannot be launched again",
+        (f"{LAST_WEIGHTS}test_a_script_that_ends_before_its_first_savepoint_has_its_weights_saved_and_begins_anew",)),
+    Fault("_internal.introspection.libraries:is_script",
+        "package in started_packages()", "False",
+        "an installed project loses variables of its modules, and resumes one training from another",
+        ("impl/tracking/resumes/test_installed.py::test_only_the_started_distribution_is_the_script",)),
+    Fault("tracking.loading.cursor:Cursor.__init__",
+        "self._counters |= within", "pass",
+        "with explicit state, a loader within a wrapper shuffles as in its first epoch after a resume",
+        ("impl/tracking/explicit/test_loops.py::test_a_loader_within_a_wrapper_keeps_its_epoch",)),
+    Fault("inference.layer:Inference.parts",
+        "InitialNumbers(self.training.values)", "Part()",
+        "`while state.step < n` skips the interrupted pass",
+        ("impl/tracking/explicit/test_loops.py::test_a_while_statement_on_named_numbers_leads_back_to_its_pass",)),
 )
