@@ -2,8 +2,8 @@
 
 Start with `conformance`, which drives the library along a run of a model. A user's tests do that with `Library`.
 `validate` asks the model whether it allows a recorded run. `store_check` checks whether the store kept its contract.
-`simulation` runs the whole library on a simulated clock and network. `translation.py` translates between the
-model's values and the store's text.
+`simulation` runs the whole library on a simulated clock and network, and with `check_code` a user's own code.
+`translation.py` translates between the model's values and the store's text.
 """
 
 from importlib import import_module
@@ -13,16 +13,26 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from coxless_traces.conformance.library import Library
+    from coxless_traces.simulation.own_code.program import UncheckableCodeError
+    from coxless_traces.simulation.own_code.properties import History
+    from coxless_traces.simulation.own_code.search import CodeFailure, check_code
 else:
+    _HOMES = {
+        "Library": "conformance.library",
+        "UncheckableCodeError": "simulation.own_code.program",
+        "History": "simulation.own_code.properties",
+        "CodeFailure": "simulation.own_code.search",
+        "check_code": "simulation.own_code.search",
+    }
 
     def __getattr__(name: str) -> object:
-        # At first use, because it imports torch.
-        if name != "Library":
+        # At first use, because they import torch.
+        if name not in _HOMES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return import_module(f"{__name__}.conformance.library").Library
+        return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
 
 
-__all__ = ["Library"]
+__all__ = ["CodeFailure", "History", "Library", "UncheckableCodeError", "check_code"]
 
 # Deprecated modules of this package. Not by an import: every run of pytest loads this file, with the plug-in.
 if (_deprecated := find_spec("coxless_deprecated")) and _deprecated.origin:

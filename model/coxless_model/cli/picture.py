@@ -7,10 +7,12 @@ import click
 
 from coxless_model.cli.next_commands import next_commands, quoted
 from coxless_model.cli.trace_files import WrongInput, opened_to_show
+from coxless_model.pictures.code_scene import code_scene
 from coxless_model.pictures.mermaid import mermaid
 from coxless_model.pictures.page import page
 from coxless_model.pictures.scene import Scene, scene
 from coxless_model.pictures.svg import svg
+from coxless_model.runs import code_trace
 
 FORMATS: Mapping[str, Callable[[Scene], str]] = {
     ".svg": lambda what: svg(what, heading=True),
@@ -38,6 +40,10 @@ def picture(file: str, output: Path) -> None:
     Exit code: 0 done, 2 wrong usage, or a file that is no run of the model.
     """
     draw = format_of(output)
+    if own := opened_code_trace(file):
+        save(draw(code_scene(own)), output)
+        click.echo(f"{'Picture:':12} {quoted(str(output))}")
+        return
     trace = opened_to_show(file)
     try:
         drawn = draw(scene(trace.file))
@@ -47,6 +53,14 @@ def picture(file: str, output: Path) -> None:
     click.echo(f"{'Picture:':12} {quoted(str(output))}")
     for line in next_commands(trace.source, trace.system, after="picture"):
         click.echo(line)
+
+
+def opened_code_trace(given: str) -> code_trace.CodeTrace | None:
+    """The trace in this file, if `coxless hypothesis --code` has saved it. Raises WrongInput."""
+    try:
+        return code_trace.read(given)
+    except ValueError as error:
+        raise WrongInput(str(error)) from None
 
 
 def format_of(output: Path) -> Callable[[Scene], str]:

@@ -1,0 +1,44 @@
+"""Loops on the store barriers of torch and of nvidia-resiliency-ext, which are used as they are.
+
+coxless hypothesis --code examples/own_code/barriers.py:torch_barrier --ranks 3
+"""
+
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from importlib import import_module
+
+from torch.distributed import Store
+from torch.distributed.elastic.utils.store import barrier, synchronize
+
+TIMEOUT = timedelta(minutes=5)
+
+
+def loop(store: Store, meet: Callable[[int], object]) -> Iterator[int]:
+    """Meet under a new name in each iteration. A restarted rank reads the number, and meets the others there."""
+    iteration = store.add("iteration", 0)
+    while True:
+        meet(iteration)
+        iteration = int(store.compare_set("iteration", str(iteration), str(iteration + 1)))
+        yield iteration
+
+
+def torch_barrier(store: Store, rank: int, world_size: int) -> Iterator[int]:
+    return loop(store, lambda iteration: barrier(store, world_size, f"{iteration}"))
+
+
+def torch_synchronize(store: Store, rank: int, world_size: int) -> Iterator[int]:
+    return loop(store, lambda iteration: synchronize(store, b"", rank, world_size, f"{iteration}/"))
+
+
+def nvidia_store(iteration: int, store: Store) -> Store:
+    return import_module("nvidia_resiliency_ext.inprocess.store").PrefixStore(iteration, store)
+
+
+def nvidia_barrier(store: Store, rank: int, world_size: int) -> Iterator[int]:
+    arguments = {"ranks": [rank], "rendezvous_count": world_size, "timeout": TIMEOUT}
+    return loop(store, lambda iteration: nvidia_store(iteration, store).completion_barrier(**arguments))
+
+
+def nvidia_reentrant_barrier(store: Store, rank: int, world_size: int) -> Iterator[int]:
+    arguments = {"ranks": [rank], "rendezvous_count": world_size, "timeout": TIMEOUT}
+    return loop(store, lambda iteration: nvidia_store(iteration, store).iteration_barrier(**arguments))

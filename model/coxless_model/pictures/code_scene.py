@@ -1,0 +1,31 @@
+"""What there is to draw of the trace of a user's own code."""
+
+from coxless_model.narration.step import Step, around_hub
+from coxless_model.pictures.scene import Broken, Scene
+from coxless_model.runs.code_trace import CALLS, CodeTrace, Event
+from coxless_model.runs.files import printable
+
+
+def code_scene(trace: CodeTrace) -> Scene:
+    """A lane for each rank. Each step names its line of the code."""
+    order, lanes, store = around_hub(trace.ranks, "rank", "store")
+    steps = tuple(_step(order.index(each.rank), each, remark) for each, remark in trace.shown())
+    name, wrong = printable(trace.broken), printable(trace.wrong)
+    broken = Broken(len(steps), f"The property '{name}'", wrong, "")
+    title, story = printable(f"{trace.code.rpartition('/')[2]} fails"), f"{wrong[:1].upper()}{wrong[1:]}."
+    return Scene(title, story, "", lanes, store, steps, broken, None)
+
+
+def _step(lane: int, event: Event, remark: str) -> Step:
+    line, is_call = event.where.partition(" in ")[0], event.kind in CALLS
+    said = printable(" ".join(filter(None, (line and f"{line}:", event.said, remark and f"({remark})"))))
+    return Step(
+        lane,
+        said.replace("(", "( ", 1) if any(len(word) > 26 for word in said.split()) else said,  # a place to wrap
+        printable(event.answer),
+        sent=event.kind in ("call", "blocks"),
+        answered=is_call and event.kind != "blocks" and bool(event.answer),
+        ends=event.kind in ("crash", "ends"),
+        begins=event.kind == "restart",
+        usual=event.kind == "enters",
+    )

@@ -1,0 +1,132 @@
+"""The trace of a user's own code: its file, and its steps in words. It is data, and reading it runs nothing."""
+
+import json
+import os
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from coxless_model.runs import files
+
+FORMAT = "coxless code trace 1"
+CALLS = ("call", "blocks", "wakes", "timeout")
+"""The kinds of events at the store: a call with its reply, one that has to wait, and the two ends of such a wait."""
+
+
+class Fault(NamedTuple):
+    """What happens to a rank before one of its store calls."""
+
+    rank: int
+    call: int
+    """Counts from 0, across restarts. Further rounds of a polling loop do not count."""
+    kind: str
+    """A `delay` holds up the calling thread, a `pause` all threads of the process, and a `crash` ends it."""
+    milliseconds: int
+    """How long it lasts. For a crash: until the restart, if one is left."""
+
+
+class Event(NamedTuple):
+    """One step of a run. In a file, bytes are Latin-1 text."""
+
+    time: float
+    rank: int
+    kind: str
+    """One of `CALLS`, a kind of `Fault`, `busy`, `enters`, `restart` or `ends`."""
+    what: str
+    """The method of the store, or for other kinds what happens, in words."""
+    where: str = ""
+    arguments: Sequence[Any] = ()
+    reply: Any = None
+
+    @property
+    def said(self) -> str:
+        call = f"{self.what}({', '.join(map(_short, self.arguments))})"
+        return call if self.kind in CALLS else self.what
+
+    @property
+    def answer(self) -> str:
+        waits = {"blocks": "has to wait", "wakes": "the wait is over", "timeout": "times out"}
+        return waits.get(self.kind, "" if self.reply is None else _short(self.reply))
+
+
+def plain(value: Any) -> Any:
+    """The value as a file holds it."""
+    if isinstance(value, list | tuple):
+        return [plain(each) for each in value]
+    return value.decode("latin-1") if isinstance(value, bytes) else value
+
+
+def _short(value: object) -> str:
+    text = repr(plain(value))
+    return text if len(text) <= 60 else f"{text[:28]}…{text[-28:]}"
+
+
+class CodeTrace(NamedTuple):
+    """A run that fails."""
+
+    code: str
+    """FILE.py:FUNCTION. It is only ever printed."""
+    ranks: int
+    restarts: int
+    iterations: int
+    broken: str
+    """The name of the property."""
+    wrong: str
+    faults: Sequence[Fault]
+    events: Sequence[Event]
+
+    def shown(self) -> Iterator[tuple[Event, str]]:
+        """The events, each with a remark. Of a call that is repeated within an iteration, the first and last remain."""
+        entered, alike = [0] * self.ranks, defaultdict(list)
+        for index, each in enumerate(self.events):
+            entered[each.rank] += each.kind in ("enters", "restart")
+            if each.kind == "wakes" and each.what.endswith("get"):
+                continue  # its reply follows
+            call = (each.rank, entered[each.rank], each.kind, each.where, each.what, str(each.arguments[:1]))
+            alike[call if each.kind in (*CALLS, "busy") else (index,)].append(index)
+        remarks: dict[int, str] = {}
+        for same in alike.values():
+            remarks |= (
+                dict.fromkeys(same, "") if len(same) <= 3 else {same[0]: "", same[-1]: f"call {len(same)} of these"}
+            )
+        return ((self.events[index], remarks[index]) for index in sorted(remarks))
+
+    def lines(self) -> Iterator[str]:
+        """The steps as a table, and the verdict."""
+        shown = list(self.shown())
+        width = max((len(each.where) for each, _ in shown), default=0)
+        for number, (each, remark) in enumerate(shown, start=1):
+            words = each.said + (each.answer and f" → {each.answer}") + (remark and f"  ({remark})")
+            words = words if each.kind in CALLS else f"** {words}"
+            yield files.printable(f"{number:4} {each.time:8.3f} s  rank {each.rank}  {each.where:{width}}  {words}")
+        yield files.printable(f"\nThe property '{self.broken}' is violated: {self.wrong}.")
+
+    def write(self, path: Path) -> None:
+        head = json.dumps({"format": FORMAT, **self._asdict(), "events": []}).removesuffix("]}")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(head + "\n" + ",\n".join(map(json.dumps, plain(self.events))) + "\n]}\n", encoding="utf-8")
+
+
+def read(given: str) -> CodeTrace | None:
+    """The trace in this file, or None if it is none of this format. Raises ValueError for a damaged one."""
+    try:
+        text = files.read_text(Path(given)) if os.path.isfile(given) else ""
+    except files.Unreadable:
+        return None  # the reader of the other traces says why
+    if f'"{FORMAT}"' not in text:
+        return None
+    try:
+        whole = files.parse(text)
+        trace = CodeTrace(*(whole[name] for name in CodeTrace._fields))
+        faults, events = [Fault(*each) for each in trace.faults], [Event(*each) for each in trace.events]
+        typed = [(trace, (str, int, int, int, str, str))]
+        typed += [(each, (int, int, str, int)) for each in faults]  # type: ignore[misc]
+        typed += [(each, (float | int, int, str, str, str, list)) for each in events]  # type: ignore[misc]
+        if not all(all(map(isinstance, values, kinds)) for values, kinds in typed):
+            raise TypeError("a value has the wrong type")
+        if not 0 < trace.ranks <= 16 or not events or any(not 0 <= each.rank < trace.ranks for each in events):
+            raise TypeError("its events do not fit its ranks")
+    except (KeyError, TypeError, files.Unreadable) as error:
+        raise ValueError(f"{given} is a damaged trace ({error}): save it again with `coxless hypothesis`") from None
+    return trace._replace(faults=faults, events=events)

@@ -1,0 +1,3 @@
+"""A module beside `programs.py`, with state."""
+
+RANKS = []

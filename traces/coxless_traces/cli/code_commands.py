@@ -1,0 +1,76 @@
+"""What `coxless hypothesis` and `coxless replay` do with a user's own code."""
+
+import math
+import random
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from coxless_model.cli.trace_files import WrongInput
+from coxless_model.runs.code_trace import CodeTrace
+from coxless_model.runs.files import printable
+from coxless_traces.conformance.targets import Target, Torch
+
+_BOUNDS = ("ranks", "crashes", "restarts", "iterations", "max_delay", "max_examples")
+_SECONDS = 60.0
+"""The time limit, unless the command has a limit of its own."""
+
+
+def search(context: click.Context) -> int:
+    """`hypothesis --code`. Returns the exit code."""
+    options = context.params
+    for each in context.command.params:
+        given = context.get_parameter_source(each.name or "") is click.core.ParameterSource.COMMANDLINE
+        if given and each.name not in (*_BOUNDS, "code", "seconds", "seed", "output"):
+            what = each.opts[0] if isinstance(each, click.Option) else options[each.name or ""]
+            raise click.UsageError(f"--code does not go with {what}: its faults are --crashes, --restarts, --max-delay")
+    from coxless_traces.simulation.own_code import search  # it imports torch
+
+    bounds: dict[str, Any] = dict(search.check_code.__kwdefaults__ or {})
+    bounds |= {name: options[name] for name in _BOUNDS if options[name] is not None}
+    seed = random.randrange(1_000_000) if options["seed"] is None else options["seed"]
+    seconds = options["seconds"] or (math.inf if options["max_examples"] else _SECONDS)
+    bounds |= {"seed": seed, "output": options["output"], "max_seconds": seconds}
+    faults = "--crashes {crashes} --restarts {restarts} --max-delay {max_delay:g}".format(**bounds)
+    click.echo(printable(f"Checking {options['code']} with --ranks {bounds['ranks']} {faults} --seed {seed}\n"))
+    try:
+        click.echo(search.check_code(options["code"], **bounds))
+    except search.CodeFailure as failure:
+        click.echo(printable(str(failure)))
+        return 1
+    except (search.UncheckableCodeError, ValueError) as error:
+        raise WrongInput(str(error)) from None
+    except KeyboardInterrupt:
+        click.echo("interrupted", err=True)
+        return 130
+    if not bounds["crashes"]:
+        click.echo("No rank has crashed. To try that, add --crashes 1 --restarts 1")
+    return 0
+
+
+def replay(trace: CodeTrace, code: str | None, open_store: Callable[[], Target], *, quiet: bool) -> int:
+    """`replay` of such a trace. Only `code` is ever run, and not what the trace names. Returns the exit code."""
+    from coxless_traces.simulation.own_code import replay, search
+
+    try:
+        if code is not None:
+            trace = search.under_the_faults_of(trace, code)
+        store = open_store()
+        if not isinstance(store, Torch) or store.name != "tcp":
+            raise WrongInput(f"this trace is of a TCPStore, not of {store.name}: leave out --target")
+        store.clear()
+        try:
+            difference = replay.first_difference(trace, store.store)
+        finally:
+            store.clear()
+    except (search.UncheckableCodeError, ValueError) as error:
+        raise WrongInput(str(error)) from None
+    if trace.broken:
+        click.echo("\n".join(list(trace.lines())[-1 if quiet else 0 :]).lstrip("\n"))
+    else:
+        click.echo(printable(f"{code} violates no built-in property under the faults of this trace."))
+    click.echo(printable(difference or "A real TCPStore has given the same reply to each call."))
+    if code is None:
+        click.echo("No code was run. To run it under the same faults, add --code FILE.py:FUNCTION")
+    return int(difference is not None)

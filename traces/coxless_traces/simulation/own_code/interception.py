@@ -1,0 +1,237 @@
+"""Redirects the standard library to the simulation, for simulated threads only.
+
+`machine/standins.py` replaces names in coxless's own modules. A user's code may reach a clock or a lock through any
+library, so here the functions themselves are replaced. Python builds `Event`, `Timer`, `Queue` and the rest on these.
+"""
+
+import _thread
+import _threading_local
+import asyncio
+import atexit
+import concurrent.futures.thread
+import contextlib
+import ctypes
+import gc
+import importlib
+import logging
+import os
+import queue
+import random
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
+from functools import partial
+from types import MethodType, ModuleType, SimpleNamespace
+from typing import Any, NoReturn
+from unittest.mock import patch
+from weakref import WeakKeyDictionary
+
+import torch.distributed
+
+import coxless.runtime.crew  # noqa: F401  (`simulated` finds only the modules that are imported)
+from coxless.metrics.counts import COUNTS, Counts
+from coxless.runtime.launchers import meet_launcher
+from coxless.stores import blocking_calls
+from coxless.stores.watchdog import watchdog
+from coxless_traces.simulation.machine.scheduler import Task
+from coxless_traces.simulation.machine.standins import EPOCH, OfEachProcess, simulated
+from coxless_traces.simulation.machine.threads import Lock, Thread
+from coxless_traces.simulation.own_code.computer import Computer
+
+Replacement = Callable[..., Any]
+"""Gets the computer, and then the arguments of the call."""
+
+
+class Present:
+    """Stands for the computer of the latest run. To redirect anew for each run would take as long as the run."""
+
+    def __init__(self) -> None:
+        self.computer: Computer | None = None
+        self.random = random.Random()
+
+    def become(self, computer: Computer) -> None:
+        self.computer = computer
+        self.random.seed(0)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.computer, name)
+
+
+PRESENT: Any = Present()
+
+
+class Redirected:
+    """A function that stays the real one outside the simulation, also for whoever keeps it."""
+
+    def __init__(self, real: Any, instead: Replacement) -> None:
+        self.__wrapped__, self._instead, self.__name__ = real, instead, getattr(real, "__name__", "")
+
+    def __call__(self, /, *arguments: Any, **named: Any) -> Any:
+        if (computer := PRESENT.computer) and computer.current and computer.real_thread == _thread.get_ident():
+            return self._instead(computer, *arguments, **named)
+        return self.__wrapped__(*arguments, **named)
+
+    def __get__(self, instance: object, _: object = None) -> Any:
+        binds = instance is not None and hasattr(self.__wrapped__, "__get__")
+        return MethodType(self, instance) if binds else self
+
+
+@contextlib.contextmanager
+def outside(computer: Computer) -> Iterator[None]:
+    """Let a simulated thread call the real functions."""
+    task, computer.current = computer.current, None
+    try:
+        yield
+    finally:
+        computer.current = task
+
+
+def _task(computer: Computer) -> Task:
+    assert computer.current is not None
+    return computer.current
+
+
+def _thread_of(computer: Computer, task: Task) -> threading.Thread:
+    if task not in computer.threads:
+        with outside(computer):
+            computer.threads[task] = threading.Thread(name=task.name, daemon=False)
+    return computer.threads[task]
+
+
+def _start(computer: Computer, thread: Any) -> None:
+    if "_simulated" in vars(thread):
+        raise RuntimeError("threads can only be started once")
+    thread._simulated = Thread(computer, thread.run, thread.name)
+    thread._simulated.start()
+    task = computer.running().tasks[-1]
+    computer.threads[task], thread._ident = thread, task.ident
+
+
+def _join(_: Computer, thread: Any, timeout: float | None = None) -> None:
+    if "_simulated" not in vars(thread):
+        raise RuntimeError("cannot join thread before it is started")
+    thread._simulated.join(timeout)
+
+
+def _is_alive(_: Computer, thread: Any) -> bool:
+    return bool(thread._simulated.is_alive() if "_simulated" in vars(thread) else thread.name == "MainThread")
+
+
+def _numbered(init: Callable[..., None], computer: Computer, thing: Any, /, *arguments: Any, **named: Any) -> None:
+    thing._simulated_hash = computer.random.getrandbits(32)
+    init(thing, *arguments, **named)
+
+
+def _hash(thing: object) -> int:
+    return vars(thing).get("_simulated_hash") or object.__hash__(thing)
+
+
+def _import(owns: Callable[[str], bool], real: Any, computer: Computer, name: str, *more: Any) -> Any:
+    """A library is imported once, into the real process. A module of the user's belongs to the simulated one."""
+    with outside(computer):
+        if not owns(name):
+            return real(name, *more)
+    module = computer.own[computer.running()].modules[name] = real(name, *more)
+    return module
+
+
+@contextlib.contextmanager
+def _datetime_redirected() -> Iterator[None]:
+    """`datetime` is immutable, and a subclass in its place would break `pickle`. So its dictionary is edited."""
+    names, now, utcnow = gc.get_referents(vars(datetime))[0], datetime.now, datetime.utcnow
+    before = {name: names[name] for name in ("now", "utcnow")}
+    names["now"] = Redirected(now, lambda c, tz=None: datetime.fromtimestamp(EPOCH + c.clock(), tz))
+    names["utcnow"] = Redirected(utcnow, lambda _: datetime.now(UTC).replace(tzinfo=None))
+    ctypes.pythonapi.PyType_Modified(ctypes.py_object(datetime))
+    try:
+        yield
+    finally:
+        names.update(before)
+        ctypes.pythonapi.PyType_Modified(ctypes.py_object(datetime))
+
+
+@contextlib.contextmanager
+def intercepted(owns: Callable[[str], bool], refuse: Callable[[str], NoReturn]) -> Iterator[None]:
+    """Redirect during the block. `owns` tells the user's modules, and `refuse` ends the search."""
+
+    def refused(what: str) -> Replacement:
+        return lambda *_, **__: refuse(what)
+
+    def ignored(_: Computer, first: object = None, *__: object, **___: object) -> object:
+        return first
+
+    def draw(name: str, computer: Computer, /, *arguments: Any, **named: Any) -> Any:
+        return getattr(computer.own[computer.running()].random, name)(*arguments, **named)
+
+    def seed(computer: Computer, generator: random.Random, a: Any = None, version: int = 2) -> None:
+        real_seed(generator, computer.running().random.getrandbits(64) if a is None else a, version)
+
+    real_seed, bootstrap, dist = random.Random.seed, vars(importlib)["_bootstrap"], torch.distributed
+    collective = refused("makes a process group. Only the store is simulated: put a sleep in place of the collectives")
+    process = refused("starts or signals a process. Only threads are simulated: use one, or leave this out")
+    # These are also replaced in each module that has imported them by name.
+    everywhere: dict[object, Replacement] = {
+        time.sleep: lambda c, seconds: c.sleep(seconds),
+        time.time: lambda c: EPOCH + c.clock(),
+        time.time_ns: lambda c: round((EPOCH + c.clock()) * 1e9),
+        **dict.fromkeys((time.monotonic, time.perf_counter), lambda c: c.clock()),
+        **dict.fromkeys((time.monotonic_ns, time.perf_counter_ns), lambda c: round(c.clock() * 1e9)),
+        os.urandom: lambda c, size: c.running().random.randbytes(size),
+        uuid.uuid1: lambda *_, **__: uuid.uuid4(),
+        threading.current_thread: lambda c: _thread_of(c, _task(c)),
+        threading.main_thread: lambda c: _thread_of(c, c.running().tasks[0]),
+        dist.init_process_group: collective,
+    }
+    in_place: list[tuple[object, str, Replacement]] = [
+        *((threading, name, Lock) for name in ("Lock", "_allocate_lock")),
+        (threading, "RLock", lambda _: vars(threading)["_PyRLock"]()),
+        (threading, "get_ident", lambda c: _task(c).ident),
+        (threading.Thread, "start", _start),
+        (threading.Thread, "join", _join),
+        (threading.Thread, "is_alive", _is_alive),
+        *((random, name, partial(draw, name)) for name in random.__all__ if name.islower()),
+        (random.Random, "seed", seed),
+        (os, "getpid", lambda c: c.running().pid),
+        (os, "_exit", lambda _, code: sys.exit(code)),
+        (bootstrap, "_find_and_load", partial(_import, owns, bootstrap._find_and_load)),
+        (atexit, "register", ignored),
+        (logging.Logger, "addHandler", ignored),
+        (signal, "signal", lambda *_: signal.SIG_DFL),
+        *((os, name, process) for name in ("fork", "kill", "system")),
+        (subprocess.Popen, "__init__", process),
+        (dist.ProcessGroupGloo, "__init__", collective),
+        (dist.TCPStore, "__init__", refused("opens a TCPStore. Use the store that it is given, or `store.clone()`")),
+        (socket.socket, "connect", refused("opens a connection. Only the store is simulated: leave this out")),
+        (asyncio.BaseEventLoop, "run_until_complete", refused("runs asyncio. Only threads are simulated: use those")),
+    ]
+    of_coxless = [
+        (watchdog, SimpleNamespace(watch=id, forget=id)),  # this store always answers
+        (meet_launcher, bool),
+        (COUNTS, OfEachProcess(PRESENT, Counts)),
+        (blocking_calls._threads, WeakKeyDictionary()),
+    ]
+    by_id: dict[int, object] = {id(real): Redirected(real, instead) for real, instead in everywhere.items()}
+    by_id[id(queue.SimpleQueue)] = vars(queue)["_PySimpleQueue"]
+    with contextlib.ExitStack() as stack:
+        for module in [each for each in sys.modules.values() if type(each) is ModuleType]:
+            for name, value in [each for each in vars(module).items() if id(each[1]) in by_id]:
+                stack.callback(setattr, module, name, value)
+                setattr(module, name, by_id[id(value)])
+        for owner, name, instead in in_place:
+            real = vars(owner).get(name) or getattr(owner, name)
+            stack.enter_context(patch.object(owner, name, Redirected(real, instead)))
+        for kind in (threading.Thread, concurrent.futures.Future):  # pools keep them in sets, whose order must repeat
+            init = Redirected(kind.__init__, partial(_numbered, kind.__init__))
+            stack.enter_context(patch.multiple(kind, __init__=init, __hash__=_hash))
+        stack.enter_context(patch.object(threading, "local", _threading_local.local))
+        # The real exit must not join simulated threads.
+        stack.enter_context(patch.object(concurrent.futures.thread, "_threads_queues", WeakKeyDictionary()))
+        stack.enter_context(_datetime_redirected())
+        stack.enter_context(simulated(PRESENT, of_coxless))
+        yield

@@ -1,0 +1,95 @@
+"""The user's code. Each simulated process imports it anew, so that no two share a global variable."""
+
+import contextlib
+import importlib.util
+import inspect
+import sys
+from collections.abc import Callable, Container, Iterable, Iterator
+from functools import cache
+from pathlib import Path
+from types import FrameType, ModuleType
+from typing import Any
+from unittest.mock import patch
+
+Train = Callable[[Any, int, int], Any]
+
+
+class UncheckableCodeError(Exception):
+    """The code cannot be checked, so there is no verdict. The message says why, and what to change."""
+
+
+class Program:
+    """A function, its file, and the modules beside that file. Raises UncheckableCodeError."""
+
+    def __init__(self, code: str | Train) -> None:
+        self._given: Train | None = None
+        if isinstance(code, str):
+            file, _, self.function = code.rpartition(":")
+            if not file or not self.function.isidentifier():
+                raise UncheckableCodeError(f"{code!r} names no function: write FILE.py:FUNCTION")
+        else:
+            inner = inspect.unwrap(getattr(code, "func", code))
+            if not inspect.isroutine(inner) or not hasattr(inner, "__code__"):
+                raise UncheckableCodeError(f"{code!r:.80} is no function: give train(store, rank, world_size)")
+            file, self.function = inner.__code__.co_filename, inner.__name__
+            if inner.__module__ == "__main__" or inner.__globals__.get(self.function) is not code:
+                self._given = code  # a closure cannot be imported
+        self.name, self.file = f"{file}:{self.function}", Path(file).absolute()
+        self._path = file if self._given else str(self.file)
+        try:
+            self._code = None if self._given else compile(self.file.read_bytes(), self.file, "exec", dont_inherit=True)
+        except (OSError, SyntaxError, ValueError) as error:
+            raise UncheckableCodeError(f"{file} cannot be loaded: {error}") from None
+        root = next(each for each in self.file.parents if not (each / "__init__.py").exists())
+        self._module = ".".join(self.file.relative_to(root).with_suffix("").parts)
+        self._folders = [] if root.name.endswith("-packages") else [self.file.parent, root, Path.cwd()]
+        self._is_beside = cache(self._is_beside)  # type: ignore[method-assign]
+        if self._module in sys.modules and not self.owns(self._module):
+            self._module += "_checked"  # the file is named like a library
+
+    def owns(self, module: str) -> bool:
+        """Whether each process has its own copy of this module."""
+        return self._given is None and self._is_beside(module.partition(".")[0])
+
+    def _is_beside(self, top: str) -> bool:
+        if top.startswith(("coxless", "__main__")):
+            return False
+        try:
+            spec = importlib.util.find_spec(top)
+        except (ImportError, ValueError):
+            return False
+        places = () if spec is None else spec.submodule_search_locations or [spec.origin or ""]
+        return any(Path(each).is_absolute() and Path(each).parent in self._folders for each in places)
+
+    @contextlib.contextmanager
+    def importable(self) -> Iterator[None]:
+        """Put the file's folder on the path, and hide the real process's copies of the user's modules."""
+        with patch.object(sys, "path", [*map(str, self._folders), *sys.path]):
+            hidden = {name: sys.modules.pop(name) for name in [*filter(self.owns, list(sys.modules))]}
+            try:
+                yield
+            finally:
+                sys.modules.update(hidden)
+
+    def load(self, modules: dict[str, ModuleType]) -> Any:
+        """The function for a new process, whose modules these are. None if the file lacks it."""
+        if self._code is None:
+            return self._given
+        module = modules[self._module] = sys.modules[self._module] = ModuleType(self._module)
+        module.__file__, module.__package__ = str(self.file), self._module.rpartition(".")[0]
+        exec(self._code, vars(module))
+        return getattr(module, self.function, None)
+
+    def where(self, frames: Iterable[tuple[FrameType, int]], modules: Container[str], *, own_only: bool = False) -> str:
+        """The innermost line of the user's, or else of a library, among these frames from the inside out."""
+        found = None
+        for frame, line in frames:
+            name = frame.f_globals.get("__name__", "")
+            if name in modules or frame.f_code.co_filename == self._path:
+                found = frame, line
+                break
+            if found is None and not own_only and not name.startswith("coxless_traces.simulation"):
+                found = frame, line
+        if found is None:
+            return ""
+        return f"{found[0].f_code.co_filename.rpartition('/')[2]}:{found[1]} in {found[0].f_code.co_name}"
