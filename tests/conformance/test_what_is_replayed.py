@@ -13,8 +13,9 @@ NO_DECISIONS = {
     "coxless.stores.server.start_server": "starts the store of a replay",
     "coxless.stores.kinds.register": "admits the store that a replay steps",
     "coxless.training.machine.text.event_of": "reads a recording",
+    "get_global_iteration": "is a method of `Crew` for users",
 }
-"""Only tools call these, and no replay compares what they return."""
+"""Only tools or users call these, and they decide nothing."""
 parsed = cache(ast.parse)
 
 

@@ -18,6 +18,8 @@ from coxless.stores.address import redacted
 from coxless.stores.server import start_server
 
 if TYPE_CHECKING:  # torch takes seconds to import, and the commands need only the names of the targets at first
+    from torch.distributed import Store
+
     from coxless.stores.connection import Connection
 
 Perform = Callable[[Operation], object]
@@ -218,6 +220,43 @@ def target(name: str, address: str | None = None) -> Iterator[Target]:
             yield Torch(name, store, address)
     else:
         raise ValueError(f"there is no target {name!r}; there are {', '.join(NAMES)}")
+
+
+@contextlib.contextmanager
+def own_target(given: "Store | Callable[[], Store]") -> Iterator[Target]:
+    """Use a store of the caller's for the time of a `with` block, and leave it empty. One from a factory is closed.
+
+    Raises:
+        TypeError: The factory returns no store.
+        ValueError: The store is not empty.
+        CoxlessError: A crew cannot run on it, or it cannot list its keys.
+    """
+    from torch.distributed import HashStore, Store, TCPStore
+
+    from coxless.stores.connect import refuse_unfit
+    from coxless.stores.torch_stores import address, base_of, close_store
+
+    with contextlib.ExitStack() as stack:
+        store = given if isinstance(given, Store) else given()
+        if not isinstance(store, Store):
+            raise TypeError(f"the factory has to return a torch.distributed.Store, not {store!r:.60}")
+        if store is not given:
+            stack.callback(close_store, store)
+        refuse_unfit(store)
+        base = base_of(store)
+        # The name is that of the target on which `coxless replay` is to repeat a failure.
+        name = "hash" if isinstance(base, HashStore) else "etcd" if address(base).startswith("etcd") else "tcp"
+        if name == "etcd":
+            stack.enter_context(_patience_with_etcd())
+        _require_list_keys(type(base).__name__, store)
+        opened = Torch(name, store, address(store) if isinstance(store, TCPStore) else None)
+        if held := store.list_keys():
+            raise ValueError(
+                f"the {type(store).__name__} holds keys already, such as {held[0][:60]!r}, and a replay deletes all: "
+                "give an empty store, or a PrefixStore over this one"
+            )
+        yield opened
+        opened.clear()
 
 
 def _require_list_keys(name: str, store: object) -> None:

@@ -13,9 +13,9 @@ from coxless_model.checker.system import ENVIRONMENT, Action, State
 from coxless_model.spec.environment import Hardened
 from coxless_model.spec.process import Process
 from coxless_model.spec.values import Member
-from coxless_traces.conformance.protocol.driver_replica import ByDriver
+from coxless_traces.conformance.protocol.crew_replica import CrewLockstep
 from coxless_traces.conformance.protocol.edge_cover import Edge, Graph, Run, Wanted, greedy_cover
-from coxless_traces.conformance.protocol.lockstep import Difference, Lockstep, Mismatch
+from coxless_traces.conformance.protocol.lockstep import Difference, Mismatch
 from coxless_traces.conformance.protocol.mapping import variants
 from coxless_traces.conformance.targets import Target
 
@@ -140,7 +140,7 @@ def replay_fast_path(
         cover: The cover that the runs belong to.
         runs: Some of `cover.runs`, or any other runs of its graph.
         on_run: Called with the number of each run when it is done.
-        interrupting: See `ByDriver`.
+        interrupting: See `CrewLockstep`.
 
     Raises:
         Mismatch: Model and implementation differ. Or the fast path left a step to the driver that it can take, or took
@@ -151,13 +151,11 @@ def replay_fast_path(
     interrupted = False
     try:
         for number, run in enumerate(runs):
-            replicas = ByDriver((edge.action for edge in run), interrupting=interrupting)
-            lockstep = Lockstep(system, target, replicas)
+            lockstep = CrewLockstep(system, target, [edge.action for edge in run], interrupting=interrupting)
             try:
                 for edge in run:
-                    before = replicas.fast_steps
                     lockstep.step(cover.graph.unpack(edge.source), edge.action, cover.graph.unpack(edge.target))
-                    took, can = replicas.fast_steps > before, id(edge) in cover.possible
+                    took, can = lockstep.on_fast_path, id(edge) in cover.possible
                     if took != can:
                         by = ("the driver", "the fast path")
                         raise Mismatch(lockstep.steps, edge.action, [Difference("taken by", by[can], by[took])], ())

@@ -123,6 +123,14 @@ class Replica:
         self.line = target.open()
         self._run(self.generator, ConnectionBroken())
 
+    def leave(self, operation: Operation) -> None:
+        self.line.perform(operation)
+
+    @property
+    def deletions(self) -> list[str]:
+        """The keys that the process has named for deletion, and that the trace has not deleted yet."""
+        return self.state.deletions
+
     def kill(self) -> None:
         self.generator = None
         self.line.close()
@@ -162,7 +170,7 @@ class Replica:
             state.signed,
             state.full,
             tuple(sorted(state.written)),
-            tuple(sorted(set(state.deletions))),
+            tuple(sorted(set(self.deletions))),
         )
 
 
@@ -262,7 +270,7 @@ class Lockstep:
                 return []  # the replica gets the answer with its next step, below
             case "leave":
                 assert action.op is not None
-                replica.line.perform(translation.operation("leave", action.op))
+                replica.leave(translation.operation("leave", action.op))
             case "clean_up":
                 differences = self._clean_up(replica, action)
             case "fall_behind":
@@ -359,13 +367,13 @@ class Lockstep:
     def _clean_up(self, replica: Replica, action: Action) -> list[Difference]:
         assert action.op is not None
         key = translation.key(action.op[1])
-        if key not in replica.state.deletions:
-            return [Difference("the key to delete", key, replica.state.deletions)]
+        if key not in replica.deletions:
+            return [Difference("the key to delete", key, replica.deletions)]
         if "connection lost" in action.note:
-            replica.state.deletions = []
+            replica.deletions.clear()
             return []
         replica.line.perform(Delete("clean_up", key))
-        replica.state.deletions = [other for other in replica.state.deletions if other != key]
+        replica.deletions[:] = [other for other in replica.deletions if other != key]
         return []
 
     def _fall_behind(self, replica: Replica, action: Action) -> list[Difference]:
@@ -393,10 +401,13 @@ class Lockstep:
 
     # --- comparing
 
+    def _contents(self) -> dict[str, str]:
+        return self.target.contents()
+
     def _compare(self, after: State) -> list[Difference]:
         shared: Shared = after.shared
         differences = []
-        contents = self.target.contents()
+        contents = self._contents()
         self.layer.look(contents)
         wanted, found = translation.contents(shared.store), translation.normal(contents)
         if wanted != found:

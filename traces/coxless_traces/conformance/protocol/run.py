@@ -6,7 +6,8 @@ from coxless.errors import StoreUnreachableError
 from coxless_model.checker.system import State
 from coxless_model.spec.environment import Hardened
 from coxless_model.testing.run import Failure, Option, Run
-from coxless_traces.conformance.protocol.lockstep import Lockstep, Mismatch
+from coxless_traces.conformance.protocol.crew_replica import CrewLockstep
+from coxless_traces.conformance.protocol.lockstep import Mismatch
 from coxless_traces.conformance.protocol.walks import replayable
 from coxless_traces.conformance.protocol.words import differences_in_words, step_in_words
 from coxless_traces.conformance.targets import Target
@@ -20,7 +21,7 @@ class LockstepRun(Run):
 
     def __init__(self, system: Hardened, target: Target) -> None:
         super().__init__(system)
-        self._lockstep = Lockstep(system, target)
+        self._lockstep = CrewLockstep(system, target)
 
     def options(self, paid_by: Collection[str] | None = None) -> tuple[Option, ...]:
         return tuple(option for option in super().options(paid_by) if replayable(self.state, option.action))

@@ -120,7 +120,7 @@ def _left_behind(contents: dict[str, str], ranks: list[list[Any]]) -> Iterator[s
     states = [replica.state for replicas in ranks for replica in replicas]
     needed = {parse_record(contents[keys.REGISTER]).epoch, *(state.record.epoch for state in states)}
     needed |= {epoch for state in states for epoch in state.written}
-    queued = {key for state in states for key in state.deletions}
+    queued = {key for replicas in ranks for replica in replicas for key in replica.deletions}
     for key in sorted(contents):
         if key.startswith(keys.members("")) and key.removeprefix(keys.members("")) not in needed and key not in queued:
             yield f"no rank will ever delete the key {key}"

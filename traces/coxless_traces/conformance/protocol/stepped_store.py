@@ -1,124 +1,129 @@
-"""A store client whose operations wait until the replay answers them.
+"""The store client that a crew gets in a replay. It hands each call to the replay, as an operation of the protocol.
 
-The library's driver and fast path call a store and wait for its reply. With this client instead of the real one, the
-replay receives each call as an operation of the protocol, and decides when it is performed and what it returns.
+So the replay decides when a call reaches the real store, and whether its reply comes back.
 """
 
+import re
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
-from torch.distributed import DistStoreError
+from torch.distributed import DistNetworkError, DistStoreError
 
-from coxless.protocol import Operation, RankState, keys
-from coxless.protocol.operations import Add, Append, Barrier, CompareSet, Read, ReadHeartbeat, Set, Wait
-from coxless.protocol.values import parse_member, parse_record
+from coxless.protocol import Operation, keys
+from coxless.protocol.operations import Add, Append, Barrier, CompareSet, Delete, Read, Set, Wait
 from coxless.stores.kinds import StoreKind, register
 
-Ask = Callable[[Operation], Any]
-"""Waits for the reply of a protocol operation. Raises what the replay answers instead of a reply."""
+PREFIX = "r/"
+"""What the keys of a replay's run begin with. The real store has them without it, as the model does."""
+OUTSIDE = "outside_the_run:"
+"""What the real store puts before a key that lacks the prefix."""
+LOOK = "look"
+"""The step of a read by `check` or `get`, which the protocol does not use."""
+
+_incarnation = re.compile(keys.incarnation(0).replace("0", "[0-9]+"))
+
+
+def is_of_the_protocol(key: str) -> bool:
+    """Whether the model has this key."""
+    return (
+        key == keys.REGISTER
+        or key.startswith(keys.members(""))
+        or keys.iteration_of_barrier(key) is not None
+        or _incarnation.fullmatch(key) is not None
+    )
+
+
+class ListKeys(NamedTuple):
+    """Reply: all keys."""
+
+
+Request = Operation | ListKeys
+
+
+class Server(NamedTuple):
+    """What serves one of a crew's connections, and those that replace it."""
+
+    connect: Callable[["SteppedStore"], object]
+    serve: Callable[[Request, float], Any]
+    """Gets the request, without the name of a step, and how long (s) it may wait. Returns the reply."""
 
 
 class SteppedStore:
-    """The part of `torch.distributed.Store` that the library uses.
+    """The part of `torch.distributed.Store` that a crew uses."""
 
-    The step of the protocol that a call belongs to is found from its key and value.
-    """
-
-    def __init__(self, state: RankState, ask: Ask, look: Callable[[str], str | None]) -> None:
-        """Make a client for the process that has this state.
-
-        Args:
-            state: The state of the process. It tells apart steps that make the same call.
-            ask: Called for each operation of the protocol.
-            look: Reads a key at once. It serves the driver's own reads, which change nothing and are not steps.
-        """
-        self._state = state
-        self._ask = ask
-        self._look = look
-        self._last: Operation | None = None
+    def __init__(self, server: Server, *later: Server) -> None:
+        """Make a client of `server`. Its first clones get the `later` servers, one each."""
+        self._server, self._later = server, list(later)
+        self.closed = False
+        self.runs_server = False
 
     def clone(self) -> "SteppedStore":
-        return self
+        server = self._later.pop(0) if self._later else self._server
+        clone = SteppedStore(server)
+        server.connect(clone)
+        return clone
+
+    def close(self) -> None:
+        self.closed = True
 
     def set_timeout(self, timeout: timedelta) -> None:
         pass
 
     def check(self, names: list[str]) -> bool:
-        return all(self._look(name) is not None for name in names)
+        return all(self._ask(Read(LOOK, _stored(name))) is not None for name in names)
 
     def get(self, key: str) -> bytes:
-        return (self._look(key) or "").encode()
+        return str(self._ask(Read(LOOK, _stored(key))) or "").encode()
 
     def barrier(self, key: str, size: int, patience: timedelta) -> None:
-        self._wait(Barrier("arrive", key, size))
+        self._wait(Barrier("", _stored(key), size), patience)
 
     def wait(self, names: list[str], patience: timedelta) -> None:
-        self._wait(Wait("await_full", names[0]))
+        self._wait(Wait("", _stored(names[0])), patience)
 
     def add(self, key: str, amount: int) -> int:
-        count: int = self._step(Add("renew_incarnation", key, amount))
-        return count
+        return int(self._ask(Add("", _stored(key), amount)))
 
     def set(self, key: str, value: str) -> None:
-        if key.startswith(keys.members("")):
-            restores = key == keys.members(self._state.record.epoch)
-            self._step(Set("restore_members" if restores else "write_members", key, value))
-        else:
-            self._step(Set("wake", key, value))
+        self._ask(Set("", _stored(key), value))
 
     def append(self, key: str, value: str) -> None:
-        self._step(Append("sign", key, value))
+        self._ask(Append("", _stored(key), value))
 
     def compare_set(self, key: str, expected: str, desired: str) -> bytes:
-        if desired == keys.PROBE:
-            text = self._read(key)
-            return (keys.PROBE if text is None else text).encode()
-        reply: str = self._step(CompareSet(self._step_on_register(desired), key, expected, desired))
-        return reply.encode()
+        if expected == desired == keys.PROBE:
+            text = self._ask(Read("", _stored(key)))
+            return str(keys.PROBE if text is None else text).encode()
+        return str(self._ask(CompareSet("", _stored(key), expected, desired))).encode()
 
-    def _step(self, operation: Operation) -> Any:
-        self._last = operation
-        return self._ask(operation)
+    def delete_key(self, key: str) -> None:
+        self._ask(Delete("", _stored(key)))
 
-    def _wait(self, operation: Operation) -> None:
-        if not self._step(operation):
+    def list_keys(self) -> list[str]:
+        return [key.removeprefix(OUTSIDE) if key.startswith(OUTSIDE) else PREFIX + key for key in self._ask(ListKeys())]
+
+    def _wait(self, operation: Operation, patience: timedelta) -> None:
+        if not self._ask(operation, patience.total_seconds()):
             raise DistStoreError("wait timeout")
 
-    def _read(self, key: str) -> str | None:
-        text: str | None
-        if key.startswith(keys.heartbeat("")):
-            # The trace says whether the member is suspected; `TraceDetector` passes that on, whatever the heartbeat is.
-            self._step(ReadHeartbeat("read_heartbeat", parse_member(key.removeprefix(keys.heartbeat("")))))
-            return None
-        if key == keys.REGISTER:
-            text = self._step(Read("read_register", key))
-        elif key.startswith(keys.members("")):
-            text = self._step(Read("read_members", key))
-        elif key.endswith(":arrived"):
-            text = self._step(Read("read_arrived", key))
-        elif key == keys.incarnation(self._state.rank) and self._last != (checking := Read("check_incarnation", key)):
-            text = self._step(checking)
-        else:  # reads of the driver that are no step: a count before it adds to it, and who has woken it
-            text = self._look(key)
-        return text
+    def _ask(self, request: Request, patience: float = 0.0) -> Any:
+        if self.closed:
+            raise DistNetworkError("the connection is closed")
+        return self._server.serve(request, patience)
 
-    def _step_on_register(self, desired: str) -> str:
-        """The name of the step that sets the register to this text."""
-        known, new = self._state.record, parse_record(desired)
-        if new.attention:
-            return "raise_attention"
-        if new.iteration == 0:
-            return "create_register"
-        if new.iteration <= known.iteration:
-            return "restore_register"
-        return "propose_same_epoch" if new.epoch == known.epoch else "propose_new_epoch"
+
+def _stored(key: str) -> str:
+    return key.removeprefix(PREFIX) if key.startswith(PREFIX) else OUTSIDE + key
 
 
 class SteppedStoreKind(StoreKind):
     """Its barrier is one step, as in the model."""
 
     native_barrier = True
+
+    def runs_server(self, store: Any) -> bool:
+        return bool(store.runs_server)
 
 
 register(SteppedStore, SteppedStoreKind())
