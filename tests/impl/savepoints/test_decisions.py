@@ -119,6 +119,13 @@ def test_replicas_copy_equal_shares():
     assert [sum(survey[name][1] for name in survey if owners[name] == rank) for rank in range(3)] == [1200] * 3
 
 
+def test_a_late_rank_leaves_nothing_to_ranks_that_have_not_waited_for_it():
+    survey = {name: ("equal", 100, False) for name in "abc"}
+    early = sharing.planned(sharing.Plan(0, ({},) * 3), dict.fromkeys((1, 2), survey))
+    late = sharing.planned(early, dict.fromkeys(range(3), survey))
+    assert late.owners == (dict.fromkeys("abc", PRIVATE), *early.owners[1:])
+
+
 def test_the_owners_of_frozen_tensors_do_not_depend_on_the_other_state():
     frozen = {f"frozen {size}": ("equal", size, True) for size in (100, 200, 300)}
     alone, beside = (

@@ -25,7 +25,8 @@ def planned(plan: Plan, surveys: Mapping[int, Survey]) -> Plan:
     holders: dict[tuple[int, str, str, bool], list[int]] = defaultdict(list)
     for rank, survey in sorted(surveys.items()):
         for name, (digest, size, frozen) in survey.items():
-            holders[size, name, digest, frozen].append(rank)
+            if name not in plan.owners[rank]:  # else it has not waited for a late rank, and may have written already
+                holders[size, name, digest, frozen].append(rank)
     owners, loads = [dict(each) for each in plan.owners], (Counter[int](), Counter[int]())
     for (size, name, _, frozen), ranks in sorted(holders.items(), reverse=True):
         owner = min(ranks, key=loads[frozen].__getitem__)
