@@ -15,6 +15,7 @@ from dataclasses import asdict
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
+from unittest import mock
 
 from examples.digits.schedule import Kill, Plan, load
 
@@ -46,6 +47,8 @@ class Drill:
         if self.kill.back == "early":
             # Without this file the supervisor does not know the member, so it cannot tell the others of its death.
             environment.pop("COXLESS_MEMBER_FILE", None)
+            # And without a port it has no connections whose close they would see, as if its machine had vanished.
+            mock.patch("coxless.runtime.peers.links.own_host", return_value=None).start()
 
     def write(self, event: str, **details: object) -> None:
         """Writes one line, with the time of a clock that all processes of the machine share."""
@@ -82,9 +85,9 @@ def main() -> None:
     plan = load(folder / "plan.json")
     rank, restarts = int(os.environ["RANK"]), int(os.environ["TORCHELASTIC_RESTART_COUNT"])
     drill = Drill(plan, folder, rank, restarts)
+    drill.write("started", pid=os.getpid())  # first, since the imports take seconds
     drill.arm(os.environ)
-    drill.write("started", pid=os.getpid())
-    import torch  # this takes seconds, so the line above comes first
+    import torch
     from examples.digits.train import train
 
     model, result = train(

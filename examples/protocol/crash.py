@@ -2,7 +2,7 @@
 
 import os
 import signal
-from datetime import timedelta
+import time
 from multiprocessing import Process
 
 import coxless
@@ -10,9 +10,9 @@ from coxless.stores.server import start_server
 
 
 def train(store: str, rank: int) -> None:
-    interval, timeout = timedelta(seconds=1), timedelta(seconds=5)  # the defaults are 5 s and 30 s
-    with coxless.join(store, rank=rank, world_size=3, heartbeat_interval=interval, heartbeat_timeout=timeout) as crew:
+    with coxless.join(store, rank=rank, world_size=3, watch_peers=True) as crew:
         for iteration in crew.iterations(until=43):
+            time.sleep(0.02)  # a step
             if iteration.number >= 42:
                 ranks = [member.rank for member in iteration.participants]
                 print(f"rank {rank}: iteration {iteration.number} with ranks {ranks}", flush=True)

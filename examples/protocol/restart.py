@@ -9,7 +9,7 @@ from coxless.stores.server import start_server
 
 
 def train(store: str, rank: int) -> None:
-    with coxless.join(store, rank=rank, world_size=3) as crew:  # the others wait 30 s for a silent rank
+    with coxless.join(store, rank=rank, world_size=3) as crew:  # without watch_peers, the others wait for a heartbeat
         for iteration in crew.iterations(until=43):
             if iteration.number >= 42:
                 ranks = [member.rank for member in iteration.participants]

@@ -18,7 +18,7 @@ EVENTS = {
     "epoch_began": "A new list of participants holds: ranks have joined or left, or an update has failed. `seconds`: "
     "how long this rank was in `advance` for it.",
     "left_behind": "The others have gone on without this rank, and it comes back.",
-    "suspected": "This rank takes another one, `suspect`, for dead: it was silent for the `heartbeat_timeout`.",
+    "suspected": "This rank takes another one, `suspect`, for dead: it was silent, or its connection was closed.",
     "waiting": "This rank waits for another one, `suspect`, whose heartbeats go on while its loop has not called the "
     "crew for `seconds`.",
     "evicted": "This rank goes on without another one, `suspect`, that is alive. `cause`: `hung`, `cut_off` or "

@@ -37,6 +37,7 @@ class Site(logging.Handler):
         super().__init__(logging.WARNING)
         self.clock = Scheduler(seed=0)
         self.network, self.server = Network(self.clock), Server()
+        self.probes = Probes(self.network)
         self.lines: list[Line] = []
 
     def start(
@@ -86,7 +87,7 @@ def simulated_site() -> Iterator[Site]:
     instead = [
         *((module, OnThisThread(module, standin(module, site.clock))) for module, standin in modules.items()),
         *Gloo(site.network).standins(),
-        *Probes(site.network).standins(),
+        *site.probes.standins(),
         (meet_launcher, lambda: None),
         (blocking_calls._threads, WeakKeyDictionary()),
         (COUNTS, Counts()),

@@ -80,7 +80,7 @@ REJOINS = Metric(
     "coxless_rejoins", "counter", "The rank came into a crew that had begun: restarted, left behind, or late."
 )
 SUSPICIONS = Metric(
-    "coxless_suspicions", "counter", "The rank took another one for dead, which was silent for the `heartbeat_timeout`."
+    "coxless_suspicions", "counter", "The rank took another one for dead, by silence or a closed connection."
 )
 EVICTIONS = Metric(
     "coxless_evictions",

@@ -82,6 +82,7 @@ class Housekeeper:
         self._sweep: tuple[int, Sequence[Member]] | None = None
         self._published: dict[str, str] = {}
         self._unpublished = False
+        self._errands: deque[Callable[[Connection], None]] = deque()
         self._wake = threading.Event()
         self._stop = threading.Event()
         self._beat_due = 0.0
@@ -174,6 +175,11 @@ class Housekeeper:
         self._unpublished = True
         self._wake.set()
 
+    def soon(self, errand: Callable[[Connection], None]) -> None:
+        """Call this with the thread's connection soon, and again if the connection breaks in it."""
+        self._errands.append(errand)
+        self._wake.set()
+
     def withdraw(self, key: str) -> None:
         """Do not set this key again. Its value stays."""
         self._published = {each: value for each, value in self._published.items() if each != key}
@@ -240,6 +246,9 @@ class Housekeeper:
                 self._publish()
                 self._look_at_the_loop()
                 self._beat_if_due()
+                while self._errands:
+                    self._errands[0](self._connection)
+                    self._errands.popleft()
                 self._delete_pending()
                 self._name_stragglers()
                 complaint = ""

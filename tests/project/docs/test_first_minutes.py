@@ -39,9 +39,8 @@ def test_the_pages_show_the_examples_as_they_are():
 @pytest.mark.parametrize(("name", "place"), [("crash.py", 1), ("restart.py", 2)], ids=["crash", "restart"])
 def test_a_scenario_prints_what_the_tutorial_shows(name, place):
     def comparable(text):
-        """The ranks print in any order, and a wait lasts longer on a busy machine."""
-        lines = re.sub(rf"({LONG_WAIT}.*? for )[\d.]+ s", r"\1a while", text).splitlines()
-        return sorted(line for line in lines if name == "crash.py" or not line.startswith(LONG_WAIT))
+        """The ranks print in any order, and a restart takes longer on a busy machine."""
+        return sorted(line for line in text.splitlines() if not line.startswith(LONG_WAIT))
 
     command = [sys.executable, str(EXAMPLES / name)]
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=240, check=False)
@@ -50,28 +49,26 @@ def test_a_scenario_prints_what_the_tutorial_shows(name, place):
 
 
 def without_moments(line):
-    """The line without the step and iteration that the kill has hit, and without the length of a wait so far."""
-    return re.sub(r"(step|[Ii]teration) \d+|for [\d.]+ s(?=\. The crew)", "…", line)
+    """The line without the step and iteration that the kill has hit."""
+    return re.sub(r"(step|[Ii]teration) \d+", "…", line)
 
 
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
-@pytest.mark.parametrize("timeout", [4, pytest.param(30, marks=pytest.mark.long)], ids=["short timeout", "defaults"])
-def test_the_readme_shows_what_a_kill_and_a_restart_print(timeout, tmp_path):
+def test_the_readme_shows_what_a_kill_and_a_restart_print(tmp_path):
     """The commands are the README's, but for the port. The kill comes when the ranks train, and not by the clock."""
     text = (ROOT / README).read_text(encoding="utf-8")
     commands = textwrap.dedent(re.search(r"^    coxless serve.*?\n\n", text, re.MULTILINE | re.DOTALL)[0])
     serve, *ranks = (
         shlex.split(re.sub(r"^timeout -s KILL \d+| &$", "", line)) for line in commands.strip().split("\n")
     )
-    timing = {} if timeout == 30 else {"COXLESS_HEARTBEAT_INTERVAL": "0.5", "COXLESS_HEARTBEAT_TIMEOUT": str(timeout)}
     log = tmp_path / "log"
 
     with ExitStack() as stack, log.open("a") as output:
 
         def start(words, stdout=output):
             command = [sys.executable, *(words[1:] if words[0] == "python" else ["-m", *words])]
-            process = subprocess.Popen(command, cwd=tmp_path, env=ENVIRONMENT | timing, stdout=stdout, stderr=output)
+            process = subprocess.Popen(command, cwd=tmp_path, env=ENVIRONMENT, stdout=stdout, stderr=output)
             stack.enter_context(process)
             stack.callback(process.kill)
             return process
@@ -90,7 +87,7 @@ def test_the_readme_shows_what_a_kill_and_a_restart_print(timeout, tmp_path):
         wait_for("on 2 ranks.*on 3 ranks\n")
         printed = [without_moments(line) for line in log.read_text().splitlines()]
 
-    shown = "".join(code_in(README, "text")).replace(" 30 s", f" {timeout} s").splitlines()
+    shown = "".join(code_in(README, "text")).splitlines()
     assert [line for line, _ in groupby(printed)] == [without_moments(line) for line in shown]
 
 

@@ -99,6 +99,10 @@ class Director:
             return world.disk.newest > 0 and any(map(self._trains, places))
         if fault.kind in (*NOBODYS, "slow rank", "fail", "clock"):
             return True
+        if fault.kind == "close lines":
+            # Any holder may go on without the others, so each has to be well. Joiners may be there.
+            holders = [place for place in places if place.runs and place.iteration and place.iteration.holds]
+            return bool(holders) and all(map(self._trains, holders))
         if fault.kind in GRAY and all_train:
             return True  # the library itself has to spare a holder
         struck = self._struck(fault)
@@ -108,6 +112,8 @@ class Director:
 
     def _struck(self, fault: Fault) -> list[Place]:
         place = self._world.places[fault.rank]
+        if fault.kind == "close lines":
+            return self._world.places
         if fault.kind == "cut pair":
             return [place, self._world.places[(fault.rank + 1) % len(self._world.places)]]
         return self._world.hosts[place.host] if fault.kind in ("kill supervisor", "cut host") else [place]
@@ -130,6 +136,8 @@ class Director:
         if fault.kind in GRAY and world.setup.loop == "training" and world.calm < world.scheduler.now:
             self._expect_progress(fault)
         self._alone = world.calm < world.scheduler.now and all(map(self._trains, world.places))
+        if fault.kind == "die" and self._alone and self.done.keys().isdisjoint((*GRAY, "close lines", "partition")):
+            self._expect_report(world.places[fault.rank])
         world.calm = max(world.calm, over)
         self._acting.append((fault.kind, over))
         self._changes = 0.0
@@ -150,6 +158,20 @@ class Director:
 
         if fault.lasts > limit and all(map(self._trains, world.places)):
             world.scheduler.call_at(world.scheduler.now + limit, look)
+
+    def _expect_report(self, place: Place) -> None:
+        """A death that comes alone is reported by a rank that has seen a connection close."""
+        world, faults, iteration = self._world, self.done.total(), place.iteration
+        if not world.setup.evicts or iteration is None:
+            return
+
+        def look() -> None:
+            disturbed = self.done.total() > faults or world.job_has_ended or world.observer.void
+            if not disturbed and str(iteration.me) not in world.reported:
+                world.observer.say(world.scheduler.now, f"the death of {iteration.me} is not reported within 1 s")
+
+        if all(each.iteration and each.iteration.epoch == iteration.epoch for each in world.places):
+            world.scheduler.call_at(world.scheduler.now + 1.0, look)
 
     def _cut_links(self, fault: Fault, over: float) -> None:
         world, struck = self._world, self._struck(fault)
@@ -246,7 +268,7 @@ class Director:
             for each in self._struck(fault):
                 # It stays silent until its next heartbeat, and the others notice that by then.
                 each.touched = max(each.touched, over + world.pace.heartbeat_interval)
-            place.restart = place.restart if fault.kind in GRAY else fault.lasts
+            place.restart = place.restart if fault.kind in (*GRAY, "close lines") else fault.lasts
         if fault.kind in ("freeze", "partition", "vanish"):
             place.silenced = process
         match fault.kind:
@@ -254,6 +276,8 @@ class Director:
                 place.hangs = fault.lasts
             case kind if kind in GRAY:
                 self._cut_links(fault, over)
+            case "close lines":
+                world.probes.close_lines(place.rank, over)
             case "slow rank":
                 place.slowness = 10.0
                 yield partial(setattr, place, "slowness", 1.0)

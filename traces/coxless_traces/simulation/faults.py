@@ -47,6 +47,7 @@ KINDS = {
     "refuse peers": "in a training: they are answered with a reset",
     "cut pair": "in a training: a rank and the next one cannot reach each other, in one of these two ways",
     "cut host": "in a training: the ranks of a host cannot reach those of the other host",
+    "close lines": "in a training: a proxy closes the idle connections of a rank in order, and refuses new ones",
     "lose host": "with savepoints: a machine vanishes, and no connection is reset",
     "kill neighbours": "with savepoints: a launcher is killed together with the one that has its mirror",
     "freeze supervisor": "with savepoints: a launcher stands still, and its ranks go on",
@@ -123,7 +124,7 @@ def kinds_in(setup: Setup) -> list[str]:
         return [*_ALSO_LAUNCHERS, *_ONLY_LAUNCHERS]
     lacks += _ONLY_SAVEPOINTS + _ONLY_LAUNCHERS
     lacks += () if setup.loop == "job" else OF_A_JOB
-    lacks += () if setup.evicts else GRAY
+    lacks += () if setup.evicts else (*GRAY, "close lines")
     return [kind for kind in KINDS if kind not in lacks and (setup.hosts or kind != "lose local store")]
 
 
@@ -134,7 +135,9 @@ def plan(seed: int, setup: Setup, seconds: float) -> tuple[Fault, ...]:
     if setup.loop == LAUNCHERS:
         return tuple(_of_launchers(random.Random(f"faults {seed} {setup.ranks}"), setup, seconds))
     gray = _gray(random.Random(f"gray {seed}"), setup, seconds) if setup.evicts else ()
-    return tuple(sorted((*_others(random.Random(f"faults {seed}"), setup, seconds), *gray), key=lambda each: each.at))
+    closes = _closes(random.Random(f"closes {seed}"), setup, seconds) if setup.evicts else ()
+    others = _others(random.Random(f"faults {seed}"), setup, seconds)
+    return tuple(sorted((*others, *gray, *closes), key=lambda each: each.at))
 
 
 def _of_savepoints(chance: random.Random, setup: Setup, seconds: float) -> Iterator[Fault]:
@@ -165,10 +168,15 @@ def _gray(chance: random.Random, setup: Setup, seconds: float) -> Iterator[Fault
         yield _drawn(chance, chance.uniform(0.0, seconds), chance.choice(kinds), chance.randrange(setup.ranks))
 
 
+def _closes(chance: random.Random, setup: Setup, seconds: float) -> Iterator[Fault]:
+    for _ in range(chance.choice((0, 0, 1, 4))):
+        yield _drawn(chance, chance.uniform(0.0, seconds), "close lines", chance.randrange(setup.ranks))
+
+
 def _others(chance: random.Random, setup: Setup, seconds: float) -> tuple[Fault, ...]:
     share = chance.choice((0.15, 0.5))  # among few kinds, each strikes often
     # After a loss at will little is promised, so few seeds have it.
-    possible = [kind for kind in kinds_in(setup) if kind not in GRAY]
+    possible = [kind for kind in kinds_in(setup) if kind not in (*GRAY, "close lines")]
     kinds = [kind for kind in possible if chance.random() < (share / 5 if kind == "lose store at will" else share)]
     every = min(chance.choice((5.0, 20.0, 60.0, 200.0)), seconds / 10)  # seconds between two faults
     faults = []

@@ -25,6 +25,7 @@ from coxless.protocol import keys
 from coxless.protocol.notes import ENDED, HUNG, Eviction, parse_as
 from coxless.runtime.config import REJOIN_TIMEOUT
 from coxless.runtime.launchers import meet_launcher
+from coxless.runtime.peers.reports import report_key
 from coxless.stores.connect import connect
 from coxless_traces.simulation.disk import Disk
 from coxless_traces.simulation.machine.scheduler import Process
@@ -137,6 +138,10 @@ class World:
         self.orphaned: set[str] = set()
         """Keys that nobody has to delete: they were there when all ranks died, or one did after the job's end."""
         self.observer = Observer()
+        self.probes = Probes(network)
+        self.reported: set[str] = set()
+        """The members that were reported for a closed connection."""
+        self._report_keys = tuple(map(report_key, range(setup.ranks)))
         self.disk = Disk(self.scheduler, self.observer, folder / "checkpoints", pace.step)
         hosts = setup.hosts or 2
         self.places = [Place(rank, rank * hosts // setup.ranks) for rank in range(setup.ranks)]
@@ -151,7 +156,7 @@ class World:
             (pid_namespace, lambda: ""),  # each process has a host of its own
             (meet_launcher, lambda: None),  # it would register handlers in the real process
             *Gloo(self.network).standins(),
-            *Probes(self.network).standins(),
+            *self.probes.standins(),
             (Listing, lambda *_: None),  # this world has no tokens; that of `loops/launchers` runs their check
             *self.disk.standins(),
         ]
@@ -176,6 +181,13 @@ class World:
         for place in self.places if b"cause" in value else ():
             if key.endswith(keys.eviction(place.rank)) and (mark := parse_as(Eviction, value.decode())):
                 self._check_eviction(place, mark)
+        if key.endswith(self._report_keys):
+            self._check_report(value.decode().partition(" ")[0])
+
+    def _check_report(self, member: str) -> None:
+        self.reported.add(member)
+        if not self.probes.barred and any(each.name == member for each in self.probes.listening.values()):
+            self.observer.say(self.scheduler.now, f"{member} is reported, and nothing has closed its connections")
 
     def _check_eviction(self, place: Place, mark: Eviction) -> None:
         now, (process, since) = self.scheduler.now, place.hung

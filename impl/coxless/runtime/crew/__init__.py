@@ -1,6 +1,6 @@
 """A rank's place in the crew: `crew` has what training code holds and calls, `joining` makes it, `leaving` ends it."""
 
-from coxless.runtime.crew.crew import LEAVE_PATIENCE, Crew, checked_vote, driver_of, in_call, limit_loop
+from coxless.runtime.crew.crew import LEAVE_PATIENCE, Crew, checked_vote, driver_of, in_call, limit_loop, watch_deaths
 from coxless.runtime.crew.joining import Durations, JoinOptions, join, join_from_env, join_within_host
 from coxless.runtime.crew.leaving import LeaveCallbacks
 
@@ -17,4 +17,5 @@ __all__ = [
     "join_from_env",
     "join_within_host",
     "limit_loop",
+    "watch_deaths",
 ]

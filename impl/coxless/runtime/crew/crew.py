@@ -42,6 +42,7 @@ from coxless.runtime.housekeeping import Housekeeper
 from coxless.runtime.iteration import Iteration, iteration_from
 from coxless.runtime.launchers import Ending, cause_of, launched_ranks, tell_ending, tell_member
 from coxless.runtime.peers.absences import long_silence
+from coxless.runtime.peers.deaths import DeathWatch
 from coxless.runtime.peers.releases import agree_on_release
 from coxless.runtime.progress_check import ProgressCheck
 from coxless.runtime.recording import recorder_from_env
@@ -170,6 +171,8 @@ class Crew:
                 recorder=self._recorder,
             )
             self._housekeeper.belong_to(settled)
+            self._deaths = DeathWatch(self._housekeeper, expects_others=world.world_size > 1)
+            opened.callback(self._deaths.close)
             self._pace = self._housekeeper.pace
             self._note_times = self._pace.note
             COUNTS.tell(RUN, world.rank, label=settled)
@@ -414,6 +417,7 @@ class Crew:
         participants = iteration.participants
         self._pace.epoch_began = time.monotonic()
         self._housekeeper.participants = participants
+        self._deaths.update(self.member, participants)
         self._failure_detector.forget_all_but(set(participants))
         # The first of those who were there before cleans up: it knows who has gone.
         first = next((member for member in participants if member not in iteration.joined), None)
@@ -527,6 +531,7 @@ class Crew:
         housekeeper = self._housekeeper
         housekeeper.describe(note, lambda: self._driver.unfinished or housekeeper.alive_at == math.inf)
         housekeeper.beat_as(member)
+        self._deaths.update(member)
 
     def _successor(self) -> str:
         """A sentence that says where the newer process of this rank runs; "" if the store does not tell."""
@@ -621,6 +626,16 @@ def in_call(crew: Crew) -> Iterator[None]:
 def limit_loop(crew: Crew, seconds: float) -> None:
     """Tell the supervisor after how long the others take this rank's loop for hung."""
     crew._housekeeper.loop_timeout = seconds
+
+
+def watch_deaths(crew: Crew) -> DeathWatch:
+    """Have this rank watch the connections of the others from now on, and answer theirs."""
+    deaths = crew._deaths
+    if not deaths.enabled and not crew._left:
+        deaths.enabled = crew._driver.peers.reads_reports = True
+        if (iteration := crew.iteration) is not None:
+            deaths.update(iteration.me, iteration.participants)
+    return deaths
 
 
 def driver_of(crew: Crew) -> Driver:

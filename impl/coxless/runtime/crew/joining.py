@@ -11,8 +11,9 @@ from torch.distributed import Store
 from coxless.errors import StoreUnreachableError
 from coxless.protocol.variables import variable
 from coxless.runtime.config import Settings, Timing, World, world_from
-from coxless.runtime.crew.crew import Crew
+from coxless.runtime.crew.crew import Crew, watch_deaths
 from coxless.runtime.launchers import JOB_STORE, Ending, cause_of, meet_launcher, tell_ending
+from coxless.runtime.peers.links import own_host
 from coxless.runtime.run_identity import (
     Wanted,
     wanted_run,
@@ -34,6 +35,7 @@ def join(
     join_timeout: timedelta = timedelta(minutes=5),
     timeout: timedelta = timedelta(minutes=10),
     stall_timeout: timedelta | None = None,
+    watch_peers: bool = False,
 ) -> Crew:
     """Take this rank's place in the crew. Does not wait for the others: the first iteration does.
 
@@ -58,10 +60,13 @@ def join(
         join_timeout: How long founding waits for ranks that were never seen.
         timeout: How long one advance may take. A joiner's first one lasts until the others have ended their step.
         stall_timeout: The heartbeats end after so long without a sign of life from the training loop. None means never.
+        watch_peers: Notice the death of a rank at once, by its closed connections, and not after `heartbeat_timeout`.
+            This opens a port on Gloo's interface. Give it on all ranks. `DataParallel` always turns it on.
 
     Raises:
         ValueError: For a bad argument or variable; TypeError for an argument of a wrong type.
         OtherRunError: Another run uses the store. This is found out within a heartbeat timeout.
+        PeerUnreachableError: With `watch_peers`, GLOO_SOCKET_IFNAME names an interface that this host lacks.
         ReleaseMismatchError: Other ranks of this run have a release of coxless that cannot work with this one.
         StoreUnreachableError: No store answered within ten seconds, or within `timeout` if that is shorter.
         UnfitStoreError: The store cannot carry the protocol.
@@ -84,7 +89,12 @@ def join(
         timeout=timeout,
         stall_timeout=stall_timeout,
     )
-    return _join(store, world, timing, run)
+    if watch_peers:
+        own_host()  # refuses a wrong interface before anything is opened
+    crew = _join(store, world, timing, run)
+    if watch_peers:
+        watch_deaths(crew)
+    return crew
 
 
 def _join(store: Store | str | None, world: World, timing: Timing, run: Wanted) -> Crew:
@@ -132,6 +142,7 @@ class JoinOptions(Durations, total=False):
     min_ranks: int
     run_id: str | None
     stall_timeout: timedelta | None
+    watch_peers: bool
 
 
 def join_within_host(

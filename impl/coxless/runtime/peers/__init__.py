@@ -1,10 +1,11 @@
 """What a rank finds out about the others while it waits for them: who is suspected, who never came, who is missing.
 
 absences.py    the log's lines about who is waited for, dropped or back
+deaths.py      whose connection was closed, and reports.py for how the store has that
 evictions.py   who is alive, and is not waited for any longer
 culprits.py    who has to go when attempts keep failing
 stragglers.py  who is always late
-links.py       the probe of a link, and the listener that answers it
+links.py       the sockets between ranks: probes, lines, and the listener that answers both
 releases.py    who has a release that cannot work with this one
 """
 
@@ -18,7 +19,8 @@ from coxless.protocol.values import DEAD, LEFT, Member, parse_heartbeat
 from coxless.runtime.abandoned_ranks import nobody_will_come
 from coxless.runtime.failure_detector import ALL_MONITOR, FailureDetector, is_monitor
 from coxless.runtime.peers.absences import Absences
-from coxless.runtime.peers.evictions import Evictions
+from coxless.runtime.peers.evictions import Evictions, may_evict
+from coxless.runtime.peers.reports import is_reported
 from coxless.stores.connection import Connection
 from coxless.stores.outage import WARN_AFTER
 
@@ -46,7 +48,10 @@ class Peers:
         self._state = state
         self._failure_detector = failure_detector
         self.join_timeout = join_timeout
+        self.reads_reports = False
+        """Whether the ranks watch each other's connections, and report those that are closed."""
         self.absences = Absences(connection, state, timeout=failure_detector.timeout)
+        self.absences.is_reported = self._is_reported
         self.evictions = Evictions(connection, state, self.absences)
         self._founding: tuple[str, float] = ("", 0.0)
         """The genesis that this rank founds on, and when it first saw it (time.monotonic())."""
@@ -54,6 +59,8 @@ class Peers:
         self._left: set[Member] = set()
         self._silent: set[Member] = set()
         """Whom this rank suspects because of silence, as the log has told."""
+        self._closed: dict[int, Member] = {}
+        """By rank, the last member of whose closed connection the log has told."""
         self._waiting: tuple[int, float] = (0, 0.0)
         """At which iteration members are missing, and since when (time.monotonic())."""
         self._monitors: tuple[tuple[Member, ...], bool] = ((), True)
@@ -98,11 +105,21 @@ class Peers:
 
     def suspects(self, member: Member) -> bool:
         """Between two advances: whether the member is dead or evicted. Raises ConnectionBroken."""
-        return self.is_dead(member) or self.evictions.mark_of(member, time.monotonic()) is not None
+        gone = self.is_dead(member) or self._is_reported(member)
+        return gone or self.evictions.mark_of(member, time.monotonic()) is not None
 
     def goes_on_without(self, member: Member) -> bool:
         """At the barrier: whether this rank waits no longer for the member. Raises ConnectionBroken."""
-        return self.is_dead(member) or self.evictions.evicts(member, time.monotonic())
+        gone = self.is_dead(member) or (may_evict(self._state) and self._is_reported(member))
+        return gone or self.evictions.evicts(member, time.monotonic())
+
+    def _is_reported(self, member: Member) -> bool:
+        if not (self.reads_reports and is_reported(self._connection, member)):
+            return False
+        if self._closed.get(member.rank) != member and member.rank not in self.absences.launched:
+            self._closed[member.rank] = member
+            self._tell_suspicion(member, "has closed its connections")
+        return True
 
     def is_dead(self, member: Member) -> bool:
         """Read the member's heartbeat, and say whether this rank takes it for dead. Raises ConnectionBroken."""
@@ -119,18 +136,18 @@ class Peers:
             self._silent.discard(member)
         elif value not in (DEAD, LEFT) and member not in self._silent:
             self._silent.add(member)
-            self._tell_silence(member)
+            self._tell_suspicion(member, f"was silent for {self._failure_detector.silence(member):.0f} s")
         return suspected
 
-    def _tell_silence(self, member: Member) -> None:
+    def _tell_suspicion(self, member: Member, why: str) -> None:
         seconds = self._failure_detector.silence(member)
         happened(
             "suspected",
             logger,
             logging.INFO,
-            "rank %d was silent for %.0f s: taken for dead",
+            "rank %d %s: taken for dead",
             member.rank,
-            seconds,
+            why,
             rank=self._state.rank,
             suspect=member.rank,
             seconds=round(seconds, 3),

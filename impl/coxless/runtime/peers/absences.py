@@ -41,6 +41,8 @@ class Absences:
         """The ranks whose ends and restarts this process's launcher logs."""
         self.on_wait: Callable[[], object] = bool
         """Called when a wait is logged. `decided` must then get the next iteration, which the fast path would skip."""
+        self.is_reported: Callable[[Member], bool] = lambda _: False
+        """Whether a rank has reported that the member's connection was closed."""
         self._iteration = -1
         self._silence: dict[Member, float] = {}
         self._ended: dict[Member, float] = {}
@@ -166,6 +168,8 @@ class Absences:
             heartbeat = self._connection.read(keys.heartbeat(member))
             if heartbeat in (DEAD, LEFT):
                 return "marked dead by a supervisor" if heartbeat == DEAD else None
+            if self.is_reported(member):
+                return "connection closed"
             return f"no heartbeat for {self._timeout:g} s"
         return "the store does not say why"
 

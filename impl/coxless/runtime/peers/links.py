@@ -1,11 +1,14 @@
-"""Probes of the links between ranks: TCP connections on Gloo's interface, apart from any process group.
+"""TCP connections between ranks on Gloo's interface, apart from any process group: probes, and idle lines.
 
-The peer's kernel answers a probe. So a rank that computes, or holds the GIL, is still found reachable.
+The peer's kernel answers a probe. So a rank that computes, or holds the GIL, is still found reachable. A line stays
+open as long as the peer's process lives.
 """
 
+import enum
 import errno
 import fcntl
 import ipaddress
+import math
 import os
 import selectors
 import socket
@@ -15,7 +18,7 @@ import termios
 import threading
 import time
 import weakref
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from typing import NamedTuple
 
@@ -30,6 +33,11 @@ _AT_ONCE = 256
 """Open sockets of one probe; the usual limit of a process is 1024."""
 _TICK = 0.005
 _SIOCGIFADDR = 0x8915
+_ANSWER = b"\x06"
+CONNECT_TIMEOUT = 0.5
+"""Seconds for a line. Where packets to a closed port are dropped, a death is noticed so much later."""
+KEEP_ALIVE = 60
+"""Seconds between the packets of an idle line. Without any, a NAT forgets it, and drops the close."""
 
 
 class Address(NamedTuple):
@@ -94,68 +102,140 @@ def _address_of_host_name() -> str:
 
 
 class Listener:
-    """Accepts probes on a free port, and discards what they send. Raises OSError if it cannot listen."""
+    """Accepts probes and lines on a free port, and discards all else. Raises OSError if it cannot listen."""
 
     def __init__(self, host: str) -> None:
         server = socket.create_server((host, 0), family=_family(host), backlog=4096)
         self.address = Address(host, server.getsockname()[1])
+        self.name = ""
+        """A connection that sends this is a line: it is answered, and stays open."""
         self._server = server
+        self._accepted: dict[socket.socket, float] = {}
+        """When (time.monotonic()) each is closed."""
         self._closed = threading.Event()
         _listeners.add(self)
         self._thread = threading.Thread(target=self._drain, name="coxless-probes", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
-        """Stop listening."""
+        """Stop listening, and close the lines."""
         self._closed.set()
         with suppress(OSError):
             self._server.shutdown(socket.SHUT_RDWR)  # wakes the thread
 
     def _drain(self) -> None:
         """A backlog that nobody empties fills up, and the kernel then drops probes."""
-        accepted: dict[socket.socket, float] = {}
+        accepted = self._accepted
         self._server.setblocking(False)
         with self._server, selectors.PollSelector() as selector:
             selector.register(self._server, selectors.EVENT_READ)
             while not self._closed.is_set():
-                selector.select(1.0)
+                ready = {key.fileobj for key, _ in selector.select(1.0)}
                 now = time.monotonic()
+                for old in [each for each in accepted if (each in ready and self._ends(each)) or now > accepted[each]]:
+                    selector.unregister(old)
+                    old.close()
+                    del accepted[old]
                 try:
                     while True:
-                        accepted[self._server.accept()[0]] = now
+                        with _no_fork:
+                            # A probe only has to outlive the acknowledgement of its payload.
+                            accepted[new := self._server.accept()[0]] = now + 5
+                        new.setblocking(False)
+                        selector.register(new, selectors.EVENT_READ)
                 except BlockingIOError:
                     pass
                 except OSError:  # closed, or out of descriptors
                     self._closed.wait(0.1)
-                # The payload fits into the receive buffer. The connection only has to outlive its acknowledgement.
-                for old in [each for each, at in accepted.items() if now - at > 5 or _has_ended(each)]:
-                    del accepted[old]
-                    old.close()
         for each in accepted:
             each.close()
 
-
-def _has_ended(connection: socket.socket) -> bool:
-    try:
-        while connection.recv(len(_PAYLOAD), socket.MSG_DONTWAIT):
-            pass
-    except BlockingIOError:
-        return False
-    except OSError:
-        pass
-    return True
+    def _ends(self, connection: socket.socket) -> bool:
+        """Read what has come, and answer a line. Returns whether the connection has ended."""
+        try:
+            came = connection.recv(len(_PAYLOAD))
+            if came and came == self.name.encode():
+                _keep_alive(connection)
+                connection.send(_ANSWER)
+                self._accepted[connection] = math.inf
+        except OSError as error:
+            return not isinstance(error, BlockingIOError)
+        return not came
 
 
 _listeners: weakref.WeakSet[Listener] = weakref.WeakSet()
+_no_fork = threading.RLock()
+"""Held while a connection is accepted, and not yet where a child finds it."""
 
 
 def _close_in_child() -> None:
-    """A loader's worker must not answer for a rank that has died."""
+    """A loader's worker must not answer for a rank that has died, or keep its lines open."""
     for listener in _listeners:
-        listener._server.close()
+        for each in (listener._server, *listener._accepted):
+            each.close()
+    _no_fork.release()
 
 
-os.register_at_fork(after_in_child=_close_in_child)
+os.register_at_fork(before=_no_fork.acquire, after_in_parent=_no_fork.release, after_in_child=_close_in_child)
+
+
+class End(enum.Enum):
+    """How the connection of a line has ended."""
+
+    UNANSWERED = enum.auto()
+    """It was never established: refused, dropped, or accepted by somebody else."""
+    CLOSED = enum.auto()
+    """In order. So the kernel closes it for a process that has ended, since nothing on it is unread."""
+    BROKEN = enum.auto()
+    """By a reset or a timeout, which come from the network."""
+
+
+class Line:
+    """One idle connection after another to a listener."""
+
+    def __init__(self) -> None:
+        self._socket: socket.socket | None = None
+        self._is_closed = False
+        self._lock = threading.Lock()
+
+    def hold(self, address: Address, name: str, on_answer: Callable[[], object]) -> End:
+        """Connect to the listener of this name, and block until the connection ends."""
+        end = End.UNANSWERED
+        try:
+            connection = self._socket = socket.socket(_family(address.host))
+            _keep_alive(connection)
+            connection.settimeout(CONNECT_TIMEOUT)
+            connection.connect(address)
+            connection.settimeout(None)  # the listener's process may be stopped, or hold the GIL
+            connection.sendall(name.encode())
+            if not self._is_closed and connection.recv(64) == _ANSWER:
+                end = End.BROKEN
+                on_answer()
+                return end if connection.recv(64) else End.CLOSED
+        except OSError:
+            pass
+        finally:
+            self._hang_up(close=True)
+        return end
+
+    def close(self) -> None:
+        """Make `hold` return, now and from now on. Any thread may call this."""
+        self._is_closed = True
+        self._hang_up(close=False)
+
+    def _hang_up(self, *, close: bool) -> None:
+        with self._lock:
+            if self._socket is not None:
+                with suppress(OSError):
+                    self._socket.shutdown(socket.SHUT_RDWR)  # a forked child may have the descriptor, too
+                if close:
+                    self._socket.close()
+
+
+def _keep_alive(connection: socket.socket) -> None:
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    if sys.platform == "linux":
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEP_ALIVE)
 
 
 def unreachable(addresses: Mapping[int, Address], timeout: float) -> dict[int, str]:

@@ -162,8 +162,6 @@ class Driver(Context):
                 self.rescue(error)
             clean = error is None
         finally:
-            if self.health is not None:
-                self.health.close()
             self.participants.part(self.crew.iteration, flush=FLUSH if error is None else INTERRUPTED_FLUSH)
             self.storage.close(clean=clean)
 

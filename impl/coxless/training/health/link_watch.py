@@ -3,8 +3,7 @@
 import logging
 import socket
 import time
-import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from coxless.errors import PeerUnreachableError
 from coxless.events import happened
@@ -29,16 +28,26 @@ class LinkWatch:
     does not: a firewall may be in its way, or the backend uses another network. Such a peer is not probed.
     """
 
-    def __init__(self, evidence: Evidence, *, gloo: bool, timeout: float, memory: float) -> None:
+    def __init__(
+        self,
+        evidence: Evidence,
+        listen: Callable[[], links.Address | None],
+        *,
+        gloo: bool,
+        timeout: float,
+        memory: float,
+    ) -> None:
         """Listen to nothing yet.
 
         Args:
             evidence: Where the addresses of the others are.
+            listen: Opens the crew's port, as `DeathWatch.listen`.
             gloo: The backend is Gloo, whose interface is known.
             timeout: Of a probe, in seconds.
             memory: So much (s) of earlier outages counts for the next one at most.
         """
         self._evidence, self._gloo, self._timeout, self._memory = evidence, gloo, timeout, memory
+        self._listen = listen
         self.address: links.Address | None = None
         self.misconfigured: PeerUnreachableError | None = None
         """Why Gloo cannot listen on this host."""
@@ -46,7 +55,6 @@ class LinkWatch:
         """The ranks that failed the last probe, each with a sentence about it."""
         self._since = 0.0
         self._last_outage = (0.0, 0.0)  # its `cut_for`, and when it ended
-        self._close: weakref.finalize[[], LinkWatch] | None = None
         self._peers: dict[Member, HealthReport] = {}
         self._reachable: dict[Member, bool] = {}  # just after a process group was made
 
@@ -55,21 +63,11 @@ class LinkWatch:
         if self.address is not None:
             return
         try:
-            self.misconfigured, host = None, links.own_host()
-            listener = None if host is None else links.Listener(host)
+            self.misconfigured, self.address = None, self._listen()
         except PeerUnreachableError as error:
             self.misconfigured = error if self._gloo else None
         except OSError as error:
             logger.info("this rank answers no probes: %s", error)
-        else:
-            if listener is not None:
-                self.address, self._close = listener.address, weakref.finalize(self, listener.close)
-
-    def close(self) -> None:
-        """Stop answering."""
-        if self._close is not None:
-            self._close()
-        self.address = None
 
     @property
     def cut_for(self) -> float:

@@ -12,7 +12,7 @@ from coxless._internal.reasons import Elsewhere, InLoopBody, reason_in
 from coxless.errors import AttemptsFailedError, CollectiveError, IterationTimeoutError, StoreUnreachableError
 from coxless.protocol.notes import CUT_OFF, FAILING, HUNG, Eviction, HealthReport
 from coxless.protocol.text import printable
-from coxless.runtime.crew import Crew, driver_of, in_call, limit_loop
+from coxless.runtime.crew import Crew, driver_of, in_call, limit_loop, watch_deaths
 from coxless.runtime.iteration import Iteration
 from coxless.runtime.peers.culprits import unreached
 from coxless.runtime.peers.evictions import WARN_AFTER, EvictionPolicy
@@ -47,6 +47,7 @@ class Monitor:
         self._evidence = Evidence(crew)
         self._watch = LinkWatch(
             self._evidence,
+            watch_deaths(crew).listen,
             gloo=gloo,
             timeout=max(0.5, self._heartbeat_timeout / 15),
             memory=patience_with_links(True, self._heartbeat_timeout),
@@ -71,10 +72,6 @@ class Monitor:
     def _iteration(self) -> Iteration:
         assert self._crew.iteration is not None
         return self._crew.iteration
-
-    def close(self) -> None:
-        """Stop answering probes."""
-        self._watch.close()
 
     # -- a process group
 

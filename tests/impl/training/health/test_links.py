@@ -1,13 +1,17 @@
-"""The probe of a link, on the loopback."""
+"""Probes and lines, on the loopback."""
 
+import math
 import os
 import socket
+import struct
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from coxless.errors import PeerUnreachableError
 from coxless.protocol.notes import HealthReport
 from coxless.runtime.peers import links
+from tests.project.tiers.polling import until
 
 
 @pytest.fixture
@@ -55,3 +59,70 @@ def test_a_forked_child_does_not_answer_for_its_parent(listener):
 @pytest.mark.parametrize(("address", "port"), [("", 0), ("a.name", 80), ("127.0.0.1", 0), ("127.0.0.1", 70000)])
 def test_only_an_ip_address_with_a_port_is_probed(address, port):
     assert links.address_in(HealthReport(address=address, port=port)) is None
+
+
+@pytest.fixture
+def hold():
+    """Holds a line in a thread, and returns the future of its end."""
+    line = links.Line()
+    with ThreadPoolExecutor(1) as pool:
+        yield lambda address: pool.submit(line.hold, links.Address(*address), "1.1-a", bool)
+        line.close()
+
+
+def established(listener, hold):
+    listener.name = "1.1-a"
+    end = hold(listener.address)
+    until(lambda: math.inf in list(listener._accepted.values()))
+    return end
+
+
+def test_a_line_is_closed_with_its_listener_although_a_forked_child_lives_on(listener, hold):
+    end, (waits, ends) = established(listener, hold), os.pipe()
+    if (child := os.fork()) == 0:
+        os.read(waits, 1)
+        os._exit(0)
+    try:
+        listener.close()
+        assert end.result(10) is links.End.CLOSED
+    finally:
+        os.write(ends, b"x")
+        os.waitpid(child, 0)
+        os.close(waits), os.close(ends)
+    assert hold(listener.address).result(30) is links.End.UNANSWERED
+
+
+def test_a_reset_breaks_a_line(listener, hold):
+    end = established(listener, hold)
+    (accepted,) = listener._accepted
+    accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    listener.close()
+    assert end.result(30) is links.End.BROKEN
+
+
+def test_a_line_to_another_process_at_the_same_port_is_not_answered(listener, hold):
+    listener.name = "1.2-b"
+    end = hold(listener.address)
+    until(lambda: listener._accepted)
+    listener.close()
+    assert end.result(30) is links.End.UNANSWERED
+
+
+@pytest.mark.parametrize("reply", [b"", b"1.1-a", b"HTTP/1.1 503 Service Unavailable\r\n"])
+def test_a_proxy_that_accepts_and_closes_does_not_establish_a_line(hold, reply):
+    with socket.create_server(("127.0.0.1", 0)) as proxy:
+        end = hold(proxy.getsockname())
+        with proxy.accept()[0] as accepted:
+            accepted.recv(64)
+            accepted.sendall(reply)
+        assert end.result(30) is links.End.UNANSWERED
+
+
+@pytest.mark.parametrize("sent", [b"", b"1.1-", b"GET / HTTP/1.1\r\n\r\n", bytes(range(256)) * 4096], ids=len)
+def test_a_stranger_gets_no_answer_and_disturbs_no_line(listener, hold, sent):
+    end = established(listener, hold)
+    with socket.create_connection(listener.address, 30) as stranger:
+        stranger.sendall(sent)
+        stranger.shutdown(socket.SHUT_WR)
+        assert stranger.recv(64) == b""
+    assert not end.done() and listener._thread.is_alive()

@@ -1,8 +1,10 @@
-"""Faults in naming the rank that hangs, is slow, or drifts."""
+"""Faults in naming the rank that has died, hangs, is slow, or drifts."""
 
 from tests.project.faults.fault import Fault
 
 DECISIONS = "impl/launcher/health/test_decisions.py::"
+DEATHS = "impl/runtime/test_deaths.py::"
+LINKS = "impl/training/health/test_links.py::"
 JOBS = "impl/launcher/health/test_jobs.py::"
 
 # The formatter would need twice as many lines.
@@ -28,5 +30,25 @@ FAULTS: tuple[Fault, ...] = (
         "self.local.add(number)", "pass",
         "--exact stops local SGD",
         (f"{JOBS}test_replicas_that_differ_on_purpose_raise_no_alarm",)),
+    Fault("runtime.peers.deaths:after",
+        "contact.end is End.CLOSED", "contact.end is not End.UNANSWERED",
+        "a firewall that resets a connection makes a live rank suspect",
+        (f"{DEATHS}test_only_an_orderly_close_that_no_answer_follows_is_a_suspicion",)),
+    Fault("runtime.peers.deaths:DeathWatch._watch",
+        " and self._reported.get(each.rank) != each", "",
+        "a bad network drops a live rank again and again",
+        (f"{DEATHS}test_a_live_rank_is_dropped_only_once_however_often_its_connections_are_closed_and_refused",)),
+    Fault("runtime.peers:Peers.goes_on_without",
+        "may_evict(self._state) and ", "",
+        "a wrong report makes a joiner go on without the last holder",
+        (f"{DEATHS}test_a_rank_without_the_state_does_not_go_on_without_its_holder_because_of_a_report",)),
+    Fault("runtime.peers.reports:is_reported",
+        " and heartbeat == str(connection.read(keys.heartbeat(member)))", "",
+        "a wrong report stays for ever",
+        (f"{DEATHS}test_a_heartbeat_voids_a_wrong_report",)),
+    Fault("runtime.peers.links:_close_in_child",
+        ", *listener._accepted", ",",
+        "a worker that outlives its rank hides the death",
+        (f"{LINKS}test_a_line_is_closed_with_its_listener_although_a_forked_child_lives_on",)),
 )
 # fmt: on

@@ -1,10 +1,11 @@
-"""Takes the place of `coxless.runtime.peers.links`: the addresses of the ranks, and the probes between them."""
+"""Takes the place of `coxless.runtime.peers.links`: the addresses of the ranks, and their probes and lines."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 
 from coxless.runtime.peers import links
 from coxless_traces.simulation.machine.scheduler import Process
+from coxless_traces.simulation.machine.threads import Event
 from coxless_traces.simulation.network.links import Network
 
 REFUSED = "Connection refused"
@@ -15,15 +16,27 @@ class Probes:
 
     def __init__(self, network: Network) -> None:
         self.network = network
-        self.listening: dict[links.Address, Process] = {}
+        self.listening: dict[links.Address, Listener] = {}
+        self.lines: dict[Line, Process] = {}
+        """Those that are established, each with the process that has answered."""
+        self.barred: dict[int, float] = {}
+        """Until when no new line from or to a rank is answered."""
 
     def standins(self) -> list[tuple[object, object]]:
         """What the library has to find in place of its own."""
         return [
             (links.own_host, self._own_host),
             (links.Listener, partial(Listener, self)),
+            (links.Line, partial(Line, self)),
             (links.unreachable, self._unreachable),
         ]
+
+    def close_lines(self, rank: int, until: float) -> None:
+        """A proxy closes the lines from and to a rank in order, and lets no new one through until then."""
+        self.barred[rank] = max(until, self.barred.get(rank, 0.0))
+        for line, peer in list(self.lines.items()):
+            if rank in (self.network.ranks[line.owner], self.network.ranks[peer]):
+                line.ends(links.End.CLOSED)
 
     def _own_host(self) -> str:
         return f"10.0.0.{self.network.ranks[self.network.scheduler.running()] + 1}"
@@ -33,9 +46,9 @@ class Probes:
         me, began = scheduler.running(), scheduler.now
         failed, last = {}, began
         for rank, address in addresses.items():
-            peer = self.listening.get(address)
+            peer = self.listening[address].process if address in self.listening else None
             through = network.passes_at(me, peer) if peer is not None else began
-            if peer is None or peer.code is not None or network.refuses(me, peer):
+            if peer is None or network.refuses(me, peer):
                 failed[rank] = REFUSED
             elif through > began + timeout:
                 failed[rank], last = "no answer", began + timeout
@@ -51,9 +64,64 @@ class Listener:
 
     def __init__(self, probes: Probes, host: str) -> None:
         self._probes = probes
-        process = probes.network.scheduler.running()
+        process = self.process = probes.network.scheduler.running()
         self.address = links.Address(host, 1024 + process.random.randrange(60_000))
-        probes.listening[self.address] = process
+        self.name = ""
+        probes.listening[self.address] = self
+        process.at_end.append(self.close)
 
     def close(self) -> None:
-        self._probes.listening.pop(self.address, None)
+        probes, network = self._probes, self._probes.network
+        if probes.listening.get(self.address) is not self:
+            return
+        del probes.listening[self.address]
+        for line, peer in probes.lines.items():
+            if peer is self.process:
+                end = links.End.BROKEN if network.refuses(line.owner, peer) else links.End.CLOSED
+                arrives = network.passes_at(line.owner, peer) + network.latency()
+                network.scheduler.call_at(arrives, partial(line.ends, end))
+
+
+class Line:
+    """As `links.Line`."""
+
+    def __init__(self, probes: Probes) -> None:
+        self._probes, self._scheduler = probes, probes.network.scheduler
+        self.owner = self._scheduler.running()
+        self._ended, self._end = Event(self._scheduler), links.End.BROKEN
+        self._is_closed = False
+
+    def hold(self, address: links.Address, name: str, on_answer: Callable[[], object]) -> links.End:
+        probes, network, scheduler = self._probes, self._probes.network, self._scheduler
+        listener = probes.listening.get(address)
+        delay = 0.0 if listener is None else network.passes_at(self.owner, listener.process) - scheduler.now
+        if listener is None or network.refuses(self.owner, listener.process):
+            delay = 0.0
+        scheduler.sleep(min(delay, links.CONNECT_TIMEOUT) + network.latency())
+        while listener is not None and listener.process.frozen and listener.process.code is None:
+            if self._is_closed or delay > links.CONNECT_TIMEOUT:
+                break
+            scheduler.sleep(1.0)
+        if listener is None or listener is not probes.listening.get(address) or listener.name != name:
+            return links.End.UNANSWERED
+        peer = listener.process
+        barred = max(probes.barred.get(network.ranks[each], 0.0) for each in (self.owner, peer)) > scheduler.now
+        if barred or self._is_closed or delay > links.CONNECT_TIMEOUT or network.refuses(self.owner, peer):
+            return links.End.UNANSWERED
+        self._ended.clear()
+        probes.lines[self] = peer
+        on_answer()
+        while not self._ended.wait(links.KEEP_ALIVE):
+            if network.refuses(self.owner, peer):
+                self.ends(links.End.BROKEN)
+        return self._end
+
+    def ends(self, end: links.End) -> None:
+        """The connection ends in this way, if there is one."""
+        if self._probes.lines.pop(self, None) is not None:
+            self._end = end
+            self._ended.set()
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.ends(links.End.BROKEN)

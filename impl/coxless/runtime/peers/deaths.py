@@ -1,0 +1,194 @@
+"""Notices the death of a rank by its sockets, which its kernel closes.
+
+Each rank holds an idle connection to a few others. If one is closed and no new one is answered, the rank reports that
+in the store. To the protocol a report is a suspicion. It is a guess, unlike a supervisor's mark `dead`: the suspect's
+next heartbeat voids it, and as with an eviction, only a rank that holds the state closes a barrier because of it.
+"""
+
+import logging
+import socket
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from coxless.errors import CorruptStoreError, PeerUnreachableError
+from coxless.protocol import keys
+from coxless.protocol.notes import HealthReport, encode_note, health_of, parse_as
+from coxless.protocol.values import Member
+from coxless.runtime.housekeeping import Housekeeper
+from coxless.runtime.peers import links
+from coxless.runtime.peers.links import End
+from coxless.runtime.peers.reports import report_closed
+from coxless.stores.connection import Connection
+
+logger = logging.getLogger(__name__)
+
+WATCHED = 8
+"""A rank watches at most this many participants of an epoch, and is watched by as many."""
+_FIRST_RETRY, _LAST_RETRY = 0.01, 60.0
+"""The pauses (s) double between these while a member has no address, or does not answer there."""
+_SHORTEST_LIFE = 0.1
+"""An answered connection is made anew at most this often (s), in case something closes each at once."""
+_HEAD_START = 0.1
+"""An epoch waits at most so long (s) for its new connections, so that a death in its first iterations is noticed."""
+_SECOND_REPORT_AFTER = 0.5
+"""Seconds. The last heartbeat of a dead process may still be on its way, and void the first report."""
+
+
+def watched_by(me: Member, participants: Sequence[Member]) -> list[Member]:
+    """The participants that `me` watches: the next one, and others that are spread evenly over the crew.
+
+    So the ranks of a machine have watchers on other machines, whether ranks are placed in blocks or in turn.
+    """
+    size, index = len(participants), participants.index(me)
+    offsets = {max(1, step * size // WATCHED) for step in range(WATCHED)} if size > WATCHED + 1 else range(1, size)
+    return [participants[(index + offset) % size] for offset in sorted(offsets)]
+
+
+class Contact(NamedTuple):
+    """What the connections to one member have shown so far."""
+
+    end: End = End.UNANSWERED
+    """How the last one has ended."""
+    pause: float = 0.0
+    """Seconds until the next one."""
+    suspect: bool = False
+
+
+def after(contact: Contact, end: End, lasted: float) -> Contact:
+    """The contact after one more connection, which has lasted so many seconds.
+
+    A member is suspected only if an established connection was closed in order, and the next one is not answered. A
+    firewall refuses, drops or resets. A proxy that closes idle connections lets the next one through.
+    """
+    if end is not End.UNANSWERED:
+        return Contact(end, max(0.0, _SHORTEST_LIFE - lasted))
+    return Contact(end, min(_LAST_RETRY, max(_FIRST_RETRY, 2 * contact.pause)), contact.end is End.CLOSED)
+
+
+class DeathWatch:
+    """A crew's listener, and its watches of other members. It opens nothing until `enabled` is set."""
+
+    def __init__(self, housekeeper: Housekeeper, *, expects_others: bool) -> None:
+        """Prepare the watch.
+
+        Args:
+            housekeeper: Reads and writes the store for the watches.
+            expects_others: Listen before the first iteration, so that the others find the address when it begins.
+        """
+        self.enabled = False
+        self._housekeeper, self._expects_others = housekeeper, expects_others
+        self._me: Member | None = None
+        self._listener: links.Listener | None = None
+        self._watches: dict[Member, _Watch] = {}
+        self._wanted: list[Member] = []
+        self._reported: dict[int, Member] = {}
+
+    def listen(self) -> links.Address | None:
+        """Listen, and publish the address. Returns None if the interface has no address.
+
+        Raises:
+            PeerUnreachableError: GLOO_SOCKET_IFNAME names an interface that this host does not have.
+            OSError: No port could be opened.
+        """
+        if self._listener is None and (host := links.own_host()) is not None:
+            self._listener = links.Listener(host)
+        listener, me = self._listener, self._me
+        if listener is not None and me is not None and listener.name != str(me):
+            listener.name = str(me)
+            report = HealthReport(str(me), socket.gethostname(), *listener.address)
+            self._housekeeper.publish(keys.published(health_of(me.rank)), encode_note(report))
+        return None if listener is None else listener.address
+
+    def update(self, me: Member, participants: Sequence[Member] = ()) -> None:
+        """Follow a new incarnation of this process, or a new epoch with these participants."""
+        self._me = me
+        if not self.enabled:
+            return
+        if self._expects_others or len(participants) > 1:
+            try:
+                self.listen()
+            except (PeerUnreachableError, OSError) as error:
+                logger.info("the others notice the death of rank %d only by its heartbeat: %s", me.rank, error)
+        if participants:
+            self._housekeeper.beat_now()  # voids a wrong report about this rank
+            self._watch(watched_by(me, participants), participants)
+
+    def close(self) -> None:
+        """Close all connections, and the port."""
+        while self._watches:
+            self._watches.popitem()[1].stop()
+        if self._listener is not None:
+            self._listener.close()
+
+    def _watch(self, wanted: list[Member], participants: Sequence[Member]) -> None:
+        # The watches of the last epoch stay for one more: a rank that dies just now answers no new connection.
+        kept, self._wanted = {*wanted, *self._wanted}.intersection(participants), wanted
+        for member in [each for each in self._watches if each not in kept]:
+            self._watches.pop(member).stop()
+        # A process that has outlived a report is not reported again, or a bad network could drop it for ever.
+        new = [each for each in wanted if each not in self._watches and self._reported.get(each.rank) != each]
+        for member in new:
+            self._watches[member] = _Watch(member, self._housekeeper.soon, self._reported)
+        deadline = time.monotonic() + _HEAD_START
+        for member in new:
+            self._watches[member].tried.wait(max(0.0, deadline - time.monotonic()))
+
+
+class _Watch:
+    """A thread that holds a connection to one member, until it is stopped or has reported the member."""
+
+    def __init__(
+        self, member: Member, soon: Callable[[Callable[[Connection], None]], None], reported: dict[int, Member]
+    ) -> None:
+        self._member, self._soon, self._reported = member, soon, reported
+        self._address: links.Address | None = None
+        self._line = links.Line()
+        self._stopped, self._looked_up = threading.Event(), threading.Event()
+        self.tried = threading.Event()
+        """Set when the first connection is answered, or has failed."""
+        threading.Thread(target=self._run, name=f"coxless-watch-{member.rank}", daemon=True).start()
+
+    def stop(self) -> None:
+        self._stopped.set()
+        self._looked_up.set()
+        self._line.close()
+
+    def _run(self) -> None:
+        contact = Contact()
+        while not contact.suspect:
+            if self._stopped.wait(contact.pause):
+                return
+            began = time.monotonic()
+            contact = after(contact, self._connect(), time.monotonic() - began)
+        for pause in (0.0, _SECOND_REPORT_AFTER):
+            if not self._stopped.wait(pause):
+                self._reported[self._member.rank] = self._member
+                self._soon(self._report)
+
+    def _connect(self) -> End:
+        if self._address is None:
+            self._looked_up.clear()
+            self._soon(self._look_up)
+            if not self._stopped.is_set():
+                self._looked_up.wait()
+        if self._address is None:
+            return End.UNANSWERED
+        end = self._line.hold(self._address, str(self._member), self.tried.set)
+        self.tried.set()
+        return end
+
+    def _look_up(self, connection: Connection) -> None:
+        with suppress(CorruptStoreError):  # it is only a hint
+            report = parse_as(HealthReport, connection.read(keys.published(health_of(self._member.rank))))
+            if report is not None and report.member == str(self._member) and (address := links.address_in(report)):
+                is_ours = not address.is_loopback or report.host == socket.gethostname()
+                self._address = address if is_ours else None
+        self._looked_up.set()
+
+    def _report(self, connection: Connection) -> None:
+        if not self._stopped.is_set():  # else the rank may have a newer process, whose report this would replace
+            with suppress(CorruptStoreError):  # whoever waits for the member raises it
+                report_closed(connection, self._member)

@@ -1,0 +1,27 @@
+"""The report in the store that a member's connection was closed (deaths.py). All calls raise ConnectionBroken.
+
+A report names the member and its heartbeat. So it says nothing of a newer process, or of one that has beaten since.
+"""
+
+from coxless.protocol import keys
+from coxless.protocol.values import DEAD, LEFT, Member
+from coxless.stores.connection import Connection
+
+
+def report_closed(connection: Connection, member: Member) -> None:
+    """Report the member, unless it has left or is marked dead."""
+    heartbeat = connection.read(keys.heartbeat(member))
+    if heartbeat not in (DEAD, LEFT):
+        connection.set(report_key(member.rank), f"{member} {heartbeat}")
+        connection.ping()
+
+
+def is_reported(connection: Connection, member: Member) -> bool:
+    """Whether the member is reported, and has sent no heartbeat since."""
+    name, _, heartbeat = (connection.read(report_key(member.rank)) or "").partition(" ")
+    return name == str(member) and heartbeat == str(connection.read(keys.heartbeat(member)))
+
+
+def report_key(rank: int) -> str:
+    """The key of the last report about a process of this rank."""
+    return keys.published(f"closed_of_rank_{rank}")
