@@ -21,7 +21,7 @@ from bench.recovery.cases import KINDS, TINY, Case
 from bench.recovery.figures import figures_of
 from bench.recovery.report import Results, markdown, phases
 
-PARTS = ("faults", "heartbeat", "restart")
+PARTS = ("faults", "sockets", "heartbeat", "restart")
 SLOW = 512
 """From so many MiB on, a step with Adam takes seconds."""
 
@@ -82,6 +82,8 @@ def main(
         if "faults" in parts:
             for mib, kind in itertools.product(sizes, kinds):
                 measure(Case(kind, mib), kills or (3 if kind == "adam" and mib >= SLOW else 5))
+        if "sockets" in parts:
+            measure(Case("frozen", TINY, marked=False, sockets=True), kills or 5)
         if "heartbeat" in parts:
             measure(Case("frozen", TINY, marked=False), kills or 2)
     for name in ("cold", "warm") if "restart" in parts else ():

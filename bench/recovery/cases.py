@@ -21,11 +21,14 @@ class Case(NamedTuple):
     mib: int
     """The size of the state."""
     marked: bool = True
-    """Whether the supervisor tells the crew of a death. If not, a heartbeat timeout does."""
+    """Whether the supervisor tells the crew of a death. If not, a heartbeat timeout does, or the sockets."""
+    sockets: bool = False
+    """With the default times and no word from the supervisor, as under another launcher."""
 
     @property
     def title(self) -> str:
-        return f"{KINDS[self.kind]}, {size_title(self.mib)}" + ("" if self.marked else ", by heartbeat")
+        how = "" if self.marked else ", by its sockets" if self.sockets else ", by heartbeat"
+        return f"{KINDS[self.kind]}, {size_title(self.mib)}{how}"
 
 
 def size_title(mib: int) -> str:

@@ -6,6 +6,7 @@ import os
 import sys
 import time
 from datetime import timedelta
+from unittest import mock
 
 import torch
 from torch import nn
@@ -13,6 +14,8 @@ from torch import nn
 import coxless
 from bench.recovery import log, probe
 from bench.recovery.cases import MIB, STEP, Case
+from coxless.runtime.crew import JoinOptions
+from coxless.runtime.peers import links
 from coxless.training import DataParallel
 
 LAYERS = 16
@@ -63,7 +66,10 @@ def compute(case: Case, model: nn.Module) -> None:
 def train(case: Case) -> None:
     model, optimizer = build(case)
     timeout = timedelta(seconds=30 if case.marked else 5)
-    with coxless.join_from_env(heartbeat_interval=timedelta(seconds=1), heartbeat_timeout=timeout) as crew:
+    times: JoinOptions = (
+        {} if case.sockets else {"heartbeat_interval": timedelta(seconds=1), "heartbeat_timeout": timeout}
+    )
+    with coxless.join_from_env(**times) as crew:
         for step in DataParallel(crew, model, optimizer, observer=probe.after_sharing).steps(FOR_EVER):
             probe.step(step.position, step.size, model, optimizer)
             compute(case, model)
@@ -72,6 +78,8 @@ def train(case: Case) -> None:
 def main(case: Case) -> None:
     if not case.marked:
         os.environ.pop("COXLESS_MEMBER_FILE", None)
+    if not case.marked and not case.sockets:  # no connection is closed, as when a machine vanishes
+        mock.patch.object(links, "own_host", return_value=None).start()
     torch.set_num_threads(1)
     probe.install()
     train(case)

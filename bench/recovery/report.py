@@ -25,7 +25,9 @@ class Results:
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Self:
         floors = {int(mib): seconds for mib, seconds in data["floors"].items()}
-        cases = {Case(*(each[name] for name in Case._fields)): each["figures"] for each in data["cases"]}
+        cases = {
+            Case(*(each[name] for name in Case._fields if name in each)): each["figures"] for each in data["cases"]
+        }
         return cls(data["heading"], floors, cases, data["restarts"])
 
 
@@ -102,6 +104,11 @@ def markdown(results: Results) -> str:
         [f"a death, {case.title}", spread(figures["death"], "s")]
         for case, figures in results.cases.items()
         if case.mib == TINY and "death" in figures
+    ]
+    rows += [
+        [f"the survivors' pause, {case.title}", spread(figures["next_update"], "s")]
+        for case, figures in results.cases.items()
+        if case.sockets
     ]
     if results.restarts.keys() == {"cold", "warm"}:
         cold, warm = results.restarts["cold"], results.restarts["warm"]
