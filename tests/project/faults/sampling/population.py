@@ -45,6 +45,16 @@ def contains(node, line, column):
     return (node.lineno, node.col_offset) <= (line, column) < (node.end_lineno, node.end_col_offset)
 
 
+def function_around(source, line, column):
+    """The first line of the outermost function whose body has this place. None outside of all functions."""
+    for node in ast.walk(ast.parse(source)):  # from the outside in
+        if isinstance(node, ast.FunctionDef):
+            first, last = node.body[0], node.body[-1]
+            if (first.lineno, first.col_offset) <= (line, column) < (last.end_lineno, last.end_col_offset):
+                return min(each.lineno for each in (node, *node.decorator_list))
+    return None
+
+
 def _types_in(tree):
     """Annotations and aliases. A mutant of `A | B` fails at the import, which says nothing about the tests."""
     for node in ast.walk(tree):

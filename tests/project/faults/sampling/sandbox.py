@@ -14,8 +14,11 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from multiprocessing import Pipe
 from pathlib import Path
+from types import CodeType, FunctionType
 
 import psutil
 import pytest
@@ -32,6 +35,10 @@ _PRELOADED = (
     " coxless_model.hypothesis_machine rich.console click fsspec"
 )
 """Nothing of the library, since any of its modules may import a mutated one."""
+_OPTIONS = (
+    *("-m", "not long and not processes", "--tb=line", "--assert=plain", "--timeout=0"),
+    *("--disable-plugin-autoload", "-p", "no:cacheprovider", "-p", "timeout", "-p", "hypothesispytest"),
+)
 _MEMORY = 6 << 30
 _TICK = 0.25
 _UNKNOWN = 300.0
@@ -94,24 +101,92 @@ class _Reporter:
 
 
 def _test(paths, limits):
-    resource.setrlimit(resource.RLIMIT_DATA, (_MEMORY, _MEMORY))
-    os.environ["TMPDIR"] = tempfile.tempdir = "/var/tmp"
-    from tests import forked
-
-    forked.serve_this_process()  # or the first test with a process would import torch again
-    options = [
-        "-m",
-        "not long and not processes",
-        "--tb=line",
-        "--assert=plain",
-        "-p",
-        "no:cacheprovider",
-        "-p",
-        "timeout",
-    ]
-    options += ["--disable-plugin-autoload", "-p", "hypothesispytest"]
-    code = pytest.main([*options, "--timeout=0", *paths], [_Reporter(limits)])
+    code = pytest.main([*_OPTIONS, *paths], [_Reporter(limits)])
     sys.stdout.flush()
+    os._exit(code)
+
+
+def _codes_in(code):
+    for each in code.co_consts:
+        if isinstance(each, CodeType):
+            yield each
+            yield from _codes_in(each)
+
+
+class _Swapper:
+    """Puts a mutant into a process that has imported the library, by replacing the code of one function.
+
+    That saves the imports and the collection of the tests, which take longer than most tests.
+    """
+
+    def __init__(self):
+        self._called, self._functions = set(), []
+
+    @contextmanager
+    def importing(self):
+        sys.settrace(lambda frame, *_: self._called.add((frame.f_code.co_filename, frame.f_code.co_firstlineno)))
+        try:
+            yield
+        finally:
+            sys.settrace(None)
+        self._functions = [each for each in gc.get_objects() if type(each) is FunctionType]
+
+    def can_swap(self, file, line):
+        """False for a function that an import has called: its results would not be the mutant's."""
+        return (file, line) not in self._called
+
+    def swap(self, file, line):
+        """Give the function that begins at this line the code that the file has now."""
+        codes = _codes_in(compile(Path(file).read_bytes(), file, "exec", dont_inherit=True))
+        new = next(code for code in codes if code.co_firstlineno == line and not code.co_name.startswith("<"))
+        for function in self._functions:
+            old = function.__code__
+            if (old.co_firstlineno, old.co_qualname, old.co_filename) == (line, new.co_qualname, file):
+                function.__code__ = new
+
+
+class _Collected:
+    """A plug-in that stops after the collection, and forks a run of some tests for each request."""
+
+    def __init__(self, channel):
+        self._channel, self._swapper, self._imports = channel, _Swapper(), ExitStack()
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)
+    def pytest_load_initial_conftests(self):
+        self._imports.enter_context(self._swapper.importing())
+        return (yield)
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_collection_finish(self):
+        self._imports.close()  # before the tests' own plug-in hides all objects from `gc`
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtestloop(self, session):
+        self._channel.send(not session.testsfailed)
+        while True:
+            try:
+                limits, place = self._channel.recv()
+            except EOFError:
+                os._exit(0)
+            if not self._swapper.can_swap(*place):
+                self._channel.send(None)
+            elif (passed := _in_sandbox(limits, partial(self._swapper.swap, *place))) is not None:
+                self._channel.send(passed)
+            else:
+                session.config.pluginmanager.register(reporter := _Reporter(limits))
+                reporter.pytest_collection_modifyitems(session.items)
+                return  # pytest runs them
+
+
+def _collect(paths):
+    """Fork a process that collects these tests, and return the channel to it."""
+    ours, theirs = Pipe()
+    if os.fork():
+        theirs.close()
+        return ours
+    ours.close()
+    os.dup2(os.open(os.devnull, os.O_RDWR), 1)
+    code = pytest.main([*_OPTIONS, "--capture=no", *paths], [_Collected(theirs)])
     os._exit(code)
 
 
@@ -135,7 +210,12 @@ def _watch(child, limits):
             return 1
 
 
-def _run(paths, limits):
+def _in_sandbox(limits, prepare=lambda: None):
+    """Fork as `os.fork` does. Returns None in the sandbox, and outside of it whether its tests have passed."""
+    for name in (EVENTS, OUTPUT):
+        Path(name).write_text("")
+    if child := os.fork():
+        return os.waitpid(child, 0)[1] == 0
     if ctypes.CDLL(None, use_errno=True).unshare(_NEW_MOUNTS | _NEW_PIDS | _NEW_NETWORK):
         raise OSError(ctypes.get_errno(), "cannot make namespaces: run this as root")
     if first := os.fork():
@@ -147,10 +227,20 @@ def _run(paths, limits):
         os.dup2(os.open(path, os.O_RDWR | os.O_APPEND), descriptor)
     if child := os.fork():
         os._exit(_watch(child, limits))
-    _test(paths, limits)
+    resource.setrlimit(resource.RLIMIT_DATA, (_MEMORY, _MEMORY))
+    os.environ["TMPDIR"] = tempfile.tempdir = "/var/tmp"
+    prepare()
+    from tests import forked
+
+    forked.serve_this_process()  # or the first test with a process would import torch again
+    return None
 
 
 def serve():
+    """Answer each request with whether its tests have passed.
+
+    One with `collect` prepares those with `swap`, the file and the first line of a function that has changed.
+    """
     gc.disable()
     for name in _PRELOADED.split():
         importlib.import_module(name)
@@ -158,12 +248,18 @@ def serve():
     assert "coxless" not in sys.modules, "the library would be imported before its mutation"
     gc.freeze()
     gc.enable()
+    collected = None
     while line := sys.stdin.readline():
-        for name in (EVENTS, OUTPUT):
-            Path(name).write_text("")
-        if not (child := os.fork()):
-            _run(**json.loads(line))
-        print(json.dumps(os.waitpid(child, 0)[1] == 0), flush=True)
+        request, passed = json.loads(line), None
+        if "collect" in request:
+            collected = _collect(request["collect"])
+            passed = collected.recv()
+        elif collected is not None and request["swap"]:
+            collected.send((request["limits"], request["swap"]))
+            passed = collected.recv()
+        if passed is None and (passed := _in_sandbox(request["limits"])) is None:
+            _test(request["paths"], request["limits"])
+        print(json.dumps(passed), flush=True)
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from coxless.launcher.torch_environment import LOGS
 from tests.project.faults.sampling import sandbox
-from tests.project.faults.sampling.population import sources_in
+from tests.project.faults.sampling.population import function_around, sources_in
 from tests.project.faults.sampling.probes import Probes
 
 _FIRST_BATCH = 0.3
@@ -26,13 +26,17 @@ def cached(file, compute):
     return json.loads(file.read_text())
 
 
+def _files_of(names):
+    return sorted({name.partition("::")[0] for name in names})
+
+
 class Trials:
     """A copy of the project, with a sandbox in it."""
 
     def __init__(self, folder, patterns):
         self._folder, self._library = folder, folder / "impl/coxless"
         self.sources = sources_in(self._library, patterns)
-        self.probes, self.tests = Probes(self.sources), {}
+        self.probes, self.tests, self._collected = Probes(self.sources), {}, False
         (folder / sandbox.HITS).write_bytes(bytes(len(self.probes.nodes)))
         search = os.pathsep.join(str(folder / each) for each in ("", "impl", "model", "traces"))
         self._server = subprocess.Popen(
@@ -61,9 +65,12 @@ class Trials:
             for path in sources:
                 self._write(path, self.sources[path])
 
-    def _run(self, paths, limits):
-        print(json.dumps({"paths": paths, "limits": limits}), file=self._server.stdin, flush=True)
-        passed = json.loads(self._server.stdout.readline())
+    def _ask(self, **request):
+        print(json.dumps(request), file=self._server.stdin, flush=True)
+        return json.loads(self._server.stdout.readline())
+
+    def _run(self, paths, limits, swap=None):
+        passed = self._ask(paths=paths, limits=limits, swap=swap)
         events = map(json.loads, (self._folder / sandbox.EVENTS).read_text().splitlines())
         return passed, {event["test"]: event for event in events}
 
@@ -111,10 +118,10 @@ class Trials:
             seconds -= self._cost(name)
         return chosen
 
-    def failure(self, names):
+    def failure(self, names, swap=None):
         """The first of the tests that fails or hangs, and its error. None if all pass."""
         limits = {name: 5 + 3 * max(self.tests[name]["wall"], self._cost(name)) for name in names}
-        passed, events = self._run(sorted({name.partition("::")[0] for name in names}), limits)
+        passed, events = self._run(_files_of(names), limits, swap)
         if passed:
             return None
         if not events:  # an import has failed
@@ -123,9 +130,14 @@ class Trials:
 
     def killer(self, mutant, names):
         """The same with the mutant in the library."""
-        first = self.within(names, _FIRST_BATCH)
+        line = function_around(self.sources[mutant.path], mutant.line, mutant.column)
+        swap = line and (str(self._library / mutant.path), line)
+        if swap and not self._collected:
+            self._collected = self._ask(collect=_files_of(self.tests))
+            assert self._collected, "the tests could not be collected"
+        first = names if swap else self.within(names, _FIRST_BATCH)
         with self._changed({mutant.path: mutant.applied(self.sources[mutant.path])}):
             for batch in (first, names[len(first) :]):
-                if batch and (failure := self.failure(batch)):
+                if batch and (failure := self.failure(batch, swap)):
                     return failure
         return None
