@@ -1,0 +1,170 @@
+"""The numbers in what a rank reports: in events, notes, probes and recordings, and to its supervisor."""
+
+import json
+import os
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+
+from coxless import IterationTimeoutError, events
+from coxless.protocol import keys
+from coxless.protocol.notes import ProcessNote, encode_note, parse_note
+from coxless.protocol.values import Member
+from coxless.runtime import housekeeping, recording
+from coxless.runtime.launchers import END_FILE, read_ending
+from coxless.runtime.peers import links
+from coxless.runtime.peers.stragglers import Straggler
+from coxless.stores.connection import Connection
+from tests.impl.simulated import simulated_site
+from tests.impl.virtual import Clock, VirtualStore
+
+ME = Member(0, 1, "a")
+
+
+@pytest.fixture
+def site():
+    with simulated_site() as site:
+        yield site
+
+
+@pytest.fixture
+def told(monkeypatch):
+    """Returns the details of all events with a name."""
+    seen = []
+    monkeypatch.setattr(events, "listeners", [lambda event, details: seen.append((event, details))])
+    return lambda name, *fields: [tuple(each[field] for field in fields) for event, each in seen if event == name]
+
+
+def test_each_failed_update_is_told_by_its_iteration_unless_none_was_expected(site, told):
+    def loop(crew):
+        for iteration in crew.iterations(until=8):
+            crew.vote(iteration.number not in (3, 6, 7))
+            if iteration.number == 6:
+                crew.expect_no_update()
+        counts.append((crew._housekeeper.first, crew._housekeeper.failed))
+
+    counts = []
+    site.start(0, loop, world_size=1)
+    site.run(1)
+    assert told("update_failed", "iteration") == [(3,), (7,)]
+    assert counts == [(1, 2)]
+
+
+@pytest.mark.parametrize(("votes", "progressed"), [((), False), ((False, False), False), ((False, True), True)])
+def test_the_supervisor_learns_whether_an_update_has_counted(site, tmp_path, votes, progressed):
+    site.start(
+        0, lambda crew: [crew.advance(ok) for ok in (True, *votes)], {END_FILE: str(tmp_path / "end")}, world_size=1
+    )
+    site.run(1)
+    assert read_ending(tmp_path / "end") == ("own", "", True, progressed, 600.0)
+
+
+def test_an_advance_that_gives_up_counts_as_waiting_and_blames_the_others_while_the_rank_stays(site, tmp_path):
+    def wait_in_vain(crew):
+        for timeout in (timedelta(seconds=1), None):
+            with suppress(IterationTimeoutError):
+                crew.advance(timeout=timeout)
+            ending = read_ending(tmp_path / "end")
+            seen.append((round(crew._pace.in_collectives), ending.cause, ending.left))
+
+    seen = []
+    site.start(0, wait_in_vain, {END_FILE: str(tmp_path / "end")}, timeout=timedelta(seconds=2))
+    site.run(5)
+    assert seen == [(1, "own", False), (3, "others", False)]
+
+
+@pytest.fixture
+def beating(monkeypatch):
+    """A housekeeper without its thread, with its store and its clock."""
+    clock = Clock().installed(monkeypatch, "runtime.housekeeping")
+    clock.now = 3.0
+    housekeeper = housekeeping.Housekeeper(Connection(store := VirtualStore(clock)), interval=5, stall=20)
+    housekeeper._member = ME
+    housekeeper.describe(ProcessNote(str(ME)), bool)
+    return housekeeper, store, clock
+
+
+def test_the_first_heartbeat_has_number_1_and_a_note_that_claims_nothing(beating):
+    housekeeper, store, clock = beating
+    clock.now = 0.5
+    housekeeper._beat_if_due()
+    assert store.data[keys.heartbeat(ME)] == "1 0 0.000"
+    assert store.data[keys.process_note(0)] == encode_note(ProcessNote(str(ME)))
+
+
+def test_the_note_says_for_how_long_the_loop_has_been_quiet_and_when_that_ends_the_heartbeats(beating):
+    housekeeper, store, clock = beating
+    housekeeper.alive()
+    seen = []
+    for clock.now in (3.5, 10.0, 23.0, 28.0):
+        housekeeper._beat_if_due()
+        note = parse_note(store.data[keys.process_note(0)])
+        seen.append((store.data[keys.heartbeat(ME)].split()[0], note.quiet, note.stalled))
+    assert seen == [("1", 0, False), ("2", 7, False), ("3", 20, False), ("3", 25, True)]
+
+
+def test_the_stragglers_of_a_host_share_a_line_and_eight_hosts_are_named(caplog, told):
+    hosts = ["a", "a", "a", "b", "b", *"cdefghi"]
+    named = [Straggler(Member(rank, 1, "a"), host, 1 / 3, 2 / 3) for rank, host in enumerate(hosts)]
+    housekeeping._tell_of_stragglers(ME, named)
+    first, second, third = (message.partition(" for it")[2].partition(". Look")[0] for message in caplog.messages[:3])
+    assert (first, second, third) == (" (and for ranks 1, 2 there)", " (and for rank 4 there)", "")
+    assert told("straggler", "suspect", "step", "seconds") == [
+        (rank, 0.666667, 0.333333) for rank in (0, 3, *range(5, 11))
+    ]
+
+
+@pytest.mark.parametrize(
+    ("error", "recorded"),
+    [
+        (SystemExit(0), None),
+        (SystemExit(), None),
+        (SystemExit(1), "SystemExit: 1"),
+        (KeyboardInterrupt(), "KeyboardInterrupt"),
+        (ValueError("first\nsecond"), "ValueError: first"),
+        (ValueError("x" * 400), "ValueError: ".ljust(300, "x")),
+    ],
+)
+def test_a_recording_has_the_first_line_of_the_error_that_a_rank_leaves_with(tmp_path, error, recorded):
+    recorder = recording.Recorder(tmp_path / "a/b", "rank0")
+    recorder.left(error)
+    recorder.close()
+    assert json.loads(recorder.path.read_text()).get("error") == recorded
+
+
+def test_a_closed_recording_writes_nothing_and_can_be_closed_again(tmp_path, caplog):
+    recorder = recording.Recorder(tmp_path, "rank0")
+    descriptor = recorder._descriptor
+    recorder.close()
+    recorder.write("late")
+    recorder.close()
+    assert (recorder.path.read_text(), caplog.text) == ("", "")
+    with pytest.raises(OSError, match="Bad file descriptor"):
+        os.fstat(descriptor)
+
+
+@pytest.mark.parametrize("room", [0, 20, 45])
+def test_on_a_full_disk_a_recording_ends_with_whole_lines_and_says_so(tmp_path, monkeypatch, room):
+    recorder = recording.Recorder(tmp_path, "rank0")
+    for _ in range(4):
+        recorder.write("vote", padding="x" * 40)
+    size, write = recorder.path.stat().st_size + room, os.write
+    monkeypatch.setattr(recording, "now", lambda: 10**9)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "write", lambda file, line: write(file, line[: size - os.fstat(file).st_size]))
+        for _ in range(2):
+            recorder.write("vote", padding="x" * 40)
+    recorder.close()
+    lines = [(line["n"], line["t"]) for line in map(json.loads, recorder.path.read_text().splitlines())]
+    assert lines == list(enumerate(["vote"] * (4 if room == 45 else 3) + ["full"]))
+
+
+def test_a_probe_tells_a_link_that_loses_large_packets_from_a_closed_port(monkeypatch):
+    listener = links.Listener("127.0.0.1")
+    monkeypatch.setattr(links, "_unacknowledged", lambda probe: 1)
+    try:
+        failed = links.unreachable({4: listener.address, 5: links.Address("127.0.0.1", 0)}, timeout=0.05)
+    finally:
+        listener.close()
+    assert failed == {4: "it connects, but large packets are lost", 5: "Connection refused"}
