@@ -19,6 +19,8 @@ from coxless_model.testing.scheduler import ImpossibleError, Scheduler, Strike, 
 from coxless_model.testing.snapshot import Property, Snapshot, invariant, snapshot
 from coxless_model.testing.variants import Variant, step_named, with_variants
 
+TITLE = "a scenario"
+"""The title of a saved scenario, by which `coxless replay` knows it."""
 _FAULTS = {
     "hardened": ("crashes", "restarts", "suspicions", "failed_votes", "lost_replies", "store_losses", "join_timeouts"),
     "naive": ("crashes", "restarts", "skews"),
@@ -232,7 +234,7 @@ def save_scenario(path: Folder, system: System, trace: Trace, calls: str) -> Pat
     """See `Scenario.save`."""
     if Path(path).suffix.lower() in (".svg", ".html", ".png"):
         raise ValueError(f"{str(path)!r} names a picture: save a *{itf.SUFFIX}, and draw it with `coxless picture`")
-    itf.write(Path(path), itf.trace_file(system, trace, title="a scenario", prose=calls))
+    itf.write(Path(path), itf.trace_file(system, trace, title=TITLE, prose=calls))
     if why := why_unreadable(Path(path)):
         warnings.warn(why, stacklevel=3)
     return Path(path)

@@ -24,11 +24,13 @@ from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.spec.environment import Hardened
 from coxless_model.spec.naive import Naive
 from coxless_model.testing.run import option
+from coxless_model.testing.scenario import TITLE
 from coxless_traces.cli.options import SHARED, in_lockstep, opened, target_options
 from coxless_traces.conformance.drivers import DRIVERS
 from coxless_traces.conformance.mirrors.plans import plan_differences
 from coxless_traces.conformance.naive.replay import Differs, NaiveReplay
 from coxless_traces.conformance.naive.same_schedule import Harm, hardened_on
+from coxless_traces.conformance.processes.plan import MOST_PROCESSES, plan
 from coxless_traces.conformance.protocol import mapping as table
 from coxless_traces.conformance.protocol.damage import DECIDED_TWICE, Decisions
 from coxless_traces.conformance.protocol.lockstep import Lockstep, Mismatch, NewReplica, in_this_process, told
@@ -37,9 +39,8 @@ from coxless_traces.conformance.protocol.stale_store import VISIBLE
 from coxless_traces.conformance.protocol.stale_store import damage as damage_of
 from coxless_traces.conformance.protocol.words import mismatch_in_words, step_in_words
 from coxless_traces.conformance.targets import Target, Torch
+from coxless_traces.testkit.fork_server import ForkServer
 
-MOST_PROCESSES = 16
-"""Each of them imports torch."""
 INVISIBLE = {
     "nonce": "the trace gives the nonces, so the library uses those that the mutant has drawn",
     "end_of_run": "the model says when the run is over; the replay does not ask what the library would do next",
@@ -85,6 +86,10 @@ def replay(
     One of `mirrors` or of a `JobScenario` runs on real launchers, with their slots, mirrors and checkpoints.
     One of `failover` runs on their voters.
 
+    With --processes, a saved `Scenario` runs freely on a TCPStore that the command starts: each rank calls
+    `coxless.join`, and each iteration is compared with the model's. A scenario whose result a race would decide is
+    refused. For any other trace or store, the processes take one store operation at a time.
+
     Exit code: 0 they agree, 1 they differ, 2 wrong usage, or a trace or store that cannot be used, 130 Ctrl-C.
     """
     code = 0
@@ -92,10 +97,12 @@ def replay(
         raise click.UsageError(f"--processes is for the targets tcp and etcd: several processes cannot share {kind}")
     with ExitStack() as stack:
         store = cache(lambda: stack.enter_context(opened(kind, address)))  # a wrong file needs no server
+        own_store = kind == "tcp" and address is None
+        forks = stack.enter_context(closing(ForkServer())) if processes and own_store else None
         for given in files:
             try:
                 trace = opened_trace(given)
-                differs = _replay_any(trace, _Asked(store, processes, quiet, raw))
+                differs = _replay_any(trace, _Asked(store, processes, quiet, raw, forks))
             except (RankProcessError, StoreUnreachableError) as error:
                 raise WrongInput(str(error)) from None
             except (Mismatch, Differs, CoxlessError) as error:
@@ -122,6 +129,8 @@ class _Asked(NamedTuple):
     processes: bool
     quiet: bool
     raw: bool
+    forks: ForkServer | None = None
+    """Starts the ranks of a scenario, if they are to run freely."""
 
 
 def _replay_any(trace: Opened, asked: _Asked) -> int:
@@ -138,7 +147,25 @@ def _replay_any(trace: Opened, asked: _Asked) -> int:
         raise WrongInput(
             f"{source} has {len(run.states[0].ranks)} ranks, and --processes takes {MOST_PROCESSES}: leave it out"
         )
+    if asked.forks is not None and trace.file.title == TITLE:
+        return _run_scenario(trace, asked.forks, quiet=asked.quiet)
     return _REPLAYS[name](trace, asked)
+
+
+def _run_scenario(opened: Opened, forks: ForkServer, *, quiet: bool) -> int:
+    from coxless_traces.conformance.processes.run import run_on_processes  # it imports much of the launcher
+
+    source, file, system, run = opened
+    assert isinstance(system, Hardened)
+    try:
+        plan(system, run)
+    except ValueError as error:
+        raise WrongInput(f"{source}: {error}") from None
+    _introduce(file)
+    failure = run_on_processes(forks, system, run, (lambda _: None) if quiet else click.echo)
+    agreed = f"{run.states[-1].shared.ghost.decided} iterations on real processes, no difference"
+    click.echo(agreed if failure is None else f"{failure.title}: {failure.why}")
+    return int(failure is not None)
 
 
 def _introduce(file: itf.TraceFile) -> None:

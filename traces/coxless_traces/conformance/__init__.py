@@ -3,6 +3,7 @@
 Start with `library.py`, which users' tests call, and then `protocol/`. Each model has a folder:
 
     protocol/       the protocol that ranks run
+    processes/      a scenario of that protocol on real processes
     naive/          the naive design, whose failures are replayed on a real store
     data_parallel/  the state machine of `DataParallel`
     savepoints/     the savepoints of one machine

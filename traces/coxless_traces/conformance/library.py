@@ -20,6 +20,7 @@ from coxless_model.testing.run import option
 from coxless_model.testing.scenario import Scenario
 from coxless_traces.conformance.drivers import DRIVERS, NewRun
 from coxless_traces.conformance.targets import NAMES, Target, Torch, target
+from coxless_traces.testkit.fork_server import ForkServer
 
 
 class Library:
@@ -43,6 +44,7 @@ class Library:
             raise ValueError(f"the store {store!r} has no address: leave it out, or take 'tcp' or 'etcd'")
         self._address = address
         self._stack = ExitStack()
+        self._processes = ForkServer()  # it starts with its first process
         self._target: Target | None = None
 
     def __enter__(self) -> Self:
@@ -53,9 +55,16 @@ class Library:
 
     def __exit__(self, *_: object) -> None:
         self._target = None
+        self._processes.close()
         self._stack.close()
 
-    def replay(self, scenario: Scenario | JobScenario | str | os.PathLike[str], *, output: Folder | None = None) -> int:
+    def replay(
+        self,
+        scenario: Scenario | JobScenario | str | os.PathLike[str],
+        *,
+        output: Folder | None = None,
+        processes: bool = False,
+    ) -> int:
         """Let the library take the steps of a scenario, or of a trace file, and return their number.
 
         A `JobScenario` runs on real launchers, with their slots, mirrors and checkpoints. That needs Linux, and the
@@ -64,15 +73,21 @@ class Library:
         Args:
             scenario: A scenario, the path of a trace, or a name from `coxless trace --list`.
             output: The folder for the trace of a difference. By default the scenario's, or the current one.
+            processes: Run a `Scenario` on real processes instead, on a TCPStore of their own. Each rank calls
+                `coxless.join`, and a crash is a SIGKILL. What is compared then is each iteration that a rank gets.
 
         Raises:
             CounterexampleError: The library differs from the model. The run up to that step is saved.
-            ValueError: The run is not one of the library's protocol, or the file is no trace.
+            ValueError: The run is not one of the library's protocol, or the file is no trace. With `processes`,
+                a race would decide the scenario's result.
             StoreUnreachableError: The store does not answer.
         """
         system, trace = _run_of(scenario)
         usual = scenario._output if isinstance(scenario, Scenario | JobScenario) else "."
         folder = folder_named(usual if output is None else output)
+        if processes:
+            self._run_on_processes(scenario, folder)
+            return len(trace.actions)
         self._follow(system, trace, folder, f"Found in the replay of {scenario}")
         for each in scenario._elections if isinstance(scenario, JobScenario) else ():
             self._follow(each.system, each.trace, folder, f"Found in an election of {scenario}")
@@ -95,6 +110,18 @@ class Library:
         profile = hypothesis_machine.own_profile(max_examples)
         with self._lockstep(model._system) as new_run:
             return hypothesis_machine.check(model._system, profile, output, seed=seed, new_run=new_run)
+
+    def _run_on_processes(self, scenario: object, folder: Folder) -> None:
+        from coxless_traces.conformance.processes.run import run_on_processes  # it imports much of the launcher
+
+        self._opened()
+        if not isinstance(scenario, Scenario):
+            raise ValueError(f"processes=True takes a Scenario, not {scenario!r:.60}: leave it out")
+        if self._store != "tcp" or self._address is not None:
+            raise ValueError("processes=True starts a TCPStore of its own: take Library('tcp'), without an address")
+        system, trace = scenario._finished()
+        if (failure := run_on_processes(self._processes, system, trace)) is not None:
+            raise counterexample(system, failure, folder, f"Found in the replay of {scenario} on real processes")
 
     def _follow(self, system: System, trace: Trace, folder: Folder, origin: str) -> None:
         with self._lockstep(system) as new_run, closing(new_run()) as run:

@@ -1,0 +1,154 @@
+"""The events of a scenario that decide who takes part in each iteration.
+
+Real processes race within an advance. So a fault is accepted only if its result is the same in every such race.
+"""
+
+from collections import defaultdict
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from coxless_model.checker.results import Trace
+from coxless_model.checker.system import Action, State
+from coxless_model.spec.environment import Hardened
+from coxless_model.spec.process import Process
+from coxless_model.testing.snapshot import snapshot
+from coxless_traces.conformance.processes.rank import Seen
+
+MOST_PROCESSES = 16
+"""The largest job that is replayed with a process for each rank."""
+_AFTER_ARRIVING = ("await_barrier", "propose_same_epoch", "sign")
+
+
+class Join(NamedTuple):
+    """The rank asks to take part in the next iteration: a new process, or one that was frozen."""
+
+    rank: int
+
+
+class Kill(NamedTuple):
+    """The rank's process is killed between two advances."""
+
+    rank: int
+
+
+class LoseStore(NamedTuple):
+    """The store is killed, and starts again empty."""
+
+
+@dataclass
+class Advance:
+    """All running ranks advance. The sets hold the ranks that a fault strikes on the way."""
+
+    failing: set[int] = field(default_factory=set)
+    frozen: set[int] = field(default_factory=set)
+    cut: set[int] = field(default_factory=set)
+    killed_on_arrival: set[int] = field(default_factory=set)
+    killed_as_winner: set[int] = field(default_factory=set)
+    expected: Seen = field(default_factory=lambda: Seen(0, (), (), committed=False))
+
+
+Event = Join | Kill | LoseStore | Advance
+
+
+def plan(system: Hardened, trace: Trace) -> dict[int, Event]:
+    """The events of a scenario's trace, by the number of the step that completes each.
+
+    Raises:
+        ValueError: Real processes cannot run this scenario.
+    """
+    if system.setting.variants:
+        raise ValueError(f"the library cannot follow a changed protocol ({system.name}): test it on the model alone")
+    if system.setting.ranks > MOST_PROCESSES:
+        raise _refusal(f"it has {system.setting.ranks} ranks, and the limit is {MOST_PROCESSES}")
+    planner = _Planner(system)
+    for number, (before, action, after) in enumerate(trace.steps, start=1):
+        if (event := planner.follow(before, action, after)) is not None:
+            planner.events[number] = event
+    return planner.events
+
+
+def _refusal(why: str) -> ValueError:
+    return ValueError(f"this scenario cannot run on real processes: {why}. Replay it without processes")
+
+
+class _Planner:
+    def __init__(self, system: Hardened) -> None:
+        self.events: dict[int, Event] = {}
+        self._system = system
+        self._advances: dict[int, Advance] = defaultdict(Advance)
+        """By the iteration that they leave."""
+        self._joining: dict[int, set[int]] = defaultdict(set)
+        self._store_lost: set[int] = set()
+
+    def follow(self, before: State, action: Action, after: State) -> Event | None:
+        """Take note of a step, and return the event that it completes."""
+        k = before.shared.ghost.decided
+        event: Event | None = None
+        if action.name == "lose_store":
+            self._store_lost.add(k)
+            event = LoseStore()
+        elif action.name == "crash":
+            event = self._crash(action.rank, before, k)
+        elif action.name != "restart" and self._system.fair(action) is None:
+            self._fault(action, before.ranks[action.rank].processes[0], k)
+        elif after.shared.ghost.decided > k:
+            job, event = snapshot(self._system, after), self._advances[k]
+            event.expected = Seen(job.iteration, job.participants, job.holders, job.committed)
+        elif action.rank not in self._joining[k] and any(_asks(p, k) for p in after.ranks[action.rank].processes):
+            self._joining[k].add(action.rank)
+            event = Join(action.rank)
+        for number in (k - 1, k):
+            self._refuse_races(number)
+        return event
+
+    def _crash(self, rank: int, before: State, k: int) -> Kill | None:
+        (p,) = before.ranks[rank].processes
+        trains = p.at == "arrive" and p.k == k and not p.signed
+        waits = _asks(p, k) and p.at == ("await_full" if k else "read_arrived")
+        if trains or waits or p.at == "take_incarnation":
+            self._joining[k].discard(rank)
+            return Kill(rank)
+        if p.member and p.at in _AFTER_ARRIVING and not p.signed:
+            self._advances[p.k].killed_on_arrival.add(rank)
+        elif p.at == "wake" and (k == 1 or rank not in self._joining[k - 1]):
+            self._advances[k - 1].killed_as_winner.add(rank)
+        else:
+            raise _refusal(
+                f"a race decides whether rank {rank} comes to the step {p.at!r}, before which it crashes. "
+                "A participant can crash between two advances, or before 'arrive', 'propose_same_epoch' or 'wake'"
+            )
+        return None
+
+    def _fault(self, action: Action, p: Process, k: int) -> None:
+        advance, takes_part = self._advances[k], p.member and p.k == k
+        if "wrong suspicion" in action.note and action.op is not None:
+            advance.frozen.add(action.op[1][1].rank)
+        elif "the step failed" in action.note and takes_part:
+            advance.failing.add(action.rank)
+        elif "reply lost" in action.note and action.name == "arrive" and takes_part:
+            advance.cut.add(action.rank)
+        else:
+            raise _refusal(
+                f"rank {action.rank} has a fault at the step {action.name!r} ({action.note}). "
+                "Only a participant that is not suspected can fail its step, or lose a reply, and only that of 'arrive'"
+            )
+
+    def _refuse_races(self, k: int) -> None:
+        advance, lost = self._advances[k], k in self._store_lost
+        if lost and k > 0 and self._joining[k]:
+            raise _refusal(
+                f"rank {min(self._joining[k])} asks to join in iteration {k}, in which the store is lost, "
+                "and a race decides whether the others notice it. Put an advance() between the two"
+            )
+        if lost and k == 0:
+            raise _refusal("the store is lost before the job is founded. Call advance() first")
+        if advance.killed_on_arrival and (lost or advance.failing or advance.cut):
+            raise _refusal(
+                f"rank {min(advance.killed_on_arrival)} crashes at the barrier of iteration {k}, and with the other "
+                "faults there a race decides whether it is listed. Put an advance() between them"
+            )
+
+
+def _asks(p: Process, k: int) -> bool:
+    """Whether the process has asked to join after iteration k, so that no decision can overlook it."""
+    return not p.member and p.signed and p.record is not None and p.record.attention and p.k == k
