@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from coxless.launcher.drivers import answers
 from tests.impl.savepoints.jobs import Job, real_jobs, unmodified
@@ -12,7 +13,9 @@ pytestmark = real_jobs
 def newest(folder):
     """The step of the newest checkpoint, and whether it has the weights that the script has saved at its end."""
     last = max((folder / "saved").glob("savepoint-*"))
-    found, wanted = torch.load(last / "model.pt"), torch.load(folder / "final.pt")
+    if (last / "model").is_dir():
+        dcp_to_torch_save(last / "model", folder / "joined.pt")
+    found, wanted = torch.load(next(last.glob("model.pt"), folder / "joined.pt")), torch.load(folder / "final.pt")
     is_equal = found.keys() == wanted.keys() and all(torch.equal(found[key], wanted[key]) for key in wanted)
     return int(last.name.split("-")[1]), is_equal
 
@@ -32,6 +35,13 @@ def test_a_job_that_leaves_its_loop_has_the_last_weights_and_can_go_on(
     assert second.steps() == list(range(first_step, 11))
     assert second.results == unmodified("endings.py", 2, LIMIT=10)
     assert "the ranks have come to step" not in caplog.text
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("every", [4, 50])
+def test_sharded_last_weights_are_saved_after_the_group_is_destroyed(every, tmp_path):
+    job = Job("endings.py", 2, tmp_path, checkpoint=tmp_path / "saved", every=every, LIMIT=7, SHARDED=1).run()
+    assert (job.code, job.errors, newest(tmp_path)) == (0, "", (7, True))
 
 
 @pytest.mark.long

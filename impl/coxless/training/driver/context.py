@@ -130,7 +130,8 @@ class Context(ABC):
         self.parcel: dict[str, Any] | None = None  # of an attempt that others have suspended
         self.work: Callable[[], Any] = type(None)
         self.result: Any = None
-        self.versions: list[int] = []  # of the parameters when the attempt began, if this rank saves
+        self.versions: list[int] = []  # of the parameters when the attempt began, if there is a checkpoint folder
+        self.at_break: dict[int, FinalState] = {}  # by position: the checkpoint that another rank is writing
         self.unmet: frozenset[int] = frozenset()  # ranks to wait for, should nobody hold the state
         self.trained = False  # this rank has applied an update
         self.tuned_at = -1  # the last position at which a failed attempt had changed a hyperparameter
@@ -265,6 +266,18 @@ class Context(ABC):
         if self.machine.holds:
             with suppress(Exception):  # a state that cannot be sent was told after its update
                 self.journal.final = FinalState(self.state.state_dict())
+
+    def save_at_break(self) -> None:
+        """Begin to write the checkpoint of a `break`. The other holders keep it, since that rank may die meanwhile."""
+        now, self.at_break = self.machine, {}
+        # After `load_state_dict(best); break` the state of this position is gone.
+        if self.storage.saver is None or not now.holds or (now.dirty and self.versions != self.state.versions()):
+            return
+        if may_save(now):
+            self.storage.save(self.checkpoint, wait=False)
+        else:
+            with suppress(Exception):  # as in `keep_final`
+                self.at_break = {self.state.position: FinalState(self.checkpoint())}
 
     def publish_result(self) -> None:
         """Publish that a loop has finished, so that the job does not restart from scratch and lose the result.

@@ -27,7 +27,7 @@ from coxless.training.driver.journal import scalars
 from coxless.training.driver.recorded_events import RecordedEvents
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Ballot, Event, Kind, Need, Phase, Waiting
-from coxless.training.machine.steps import may_checkpoint, may_save
+from coxless.training.machine.steps import may_checkpoint
 from coxless.training.restart.termination import Terminated
 from coxless.training.step import Step
 
@@ -94,9 +94,7 @@ class Driver(Context):
         if self._loop is token and by_error:
             self.settle(by_error=True)
         elif self._loop is token and not self.broke:
-            # After `load_state_dict(best); break` the state of this position is gone.
-            if may_save(self.machine) and (not self.machine.dirty or self.versions == self.state.versions()):
-                self.storage.save(self.checkpoint, wait=False)
+            self.save_at_break()
             self.broke = True
             self.own_steps.release()
             self.termination.ignore()

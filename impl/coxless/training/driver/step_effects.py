@@ -43,7 +43,7 @@ def begin(rank: Context) -> Event:
     rank.snapshot.snapshot()
     if digest := due_digest(rank):  # now: the forward pass changes the buffers
         _check_weights(rank, kind_of(digest) & WHOLE)
-    rank.versions = state.versions() if saver is not None and may_save(rank.machine) else []
+    rank.versions = state.versions() if saver is not None else []
     # While updates are skipped, checkpoints of the same weights would push out those from before the divergence.
     if saver is not None and not rank.budget.is_void and saver.due(state.position, first=may_save(rank.machine)):
         saver.copy(state.position, rank.checkpoint, state.structure().fixed)
@@ -155,7 +155,8 @@ def work(rank: Context) -> Event:
         loops = [entry for entry in rank.journal.entries if entry.kind == Kind.LOOP]
         total = loops[-1].total if loops else 0
         if loops and now.first:
-            rank.storage.warn_unless_saved(loops[-1].position)
+            kept = rank.at_break.get(loops[-1].position) if loops[-1].position == rank.state.position else None
+            rank.storage.save_if_missing(loops[-1].position, kept.state_dict if kept else lambda: None)
         rank.progress.ended(Ending(now.position, total, now.owner, now.roster | now.ranks), now.number)
     else:
         rank.result = rank.work()

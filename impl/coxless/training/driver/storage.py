@@ -196,13 +196,18 @@ class Storage:
             if marked and self._read(saver.checkpoints, saver.mount, 0.0, marked[-1] - 1) is not None:
                 self._unsaved.withdraw(marked[-1])
 
-    def warn_unless_saved(self, position: int) -> None:
-        """Warn if the folder has no checkpoint of step `position`: the rank that was to write it may have died."""
+    def save_if_missing(self, position: int, kept: Callable[[], Mapping[str, Any] | None]) -> None:
+        """Write the checkpoint of step `position` if the folder lacks it: the rank that was to write it may have died.
+
+        kept: returns that state. If it returns None, there is only a warning.
+        """
         if (saver := self.saver) is None or saver.was_first or saver.has_written(position) or saver.lacks is not None:
             return
         with suppress(OSError, CheckpointError):
             newest = max(saver.mount.call(saver.checkpoints.positions, grace=0.0, waiting=self._waiting), default=0)
-            if newest < position:
+            if newest < position and (state := kept()) is not None:
+                self.save(lambda: state)
+            elif newest < position:
                 logger.warning(
                     "the training has ended at position %d, and the newest checkpoint in %s is of position %d: the "
                     "rank that was to save the last one is gone",

@@ -1,4 +1,4 @@
-"""A DDP script with a frozen layer that ends as ENDING says, after LIMIT updates."""
+"""A DDP or SHARDED script with a frozen layer that ends as ENDING says, after LIMIT updates."""
 
 import os
 import sys
@@ -15,18 +15,24 @@ frozen.SMALLEST_BASE = 1
 dist.init_process_group("gloo")
 torch.manual_seed(0)
 bare = nn.Sequential(nn.Linear(128, 128).requires_grad_(False), nn.Dropout(0.2), nn.Linear(128, 64))
-model = nn.parallel.DistributedDataParallel(bare)
+if is_sharded := "SHARDED" in os.environ:
+    from torch.distributed.fsdp import fully_shard
+
+    model = fully_shard(bare, mesh=dist.init_device_mesh("cpu", (dist.get_world_size(),)))
+else:
+    model = nn.parallel.DistributedDataParallel(bare)
 optimizer = torch.optim.Adam(bare[2].parameters())
 
 
 def end():
     strike("end")
     finish(model)
+    weights = {key: each.full_tensor() if is_sharded else each for key, each in bare.state_dict().items()}
     dist.barrier()
     dist.destroy_process_group()
     if RANK == 0 and "FOLDER" in os.environ:
         time.sleep(float(os.environ.get("LATE", 0)))
-        torch.save(bare.state_dict(), os.path.join(os.environ["FOLDER"], "final.pt"))
+        torch.save(weights, os.path.join(os.environ["FOLDER"], "final.pt"))
 
 
 for step in track(model, optimizer).range(100):

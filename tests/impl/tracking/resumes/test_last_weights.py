@@ -76,3 +76,15 @@ def test_a_loop_that_runs_out_within_an_accumulation_has_its_last_weights_saved(
     monkeypatch.setenv("COXLESS_STATE", mode)
     assert launched(tmp_path, accumulated=2) == (7, 7)
     assert launched(tmp_path, accumulated=2, epochs=7) == (10, 6)
+
+
+@pytest.mark.long
+def test_a_later_training_that_ends_before_its_first_savepoint_has_its_own_last_weights(tmp_path):
+    def both(track, fault, limit):
+        return script(track, fault, epochs=2), script(track, fault, limit=limit)
+
+    for limit in (1, 8, 9):
+        result = disturbed(both, limit, fault=calm, savepoint_every=4, checkpoint=tmp_path)
+        assert result == both(untracked, calm, limit)
+        saved = torch.load(tmp_path / f"savepoint-{6 + limit:09d}/model.pt")
+        assert [{key: each.tolist() for key, each in saved.items()}] == result[1]["weights"]

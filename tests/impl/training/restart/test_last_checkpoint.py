@@ -121,23 +121,31 @@ def test_a_folder_that_another_job_has_taken_is_not_tried_again(train, outage):
     assert outage.tries == [0]
 
 
-def test_a_rank_that_ends_the_job_in_place_of_the_writer_tells_of_a_missing_checkpoint(store, tmp_path, caplog):
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_rank_that_ends_the_job_in_place_of_the_writer_saves_or_tells_of_a_missing_checkpoint(
+    store, tmp_path, caplog, is_changed
+):
     def rank(number):
-        trainer = DataParallel(crew := Crew(harbour, number), *build(0), checkpoint=tmp_path)
+        trainer = trainers[number] = DataParallel(crew := Crew(harbour, number), *build(0), checkpoint=tmp_path)
         for step in trainer.steps(LAST + 1):
             if step.position == LAST and number == 0:
                 harbour.kill(crew.member)
                 raise Killed
             if step.position == LAST:
+                if is_changed:
+                    trainer.model.load_state_dict(build(1)[0].state_dict())
                 break
             learn(trainer, step, number)
         trainer.once(list)
         leave(trainer)
 
-    harbour = Harbour(store, 2)
+    harbour, trainers = Harbour(store, 2), {}
     killed, finished = together([partial(rank, 0), partial(rank, 1)])
     assert (type(killed), finished) == (Killed, None)
-    assert f"has ended at position {LAST}, and the newest checkpoint in {tmp_path} is of position 0" in caplog.text
+    warning = f"has ended at position {LAST}, and the newest checkpoint in {tmp_path} is of position 0"
+    assert (warning in caplog.text, positions(tmp_path)) == (is_changed, [] if is_changed else [LAST])
+    if not is_changed:
+        assert_holds(tmp_path, trainers[1])
 
 
 def test_a_later_checkpoint_makes_up_for_that_of_an_earlier_loop(train, outage):
