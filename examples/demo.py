@@ -51,7 +51,7 @@ def break_the_naive_design(console: Console, folder: Path) -> None:
         "In that design the ranks wait for all who have a heartbeat, pick a winner, and let it increment a counter. "
         "Hypothesis tries orders of their store calls, with a crash and a restart, and shrinks a run that fails.",
     )
-    command(console, folder, f"hypothesis naive {FAULTS} --seed 1 -o {TRACE}", shown=r"\w+ is violated| +\d", code=1)
+    command(console, folder, f"hypothesis naive {FAULTS} --seed 1 -o {TRACE}", shown=r".* is violated| +\d", code=1)
     command(console, folder, f"picture {TRACE} -o {PICTURE}")
 
 

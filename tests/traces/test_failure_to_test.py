@@ -16,6 +16,8 @@ from coxless_model.checker.results import Trace
 from coxless_model.cli import commands
 from coxless_model.runs import itf
 from coxless_model.runs.opening import open_trace
+from coxless_model.runs.scripted_run import ScriptedRun
+from coxless_model.spec.drawn import drawn
 from coxless_model.spec.environment import hardened
 from coxless_traces.conformance.data_parallel import system as training
 from coxless_traces.conformance.data_parallel.mutants import guards, mutated
@@ -130,13 +132,29 @@ def test_a_named_trace_opens_in_each_command():
     [
         "--seed 1 --ranks 3 --crashes 1 --restarts 1 --skews 1 --property S1",  # heartbeats read in another order
         "--seed 0 --iterations 1 --crashes 1 --restarts 1 --property S3",  # a restart after the last decision
-        "--seed 9 --iterations 1 --crashes 2 --restarts 1 --property S3",  # a rank dies before its first heartbeat
     ],
 )
 def test_a_random_failure_of_the_naive_protocol_replays(bounds):
     assert coxless("check", "naive", "--simulate", "100", *bounds.split(), "-o", "a.json").exit_code == 1
     done = coxless("replay", "a.json")
     assert done.exit_code == 0, done.output
+
+
+def test_a_rank_of_the_naive_protocol_that_dies_before_its_first_heartbeat_is_missed_on_the_store():
+    run = ScriptedRun(drawn(2, 1, crashes=1))
+    run.do(1, "crash")
+    for name in (
+        "send_heartbeat",
+        "signal_arrival",
+        "read_arrived",
+        "read_heartbeat",
+        "set_consensus",
+        "read_consensus",
+    ):
+        run.do(0, name)
+    itf.write(Path("a.json"), itf.trace_file(run.system, run.trace, title="a cold start", broken="S3"))
+    done = coxless("replay", "--target", "memory", "a.json")
+    assert done.exit_code == 0 and "without rank 1, which it never saw" in done.output
 
 
 def test_a_run_of_a_mutant_that_never_needs_the_guard_is_no_disagreement():

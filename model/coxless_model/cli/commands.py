@@ -76,7 +76,11 @@ def _deprecated(context: click.Context, option: click.Parameter, value: object) 
     "--symmetry/--no-symmetry", default=True, help="Treat ranks as interchangeable (safety only).  [default: on]"
 )
 @click.option("--por/--no-por", default=False, hidden=True, callback=_deprecated)
-@click.option("--liveness", is_flag=True, help="Also check L1 and L2 on every fair run. Needs more time and memory.")
+@click.option(
+    "--liveness",
+    is_flag=True,
+    help="Also check progress and rejoins on every fair run. It takes longer.",
+)
 @click.option("--property", "properties", multiple=True, help="Check only this property. May be repeated.")
 @click.option("--max-states", type=click.IntRange(1))
 @seconds_option()
@@ -100,7 +104,7 @@ def _deprecated(context: click.Context, option: click.Parameter, value: object) 
 def check(context: click.Context, /, what: str, **options: Any) -> None:
     """Search all states of a protocol and check its properties.
 
-    `hardened` is the protocol of the library, `naive` the naive protocol, which fails, and `two-phase-commit` tests the
+    `hardened` is the protocol of the library, `naive` the design that fails, and `two-phase-commit` tests the
     checker. If no fault is given, one rank may crash (and
     restart, in the hardened protocol). A violation is printed with a shortest run that leads to it. The run is saved as
     a trace, for `coxless picture`, `coxless replay` and `coxless explore`.
@@ -247,7 +251,7 @@ def _show(
     if actions:
         report.to_console(report.actions_taken(result))
         click.echo()
-    report.to_console(report.summary(result))
+    report.to_console(report.summary(result, "" if lively is None else ", every state"))
     if lively is not None:
         report.to_console(report.liveness_summary(lively))
     report.to_console(scope(system, properties))

@@ -1,6 +1,6 @@
-"""What a checker found, for people and for programs: a counterexample as a table that can be followed step by step."""
+"""What a checker found, for people and for programs: a counterexample step by step, and the verdict."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rich.console import Console, Group, RenderableType
@@ -10,24 +10,25 @@ from rich.text import Text
 
 from coxless_model.checker.liveness import Lasso, LivenessResult
 from coxless_model.checker.results import Counterexample, Result, Trace, Verdict
-from coxless_model.checker.system import ENVIRONMENT, Action, State, System
+from coxless_model.checker.system import State, System
+from coxless_model.narration.faults import situation
+from coxless_model.narration.properties import GOALS, INVARIANTS
 from coxless_model.registry.causes import explanation
 from coxless_model.registry.entry import Entry
+from coxless_model.registry.listing import listing
 from coxless_model.registry.lookup import entry_of
+from coxless_model.registry.titles import property_name, violated
 from coxless_model.runs import claims
 from coxless_model.runs.itf import TraceFile, encode_action, encode_state
 from coxless_model.runs.mutant_runs import AnyMutant, MutantResult, unrolled
 from coxless_model.spec.mutants import Mutant
 from coxless_model.spec.process import Process
-from coxless_model.spec.store import TEXTS, Store, epoch_text, key_text, member_text
+from coxless_model.spec.store import TEXTS, epoch_text, key_text, member_text
 from coxless_model.spec.values import Epoch, Listed, Member, Record, Signature
 
-UNSEEN = ("ghost", "truths", "pulse", "budgets", "faults")
-"""Parts of the shared state that are bookkeeping of the model; nobody in the story can see them."""
-LONGEST = 90
 COLORS = {Verdict.HOLDS: "green", Verdict.VIOLATED: "red", Verdict.UNDETERMINED: "yellow"}
 
-# --- Values and differences, in words ---------------------------------------------------------------------------------
+# --- Values, as the proof prints them ---------------------------------------------------------------------------------
 
 
 def text(value: Any) -> str:
@@ -62,115 +63,42 @@ def text(value: Any) -> str:
             return str(value)
 
 
-def call(action: Action) -> str:
-    """The store operation of an action."""
-    if action.op is None:
-        return ""
-    return f"{action.op[0]}({', '.join(map(text, action.op[1:]))})"
-
-
-def changes(before: State, after: State) -> Iterator[str]:
-    """What a step changed, without the model's own bookkeeping."""
-    yield from _changes("", before.shared, after.shared)
-    for rank, (was, now) in enumerate(zip(before.ranks, after.ranks, strict=True)):
-        yield from _changes(f"rank {rank}", was, now)
-
-
-def _changes(where: str, was: Any, now: Any) -> Iterator[str]:
-    if was == now:
-        return
-    if isinstance(was, Store) and isinstance(now, Store):
-        old, new = dict(was.entries), dict(now.entries)
-        for key in sorted({*old, *new}, key=key_text):
-            if old.get(key) != new.get(key):
-                before, after = (text(each[key]) if key in each else "∅" for each in (old, new))
-                yield f"{key_text(key)}: {before} → {after}"
-    elif type(was) is type(now) and hasattr(was, "_fields") and not isinstance(was, Record | Member | Epoch):
-        for field in was._fields:
-            if field not in UNSEEN:
-                yield from _changes(f"{where} {field}".strip(), getattr(was, field), getattr(now, field))
-    elif (
-        isinstance(was, tuple)
-        and isinstance(now, tuple)
-        and len(was) == len(now)
-        and any(hasattr(part, "_fields") for part in was)
-    ):
-        for old, new in zip(was, now, strict=True):
-            yield from _changes(where.removesuffix(" processes"), old, new)
-    else:
-        yield f"{where}: {_short(was)} → {_short(now)}"
-
-
-def _short(value: Any) -> str:
-    written = text(value)
-    return written if len(written) <= LONGEST else written[: LONGEST - 1] + "…"
-
-
 # --- For people -------------------------------------------------------------------------------------------------------
 
 
-def steps(system: System, trace: Trace, first: int = 1) -> RenderableType:
-    """The steps of a run: store operations as a table, and any others in the words of their model."""
-    model = entry_of(system)
-    if model.has_store:
-        return _operations(trace, first)
-    narration = model.narrate(trace)
-    return Group(*(Text(f"{first + each:4}  {narration.line(each)}") for each in range(len(trace.actions))))
-
-
-def _operations(trace: Trace, first: int) -> Table:
-    """One line for each step: who, which store operation, what came back, what changed."""
-    lines = Table(show_edge=False, pad_edge=False)
-    for heading in ("step", "rank", "action", "store operation", "result", "what changed"):
-        lines.add_column(heading, overflow="fold", justify="right" if heading in ("step", "rank") else "left")
-    for number, (before, action, after) in enumerate(trace.steps, start=first):
-        who = "env" if action.rank == ENVIRONMENT else str(action.rank)
-        name = action.name + (f" [{action.note}]" if action.note else "")
-        result = "" if action.result is None else _short(action.result)
-        cells = (str(number), who, name, call(action), result, "\n".join(changes(before, after)))
-        lines.add_row(*map(escape, cells))
-    return lines
+def steps(system: System, trace: Trace, *, fails: bool = True, loop: int | None = None) -> RenderableType:
+    """The steps of a run, in the words of its model. The arguments are those of `listing`."""
+    return Group(*map(Text, listing(system, trace, fails=fails, loop=loop)))
 
 
 def counterexample(system: System, found: Counterexample) -> RenderableType:
-    wrong = f" after {len(found.trace.actions)} steps: {_wrong(system, found.wrong)}"
-    meaning = claims.meaning(system, found.property, found.trace.states[-1])
-    why = map(Text, explanation(system, found.trace))
-    return Group(*_violated(found.property, wrong, meaning), steps(system, found.trace), *why)
+    return _failure(system, found.property, f" after {len(found.trace.actions)} steps", found.wrong, found.trace, None)
 
 
 def lasso(system: System, found: Lasso) -> RenderableType:
-    meaning = claims.meaning(system, found.goal, found.prefix.states[-1])
-    parts = [*_violated(found.goal, f": {found.wrong}", meaning), steps(system, found.prefix)]
-    if found.cycle.actions:
-        parts += ["and from here round and round:", steps(system, found.cycle, len(found.prefix.actions) + 1)]
-    return Group(*parts, *map(Text, explanation(system, unrolled(found)[0])))
+    return _failure(system, found.goal, "", found.wrong, *unrolled(found))
 
 
-def _wrong(system: System, wrong: str) -> str:
-    """A table of store operations names members in full, as the model's sentences do."""
-    model = entry_of(system)
-    return wrong if model.has_store else model.sentence(wrong)
+def _failure(system: System, name: str, when: str, wrong: str, run: Trace, loop: int | None) -> RenderableType:
+    last = run.states[-1]
+    head = Text.assemble((violated(system, name, last), "bold red"), f"{when}: {entry_of(system).sentence(wrong)}")
+    meaning = claims.meaning(system, name, last)
+    says = [Text(f"{name}: {_flowed(meaning)}", style="dim")] if meaning else []
+    return Group(head, *says, steps(system, run, loop=loop), *map(Text, explanation(system, run)))
 
 
-def _violated(name: str, wrong: str, meaning: str | None) -> Iterator[RenderableType]:
-    yield Text.assemble((f"{name} is violated", "bold red"), wrong)
-    if meaning:
-        yield Text(_flowed(meaning), style="dim")
-
-
-def summary(result: Result) -> RenderableType:
-    """The verdict, the size of the search, and what it did not come to."""
+def summary(result: Result, of: str = "") -> RenderableType:
+    """The verdict, the size of the search, and what it did not come to. `of` says what the verdict covers."""
     color = COLORS[result.verdict]
     head = Text.assemble(
-        (f"{result.system}: {result.verdict}", f"bold {color}"), f" ({result.reason})" if result.reason else ""
+        (f"{result.system}{of}: {result.verdict}", f"bold {color}"), f" ({result.reason})" if result.reason else ""
     )
     size = (
         f"{result.states} states, {result.transitions} transitions, depth {result.depth}, {result.seconds:.1f} s, "
         f"{result.rate:.0f} states/s, {result.bytes_per_state:.0f} bytes/state"
     )
     parts: list[RenderableType] = [head, size]
-    missed = [name for name, reached in result.reached.items() if not reached]
+    missed = [situation(name) for name, reached in result.reached.items() if not reached]
     if missed:
         parts.append(Text(f"never reached: {', '.join(missed)}", style="red"))
     if result.never_taken and result.verdict is Verdict.HOLDS:
@@ -191,7 +119,7 @@ def liveness_summary(result: LivenessResult) -> RenderableType:
     tail = f" ({result.reason})" if result.reason else ""
     return Group(
         head + Text(tail),
-        f"{result.states} states, {result.components} components without a goal, {result.seconds:.1f} s",
+        f"{result.states} states, {result.seconds:.1f} s",
     )
 
 
@@ -208,7 +136,8 @@ def mutant_table(results: Sequence[MutantResult], equivalent: Sequence[Mutant]) 
         pad_edge=False,
     )
     for each in results:
-        fate = each.killed_by or (
+        last = each.trace.states[-1] if each.trace else None
+        fate = _numbered(each.mutant.system, each.killed_by, last) or (
             "equivalent" if each.mutant in equivalent else "undetermined" if each.wrong else "SURVIVES"
         )
         length = str(each.length) if each.killed_by else ""
@@ -218,13 +147,17 @@ def mutant_table(results: Sequence[MutantResult], equivalent: Sequence[Mutant]) 
             fate,
             length,
             str(each.states),
-            escape(_wrong(each.mutant.system, each.wrong)),
+            escape(entry_of(each.mutant.system).sentence(each.wrong)),
         )
     counted = [each for each in results if each.mutant not in equivalent]
     killed = sum(each.verdict is Verdict.VIOLATED for each in counted)
     score = f"{killed} of {len(counted)} mutants killed ({100 * killed / max(len(counted), 1):.0f} %)"
     argued = len(results) - len(counted)
     return Group(lines, score + (f"; {argued} argued equivalent" if argued else ""))
+
+
+def _numbered(system: System, number: str, state: State | None) -> str:
+    return f"{number} {property_name(system, number, state)}".strip()
 
 
 def mutant_list(model: Entry, guards: Sequence[str]) -> Table:
@@ -248,7 +181,11 @@ def trace_list(traces: Mapping[str, TraceFile]) -> Table:
     for heading in ("violates", "how"):
         lines.add_column(heading)
     for name, trace in traces.items():
-        lines.add_row(name, trace.broken, escape(trace.wrong))
+        system = trace.system
+        # A run that violates a goal ends in a loop or a standstill. No run of the corpus is executed for this list.
+        is_goal = trace.loop is not None or trace.wrong.startswith("nothing ")
+        violates = f"{trace.broken} {(GOALS if is_goal else INVARIANTS)[trace.broken]}"
+        lines.add_row(name, violates, escape(entry_of(system).sentence(trace.wrong)))
     return lines
 
 

@@ -12,13 +12,14 @@ from coxless_model.checker.results import Result, Verdict
 from coxless_model.checker.search import DEADLOCK, goal_of
 from coxless_model.checker.system import System
 from coxless_model.cli.report import COLORS
-from coxless_model.narration.values import singular
+from coxless_model.narration.faults import counted
+from coxless_model.narration.properties import GOALS, INVARIANTS
 from coxless_model.registry.lookup import entry_of
 from coxless_model.runs.configuration import configuration
 from coxless_model.spec.environment import Hardened
 from coxless_model.spec.process import Setting
 
-NO_DEADLOCK = "No state is stuck before its goals are reached."
+NO_DEADLOCK = "The run never comes to a standstill before its end."
 
 
 class Judged(NamedTuple):
@@ -78,7 +79,9 @@ def scope(system: System, properties: Sequence[Judged]) -> RenderableType:
     goals = {each.id for each in properties if each.kind == "liveness"}
     for each in properties:
         if each.verdict is not None:
-            name = f"{each.id} ({each.kind})" if each.id in goals else each.id
+            # The number of a goal is not said to hold for the part of it that an invariant checks.
+            is_part = each.kind == "safety" and each.id in goals
+            name = f"{'' if is_part else each.id:2} {_name(each)}".rstrip()
             sentence = each.meaning.partition(". ")[0].rstrip(".")
             lines.add_row(Text(f"  {name}"), Text(each.verdict, style=COLORS[each.verdict]), Text(sentence))
     return Group(*map(Text, bounds_in_words(system)), lines, *map(Text, _unchecked(properties)))
@@ -86,25 +89,26 @@ def scope(system: System, properties: Sequence[Judged]) -> RenderableType:
 
 def bounds_in_words(system: System) -> Iterator[str]:
     bounds, model = bounds_of(system), entry_of(system)
-    sizes = [_counted(bounds[name], model.term(name)) for name in ("ranks", "iterations") if name in bounds]
+    sizes = [counted(bounds[name], model.term(name)) for name in ("ranks", "iterations") if name in bounds]
     if bounds.get("min_ranks", 1) > 1:
         sizes.append(f"the job stops below {bounds['min_ranks']} ranks")
     if bounds.get("lag", (usual := Setting._field_defaults["lag"])) != usual:
-        sizes.append(f"at most {_counted(bounds['lag'], 'postponed_deletions')}")
+        sizes.append(f"at most {counted(bounds['lag'], 'postponed_deletions')}")
     yield f"bounds: {', '.join(sizes)}"
-    faults = ", ".join(_counted(most, model.term(name)) for name, most in bounds["budgets"].items())
+    faults = ", ".join(counted(most, model.term(name)) for name, most in bounds["budgets"].items())
     faults += " besides restarts" if "in_all" in bounds["budgets"] else ""
     yield f"faults: at most {faults}; no other kind" if faults else f"faults: {model.unbounded_faults or 'none'}"
     if isinstance(system, Hardened) and system.budgets.store_losses and not system.beyond:
         yield "a run is not followed once the store has lost what no rank can restore (--beyond goes on)"
 
 
-def _counted(number: int, plural: str) -> str:
-    """`1 crash`, `2 lost replies`."""
-    return f"{number} {(singular(plural) if number == 1 else plural).replace('_', ' ')}"
+def _name(judged: Judged) -> str:
+    return (GOALS if judged.kind == "liveness" else INVARIANTS).get(judged.id, "")
 
 
 def _unchecked(properties: Sequence[Judged]) -> Iterator[str]:
     for kind, way in (("safety", "name them with --property"), ("liveness", "add --liveness, without --property")):
-        if names := [each.id for each in properties if (each.kind, each.verdict) == (kind, None)]:
+        if names := [
+            f"{each.id} {_name(each)}".strip() for each in properties if (each.kind, each.verdict) == (kind, None)
+        ]:
             yield f"{kind} not checked: {', '.join(names)} ({way})"

@@ -8,6 +8,7 @@ from coxless_model.checker.system import System
 from coxless_model.explorer.tours_of_coxless import TOURS as OF_COXLESS
 from coxless_model.explorer.tours_of_naive import TOURS as OF_NAIVE
 from coxless_model.explorer.written import Written
+from coxless_model.narration.words import sentence
 from coxless_model.pictures.remedies import remedy
 from coxless_model.runs import itf
 from coxless_model.runs.corpus import shortest
@@ -78,7 +79,8 @@ def _found(flaw: Flaw) -> Tour:
     file = shortest(flaw)
     run = itf.executed(file.system, file)
     texts = dict.fromkeys(range(1, len(run.actions)), "")
-    end = f"{file.wrong[0].upper()}{file.wrong[1:]}. {remedy(file)}"
+    wrong = sentence(file.wrong)
+    end = f"{wrong[0].upper()}{wrong[1:]}. {remedy(file)}"
     return Tour(_title(flaw), flaw.story, file.system, run, {0: flaw.story, **texts, len(run.actions): end})
 
 

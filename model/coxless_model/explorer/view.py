@@ -9,9 +9,10 @@ from coxless_model.checker.system import ENVIRONMENT, Action, State, System, suc
 from coxless_model.checker.ways import targets as breakable
 from coxless_model.explorer.meanings import meaning
 from coxless_model.explorer.tree import Tree
+from coxless_model.narration.faults import situation
 from coxless_model.narration.knowledge import known
 from coxless_model.narration.protocol import step
-from coxless_model.narration.words import key, shortened, value
+from coxless_model.narration.words import held, key, ranks, sentence, value
 from coxless_model.spec.store import key_text
 from coxless_model.spec.values import Record
 
@@ -64,7 +65,7 @@ def view(tree: Tree, number: int) -> Json:
         "store": _compared(dict(_store(before)), dict(_store(state)), "deleted"),
         "processes": _processes(before, state),
         "properties": [
-            {"id": each.id, "meaning": each.meaning, "wrong": shortened(each.check(state) or "")}
+            {"id": each.id, "meaning": each.meaning, "wrong": sentence(each.check(state) or "")}
             for each in system.invariants
         ],
         "goals": [{"id": each.id, "meaning": each.meaning, "reached": each.reached(state)} for each in system.goals],
@@ -80,7 +81,7 @@ def targets(system: System) -> dict[str, list[Json]]:
             {"name": name, "text": ": ".join((aim(system, name), *meanings.get(name, ())))}
             for name in breakable(system)
         ],
-        "a situation": [{"name": each.name, "text": each.name} for each in system.situations],
+        "a situation": [{"name": each.name, "text": situation(each.name)} for each in system.situations],
     }
 
 
@@ -139,10 +140,10 @@ def _budgets(tree: Tree, state: State) -> list[Json]:
 def _store(state: State) -> Iterator[tuple[str, tuple[str, str]]]:
     """For each key its value, and its full name."""
     for where, what in state.shared.store.entries:
-        yield key(where), (value(what), key_text(where))
+        yield key(where), (held(where, what), key_text(where))
     for place, beat in enumerate(state.shared.pulse):
-        whose, status = (place, beat) if isinstance(beat, str) else (value(beat[0]), beat[1])
-        yield f"heartbeat of {whose}", (BEATS[status], "")
+        whose, status = (place, beat) if isinstance(beat, str) else beat
+        yield f"heartbeat of {ranks([whose])}", (BEATS[status], "")
 
 
 def _compared(old: Mapping[str, tuple[str, str]], new: Mapping[str, tuple[str, str]], gone: str) -> list[Json]:

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from coxless_model.narration.words import member, several
+from coxless_model.narration.words import member, ranks
 from coxless_model.spec.naive import Process as NaiveProcess
 from coxless_model.spec.process import Process
 from coxless_model.spec.values import names
@@ -24,13 +24,13 @@ def _hardened(p: Process) -> tuple[str, ...]:
         return ("ends: the run is over",) if p.at == "done" else ()
     found = []
     if p.member:
-        found.append(f"is in iteration {p.k}, with {several(tuple(map(member, names(p.members or ()))))}")
+        found.append(f"is in iteration {p.k}, with {ranks(names(p.members or ()))}")
     elif p.k == 0:
-        found.append("wants to found the job")
+        found.append("wants to start the job")
     else:
         found.append(f"wants to join, at iteration {p.k}")
     if p.suspected:
-        found.append(f"takes {several(tuple(map(member, p.suspected)))} for dead")
+        found.append(f"takes {ranks(p.suspected)} for dead")
     if p.rival is not None:
         found.append(f"sees a newer process: {member(p.rival)}")
     return tuple(found)

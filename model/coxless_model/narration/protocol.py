@@ -17,7 +17,7 @@ EVENTS: Mapping[str, str] = {
     "restart": "is started again",
     "second_process": "is started a second time",
     "leave": "leaves on purpose",
-    "go_stale": "has been silent for the timeout",
+    "go_stale": "has sent no heartbeat for the whole timeout",
     "mark_dead": "its supervisor reports it dead",
     "lose_store": "dies, and comes back empty",
     "join_timeout": "the join timeout passes",
@@ -79,7 +79,7 @@ def step(lane: int, before: State, action: Action, after: State) -> Step:
     if "reply lost" in notes:
         return drawn._replace(answered=True, returns=False, reply="the reply is lost")
     if "patience ran out" in notes:
-        over = "the patience runs out"
+        over = "the wait times out"
         return drawn._replace(reply=over) if action.op[0] == "wait" else drawn._replace(said=over, sent=False)
     answer = reply(action.op, action.result)
     if action.op[0] == "barrier" and not answer:

@@ -17,6 +17,8 @@ _REWRITES = (
     (r"\bthe machines (\(\)|\[\])", "no machine"),
     (r"(?<!\w)[(\[](\d+(?:, \d+)*), (\d+)[)\]]", r"\1 and \2"),
     (r"\bNone\b", "nothing"),
+    (r"nothing is promised to happen any more", "all wait for ever"),
+    (r"and \w+ (has not|does not) come about", "and the run never gets to its end"),
 )
 
 

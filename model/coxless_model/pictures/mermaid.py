@@ -19,6 +19,9 @@ def _lines(scene: Scene) -> Iterator[str]:
     if scene.missing:
         yield f"Note over {everybody}: {_safe(scene.missing)}"
     for number, step in enumerate(scene.steps, start=1):
+        if fold := scene.fold_of(number):
+            yield from [f"Note over {everybody}: {_safe(fold.words)}"] * (number == fold.first)
+            continue
         if number - 1 == scene.loop:
             yield "loop again and again"
         yield from _step(number, step, scene.store)
@@ -29,8 +32,7 @@ def _lines(scene: Scene) -> Iterator[str]:
         if scene.cause is not None and scene.cause.step == number:
             yield f"Note over {everybody}: {_safe(scene.cause.what)}<br/>{_safe(scene.cause.instead)}"
         if scene.broken is not None and scene.broken.after == number:
-            words = f"{scene.broken.property} is violated: {scene.broken.wrong}"
-            yield f"Note over {everybody}: {_safe(words)}"
+            yield f"Note over {everybody}: {_safe(scene.broken.words())}"
     if scene.loop is not None:
         yield "end"
 

@@ -75,4 +75,4 @@ def _broken(system: System, result: Result | LivenessResult) -> Iterator[Scene]:
     else:
         for lasso in result.lassos:
             run, loop = unrolled(lasso)
-            yield scene_of(system, run, lasso.goal, lasso.wrong)._replace(loop=loop)
+            yield scene_of(system, run, lasso.goal, lasso.wrong, loop)

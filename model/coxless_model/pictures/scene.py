@@ -7,7 +7,9 @@ from coxless_model.checker.system import System, violations
 from coxless_model.narration.step import Step as Step
 from coxless_model.pictures.remedies import flawed_step, remedy
 from coxless_model.registry.causes import Cause, cause, missing_guards
+from coxless_model.registry.folds import Fold, fold_of, folds
 from coxless_model.registry.lookup import entry_of, taken_by
+from coxless_model.registry.titles import title, violated
 from coxless_model.runs.claims import OWN, meaning
 from coxless_model.runs.itf import Deviation, TraceFile, execute
 
@@ -27,6 +29,11 @@ class Broken(NamedTuple):
     property: str
     wrong: str
     meaning: str
+    violated: str = ""
+    """That it is violated, with the name of the property if it has one."""
+
+    def words(self) -> str:
+        return f"{self.violated or f'{self.property} is violated'}: {self.wrong}"
 
 
 class Scene(NamedTuple):
@@ -45,6 +52,10 @@ class Scene(NamedTuple):
     missing: str = ""
     """Which guard a mutant lacks."""
     cause: Cause | None = None
+    folds: tuple[Fold, ...] = ()
+
+    def fold_of(self, number: int) -> Fold | None:
+        return fold_of(number, self.folds)
 
     def is_turning_point(self, number: int) -> bool:
         """Whether a picture shows after this step who holds what, and which links are cut."""
@@ -80,15 +91,13 @@ def scene(file: TraceFile) -> Scene:
     run = execute(system, file)
     if isinstance(run, Deviation):
         raise NotDrawable(f"the model does not run like this: at state {run.step}, {run.wrong}")
-    drawn = scene_of(system, run, file.broken, file.wrong)
-    story = " ".join(file.prose.split())
-    title = file.title if file.broken and file.title.startswith(file.broken) else file.title.capitalize()
-    return drawn._replace(
-        title=title, story=story, remedy=remedy(file), loop=file.loop, cause=drawn.cause or flawed_step(file)
-    )
+    drawn = scene_of(system, run, file.broken, file.wrong, file.loop, flawed_step(file))
+    return drawn._replace(title=title(file, system, run), story=" ".join(file.prose.split()), remedy=remedy(file))
 
 
-def scene_of(system: System, run: Trace, broken: str = "", wrong: str = "") -> Scene:
+def scene_of(
+    system: System, run: Trace, broken: str = "", wrong: str = "", loop: int | None = None, flaw: Cause | None = None
+) -> Scene:
     """What there is to draw of a run that has no title and no story.
 
     Args:
@@ -96,14 +105,17 @@ def scene_of(system: System, run: Trace, broken: str = "", wrong: str = "") -> S
         run: A run of it.
         broken: The property that the run breaks, if any.
         wrong: How it breaks it.
+        loop: The steps after this one repeat for ever.
+        flaw: The step at fault, where no comparison with a sound model shows it.
 
     Raises:
         NotDrawable: It is another system, or has too many ranks.
     """
     refuse_undrawable(system)
     marked = _broken(system, run, broken, wrong) if broken else None
-    narration = entry_of(system).narrate(run)
-    return Scene("A run of the model", "", "", *narration, marked, None, missing_guards(system), cause(system, run))
+    narration, why = entry_of(system).narrate(run), cause(system, run) or flaw
+    quiet = folds(system, run, (marked.after if marked else 0, why.step if why else 0, 0 if loop is None else loop + 1))
+    return Scene("A run of the model", "", "", *narration, marked, loop, missing_guards(system), why, quiet)
 
 
 def _broken(system: System, run: Trace, name: str, wrong: str) -> Broken:
@@ -111,4 +123,5 @@ def _broken(system: System, run: Trace, name: str, wrong: str) -> Broken:
     broken = (number for number, state in enumerate(run.states) if name in dict(violations(system, state)))
     after = next(broken, len(run.actions))
     asks = meaning(system, name, run.states[after])
-    return Broken(after, name, entry_of(system).verdict(system, name, wrong), OWN if asks is None else asks)
+    wrong = entry_of(system).verdict(system, name, wrong)
+    return Broken(after, name, wrong, OWN if asks is None else asks, violated(system, name, run.states[after]))

@@ -286,7 +286,8 @@ def svg(scene: Scene, *, heading: bool = False) -> str:
     names = frame.names(head.bottom + 10)
     steps = _steps(scene, frame, head.bottom + 34, names.bottom)
     parts, y = [*head.parts, *steps.parts, *names.parts], steps.bottom
-    said = (text for step in scene.steps for text in (step.said, step.reply, *step.news))
+    shown = (step for number, step in enumerate(scene.steps, start=1) if not scene.fold_of(number))
+    said = (text for step in shown for text in (step.said, step.reply, *step.news))
     for sentence in explained(said):
         lines = wrapped(sentence, frame.width - 24)
         parts += texts(12, y + 10, lines, anchor="start")
@@ -295,7 +296,9 @@ def svg(scene: Scene, *, heading: bool = False) -> str:
 
 
 def _heading(scene: Scene, frame: _Frame) -> _Drawn:
-    parts, y = [text(12, 22, scene.title, "name", "start")], 28.0
+    title = wrapped(scene.title, (frame.width - 24) * 0.8)  # it is bold, and larger
+    parts = [text(12, 22 + 17 * row, each, "name", "start") for row, each in enumerate(title)]
+    y = 11.0 + 17 * len(title)
     for sentences in filter(None, (scene.story, scene.remedy)):
         lines = wrapped(sentences, frame.width - 24)
         parts += texts(12, y + 12, lines, anchor="start")
@@ -310,15 +313,19 @@ def _steps(scene: Scene, frame: _Frame, top: float, below: float) -> _Drawn:
     names: list[str] = []
     alive = {lane: top for lane, name in enumerate(scene.lanes) if not name.endswith(AGAIN)}
     y = bottom = below + 18
-    every, last = (CROWDED_REMINDER, len(scene.steps)) if frame.crowded else (REMINDER, len(scene.steps) - 4)
+    every, spare = (CROWDED_REMINDER, 0) if frame.crowded else (REMINDER, 4)
+    last, count = len(scene.steps) - sum(each.last - each.first + 1 for each in scene.folds) - spare, 0
     for number, step in enumerate(scene.steps, start=1):
-        if scene.loop is not None and number == scene.loop + 1:
-            again = frame.banner("From here on, the same happens again and again:", "", y, "news", "head")
-            parts, y = [*parts, *again.parts], again.bottom
-        if number % every == 1 < number <= last:
-            reminder = frame.names(y)
-            names, y = [*names, *reminder.parts], reminder.bottom + 12
-        drawn = frame.step(number, step, y)
+        if (fold := scene.fold_of(number)) is None:
+            if scene.loop is not None and number == scene.loop + 1:
+                again = frame.banner("From here on, the same happens again and again:", "", y, "news", "head")
+                parts, y = [*parts, *again.parts], again.bottom
+            if (count := count + 1) % every == 1 < count <= last:
+                reminder = frame.names(y)
+                names, y = [*names, *reminder.parts], reminder.bottom + 12
+            drawn = frame.step(number, step, y)
+        else:
+            drawn = frame.banner("", fold.words, y, "news", "head") if number == fold.first else _Drawn([], y)
         parts += drawn.parts
         x, now = frame.x[step.lane], y + 12
         if step.ends and step.lane in alive:
@@ -326,6 +333,9 @@ def _steps(scene: Scene, frame: _Frame, top: float, below: float) -> _Drawn:
         if step.begins:
             alive[step.lane] = now
         alive |= {lane: now for lane in step.starts if lane not in alive}
+        if fold is not None:
+            y = bottom = drawn.bottom
+            continue
         links = frame.cuts(scene.cuts_after(number), drawn.bottom)
         remarks = _remarks(scene, frame, number, bottom := links.bottom)
         parts += [*links.parts, *remarks.parts]
@@ -343,8 +353,7 @@ def _remarks(scene: Scene, frame: _Frame, number: int, y: float) -> _Drawn:
     if cause is not None and cause.step == number:
         drawn.append(frame.banner(cause.what, cause.instead, drawn[-1].bottom, "cause", "why"))
     if broken is not None and broken.after == number:
-        words = f"{broken.property} is violated: {broken.wrong}."
-        drawn.append(frame.banner(words, broken.meaning, drawn[-1].bottom, "broken", "wrong"))
+        drawn.append(frame.banner(f"{broken.words()}.", broken.meaning, drawn[-1].bottom, "broken", "wrong"))
     return _Drawn([part for each in drawn for part in each.parts], drawn[-1].bottom)
 
 

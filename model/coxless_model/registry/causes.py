@@ -53,8 +53,9 @@ def changes(system: System, run: Trace) -> dict[int, str]:
     found = {}
     for number, (before, action, _) in enumerate(run.steps if entry_of(system).variants(system) else (), start=1):
         if (change := varied(system, before, action)) is not None:
-            parts = [f"in place of {words.operation(change.usual)}"] * (change.usual != action.op)
-            parts += [f"the rank takes the reply for {words.value(change.taken)}"] * (change.taken != action.result)
+            call, reply = words.operation(change.usual), words.held(change.usual[1], change.taken)
+            parts = [f"the usual call is {call}"] * (change.usual != action.op)
+            parts += [f"the rank acts as if the reply were {reply}"] * (change.taken != action.result)
             found[number] = "; ".join(parts)
     return found
 
@@ -95,7 +96,9 @@ def cause(system: System, run: Trace) -> Cause | None:
     if model.variants(system):
         for number, how in changes(system, run).items():
             name = run.actions[number - 1].name
-            return Cause(number, f"Step {number} is the first that the variant of {name} changes:", f"{how}.")
+            return Cause(
+                number, f"Step {number} is the first that the variant of {name} changes.", f"{how[0].upper()}{how[1:]}."
+            )
         return None
     if (sound := model.sound(system)) is system:
         return None

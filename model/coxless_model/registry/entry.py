@@ -5,6 +5,7 @@ from typing import Any, ClassVar, NamedTuple
 
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import Action, State, System
+from coxless_model.narration.faults import noun
 from coxless_model.narration.step import Narration, by_action_names
 from coxless_model.narration.values import plain
 from coxless_model.runs import claims, itf
@@ -50,8 +51,8 @@ class Entry:
     """Properties that are known to fail. `check` finds a counterexample of each."""
     hidden_effects: ClassVar[Mapping[str, str]] = {}
     """By guard, what it changes in a step that has the same words without it."""
-    has_store: ClassVar[bool] = False
-    """Its steps are store operations."""
+    stage: ClassVar[str] = "iteration"
+    """What `progress` counts."""
     slow_actions: ClassVar[Mapping[str, float]] = {}
     """For each of these, the share of the random runs that take it only when nothing else can happen."""
     windows: ClassVar[Mapping[str, tuple[Callable[[Any], object], ...]]] = {}
@@ -112,6 +113,23 @@ class Entry:
     def narrate(self, run: Trace) -> Narration:
         """The steps of a run in words."""
         return by_action_names(run)
+
+    def progress(self, state: State) -> int:
+        """How far the job has come. 0 at the start, and always in a model that does not count."""
+        return 0
+
+    def when(self, progress: int) -> str:
+        return f"after {self.stage} {progress}" if progress else "at the start"
+
+    def is_recovery(self, before: State, action: Action, after: State) -> bool:
+        """Whether the step is no fault, and yet happens only after one."""
+        return False
+
+    def fault_clause(self, narration: Narration, index: int, budget: str) -> str:
+        """The fault in this step, for a title."""
+        step = narration.steps[index]
+        who = step.actor or narration.lanes[step.lane]
+        return f"a {noun(self.term(budget), 1)}" + (f" of {who}" if who[-1].isdigit() else "")
 
     def sentence(self, wrong: str) -> str:
         """A sentence of one of its properties, in the words of the narration."""

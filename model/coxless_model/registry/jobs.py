@@ -33,6 +33,10 @@ def _random(ranks: int, iterations: int, **faults: int) -> Mapping[str, Bounds]:
 class _Job(Guarded):
     commands = EVERY_USE
     course: ClassVar[Course]
+    stage = "savepoint"
+
+    def progress(self, state: State) -> int:
+        return self.course.committed(state)
 
     def fault_kinds(self) -> Mapping[str, str]:
         return {
@@ -188,7 +192,7 @@ class FailoverEntry(_OfMachines):
         "take_over": Bounds({"ranks": 2, "iterations": 3}, {"crashes": 1, "link_faults": 1, "restarts": 1}),
     }
     frequent = ("restarts",)
-    decides = "terms"
+    decides, stage = "terms", "term"
     course = Course(lambda state: state.shared.ghost.committed.generation, _has_a_store, warm_up=0)
 
     def narrate(self, run: Trace) -> Narration:

@@ -9,9 +9,11 @@ from coxless_model.checker.results import Trace
 from coxless_model.checker.search import DEADLOCK
 from coxless_model.checker.system import Action, State, System
 from coxless_model.narration import protocol
+from coxless_model.narration.faults import HAPPENS
 from coxless_model.narration.hosts import narrate as narrate_hosts
+from coxless_model.narration.lanes import AGAIN
 from coxless_model.narration.step import Narration
-from coxless_model.narration.words import shortened
+from coxless_model.narration.words import sentence
 from coxless_model.registry import guards
 from coxless_model.registry.entry import EVERY_USE, Bounds, Entry
 from coxless_model.registry.guards import Guarded
@@ -28,13 +30,23 @@ _SMALL = {"ranks": 2, "iterations": 2}
 
 
 class _OnAStore(Entry):
-    has_store = True
-
     def narrate(self, run: Trace) -> Narration:
         return protocol.narrate(run)
 
     def sentence(self, wrong: str) -> str:
-        return shortened(wrong)
+        return sentence(wrong)
+
+    def progress(self, state: State) -> int:
+        return int(state.shared.ghost.decided)
+
+    def when(self, progress: int) -> str:
+        return f"in iteration {progress}" if progress else "at the start"
+
+    def is_recovery(self, before: State, action: Action, after: State) -> bool:
+        return action.name == "write_members" and self.progress(before) > 0
+
+    def fault_clause(self, narration: Narration, index: int, budget: str) -> str:
+        return HAPPENS[budget].format(narration.lanes[narration.steps[index].lane].removesuffix(AGAIN))
 
 
 class HardenedEntry(_OnAStore):
@@ -144,10 +156,6 @@ class NaiveEntry(_OnAStore):
 
     def stored(self, system: Any) -> Mapping[str, Any]:
         return configuration(system._replace(variants=()))
-
-    def sentence(self, wrong: str) -> str:
-        # The sentence is a part of stored states. The heartbeat of either rank is that of a dead process.
-        return wrong.replace("has just been restarted", "has just crashed or restarted")
 
 
 class TwoPhaseCommitEntry(Entry):

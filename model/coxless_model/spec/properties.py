@@ -70,9 +70,9 @@ def no_gap_no_double(state: State) -> str | None:
 
 
 def barrier(state: State) -> str | None:
-    """Every participant of k+1 arrived at the barrier of k, and no member of k is left out without a reason.
+    """Every participant arrived at the barrier before its iteration, and nobody is left out without a reason.
 
-    The reasons are: it was silent for the timeout, it left, or a newer incarnation that arrived has replaced it.
+    The reasons are: it was silent for the timeout, it left, or a newer process that arrived has replaced it.
     Otherwise the job goes on with ranks that are missing (and hangs in its next collective), or drops a rank that had
     done its work.
     """
@@ -80,7 +80,7 @@ def barrier(state: State) -> str | None:
 
 
 def membership(state: State) -> str | None:
-    """A rank trains k only as a participant of k.
+    """A rank trains an iteration only as a participant of it.
 
     Otherwise a rank that was given up on sends its gradients all the same.
     """
@@ -100,7 +100,7 @@ def monotonic(state: State) -> str | None:
 
 
 def one_incarnation(state: State) -> str | None:
-    """At most one incarnation of a rank takes part in an iteration. Otherwise two processes send as the same rank."""
+    """At most one process of a rank takes part in an iteration. Otherwise two processes send as the same rank."""
     for rank, local in enumerate(state.ranks):
         iterations = [p.k for p in local.processes if trains(p)]
         if len(set(iterations)) < len(iterations):
@@ -132,7 +132,7 @@ def model_state(state: State) -> str | None:
 
 
 def commit(state: State) -> str | None:
-    """The update of iteration k is committed if, and only if, the step of every member that goes on worked.
+    """An update is committed if, and only if, the step of every member that goes on worked.
 
     At least one member must go on. Otherwise the job keeps an update that one of its ranks never made, or discards work
     that all have done.
@@ -152,16 +152,16 @@ def last_holder(state: State) -> str | None:
 def one_failure(state: State) -> str | None:
     """A cut link fails no iteration after the one in which its culprit meets it.
 
-    Unless the culprit has to vote after all, or is started anew. With L1 this means that updates count again. Otherwise
+    Unless the culprit has to vote after all, or is started anew. So updates count again. Otherwise
     the iterations go on, and nothing is trained.
     """
     return ghost_violation(state, "L4")
 
 
 def not_overlooked(state: State) -> str | None:
-    """A live joiner that has raised attention is in the next list.
+    """A live rank that has asked to join is listed for the next iteration.
 
-    Also, no process ends unless another of its rank has taken its place. This is the core of L2: without it a fast job
+    Also, no process ends unless another of its rank has taken its place. Otherwise a fast job
     could make a restarted rank wait forever.
     """
     return ghost_violation(state, "L2")
@@ -312,7 +312,7 @@ def goals(min_ranks: int) -> tuple[Goal, ...]:
         return len(alive) < min_ranks or state.shared.ghost.void or nobody_may_evict(state)
 
     def advanced(state: State) -> bool:
-        """If one rank stays alive (and at least min_ranks do) the iteration advances, here to the bound of the model.
+        """If one rank stays alive (and at least min_ranks do) the iteration advances.
 
         Otherwise the job hangs, and pays for its machines until somebody looks.
         """

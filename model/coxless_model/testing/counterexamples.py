@@ -2,17 +2,17 @@
 
 import os
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
-from coxless_model.checker.results import Trace
 from coxless_model.checker.system import System
 from coxless_model.cli.next_commands import next_commands, quoted, why_undrawable
 from coxless_model.cli.trace_files import names_a_file
 from coxless_model.pictures.scene import scene_of
 from coxless_model.pictures.svg import svg
-from coxless_model.registry.causes import changes, explanation
+from coxless_model.registry.causes import explanation
+from coxless_model.registry.listing import listing
 from coxless_model.registry.lookup import entry_of
+from coxless_model.registry.titles import violated
 from coxless_model.runs import claims, files, itf
 from coxless_model.testing.run import Failure
 
@@ -69,21 +69,20 @@ def counterexample(system: System, failure: Failure, folder: Folder, origin: str
     except OSError as error:
         path, following = None, [f"Not saved: {quoted(str(folder))}: {error.strerror}. Give another `output`."]
     steps = len(failure.trace.actions)
-    why = reason(system, failure)
-    lines = [f"{failure.title} after {steps} steps: {why}", *_meaning(system, failure)]
-    lines += _steps(system, failure.trace)
-    if failure.loop is not None:
-        lines.append(f"Then the steps after step {failure.loop} repeat for ever.")
+    lines = [headline(system, failure), *_meaning(system, failure)]
+    lines += listing(system, failure.trace, loop=failure.loop, most=SHOWN)
     return CounterexampleError(
         "\n".join([*lines, *explanation(system, failure.trace), *following]), failure.broken, steps, path
     )
 
 
-def reason(system: System, failure: Failure) -> str:
-    """What is wrong with the last state, or how the library differs, as it is printed."""
-    if not failure.broken:
-        return failure.why
-    return "\n".join(map(files.printable, entry_of(system).verdict(system, failure.broken, failure.why).splitlines()))
+def headline(system: System, failure: Failure) -> str:
+    """What has failed, when, and how."""
+    what, why = failure.title, failure.why
+    if failure.broken:
+        what = violated(system, failure.broken, failure.trace.states[-1])
+        why = "\n".join(map(files.printable, entry_of(system).verdict(system, failure.broken, why).splitlines()))
+    return f"{what} after {len(failure.trace.actions)} steps: {why}"
 
 
 def _save(system: System, failure: Failure, folder: Path, origin: str) -> tuple[Path | None, list[str]]:
@@ -98,8 +97,9 @@ def _save(system: System, failure: Failure, folder: Path, origin: str) -> tuple[
         return path, [f"{'Trace:':12} {quoted(str(path))}", *next_commands(str(path), system, replay_options=options)]
     if why := why_undrawable(system):
         return None, [f"Not saved: {why}"]
-    scene = scene_of(system, failure.trace, failure.broken, failure.why)
-    scene = scene._replace(title=system.name.capitalize(), story=origin, loop=failure.loop)
+    scene = scene_of(system, failure.trace, failure.broken, failure.why, failure.loop)
+    title = headline(system, failure).partition("\n")[0]
+    scene = scene._replace(title=title, story=f"A run of {system.name}. {origin}")
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / f"{name}.svg"
     path.write_text(svg(scene, heading=True), encoding="utf-8")
@@ -117,12 +117,3 @@ def _meaning(system: System, failure: Failure) -> list[str]:
     """The line that says what the property asks for, if it has a docstring."""
     meaning = claims.meaning(system, failure.broken, failure.trace.states[-1])
     return [files.printable(f"{failure.broken}: {meaning}")] if meaning else []
-
-
-def _steps(system: System, trace: Trace) -> Iterator[str]:
-    skipped = max(len(trace.actions) - SHOWN, 0)
-    if skipped:
-        yield f"      ({skipped} earlier steps)"
-    narration, changed = entry_of(system).narrate(trace), changes(system, trace)
-    for each in range(skipped, len(trace.actions)):
-        yield f"{each + 1:4}  {narration.line(each)}" + "  ← changed by the variant" * (each + 1 in changed)

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import System
+from coxless_model.narration.faults import counted, noun, situation
 from coxless_model.registry.entry import Entry
 from coxless_model.registry.lookup import PROTOCOL, entry_of
 from coxless_model.testing.run import Run
@@ -12,7 +13,7 @@ from coxless_model.testing.run import Run
 
 @dataclass
 class Reach:
-    """What the runs of a Hypothesis test have reached. `print` shows it."""
+    """What the runs of a Hypothesis test have reached. `print` shows all but the steps and the situations."""
 
     examples: int = 0
     """Hypothesis's examples."""
@@ -33,20 +34,27 @@ class Reach:
     _model: Entry = field(default=PROTOCOL, init=False, repr=False, compare=False)
 
     def __str__(self) -> str:
-        met = [name for name, whether in self.situations.items() if whether]
-        missed = [name for name, times in (*self.faults.items(), *self.situations.items()) if not times]
-        lines = {
-            "examples": f"{self.examples}, with {self.runs} runs and {self.steps} steps",
-            "iterations": ", ".join(f"{k} in {runs} runs" for k, runs in sorted(self.iterations.items())),
-            "faults": ", ".join(f"{times} {name}" for name, times in self.faults.items() if times),
-            "rejoins": str(self.rejoins),
-            "situations": ", ".join(met),
-            "not reached": ", ".join(missed) or "nothing",
-        }
-        uncounted = {"iterations", "faults", "rejoins"} - {*self._model.counted}
-        shown = {"iterations": self._model.decides, "faults": "injected"}  # the line of the bounds says "faults"
-        labels = {name: shown.get(name, name) for name in lines if name not in uncounted}
-        return "\n".join(f"{label + ':':12} {lines[name] or 'none'}" for name, label in labels.items())
+        return report(self)
+
+
+def report(reach: Reach, *, verbose: bool = False) -> str:
+    """What the runs have reached, in lines. `verbose` adds the rare situations."""
+    met = [situation(name) for name, whether in reach.situations.items() if whether]
+    missed = [noun(name) for name, times in reach.faults.items() if not times]
+    missed += [situation(name) for name, whether in reach.situations.items() if verbose and not whether]
+    lines = {
+        "examples": f"{reach.examples}, with {counted(reach.runs, 'runs')} and {reach.steps} steps",
+        "iterations": ", ".join(f"{k} in {counted(runs, 'runs')}" for k, runs in sorted(reach.iterations.items())),
+        "faults": ", ".join(counted(times, name) for name, times in reach.faults.items() if times),
+        "rejoins": str(reach.rejoins),
+        "situations": ", ".join(met),
+        "not reached": ", ".join(missed) or "nothing",
+    }
+    uncounted = {"iterations", "faults", "rejoins"} - {*reach._model.counted}
+    uncounted |= set() if verbose else {"situations", *["not reached"] * (not missed)}
+    shown = {"iterations": reach._model.decides, "faults": "injected"}  # the line of the bounds says "faults"
+    labels = {name: shown.get(name, name) for name in lines if name not in uncounted}
+    return "\n".join(f"{label + ':':12} {lines[name] or 'none'}" for name, label in labels.items())
 
 
 def nothing_yet(system: System) -> Reach:

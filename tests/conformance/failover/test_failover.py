@@ -85,5 +85,5 @@ def test_runs_of_up_to_five_machines_with_many_faults_hold_and_the_library_takes
 @long
 def test_hypothesis_reaches_every_fault_and_situation_with_the_library_in_lockstep(tmp_path):
     arguments = ["failover", "--target", "hash", "--seed", "1", "--max-examples", "10", "-o", str(tmp_path)]
-    result = CliRunner().invoke(hypothesis, arguments, catch_exceptions=False)
+    result = CliRunner().invoke(hypothesis, [*arguments, "--verbose"], catch_exceptions=False)
     assert result.exit_code == 0 and "not reached: nothing" in result.output, result.output

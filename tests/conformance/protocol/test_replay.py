@@ -70,10 +70,12 @@ def test_the_steps_and_the_difference_are_told_in_words_unless_raw_ones_are_aske
     words, raw = (
         CliRunner().invoke(replay, ["without_votes", "--target", "memory", *more]).output for more in ([], ["--raw"])
     )
-    assert "   9  rank 0: compare_set(register, genesis, 1 by 0) → changed. It is in iteration 1, with 0 and 1" in words
-    assert "- model           compare_set(register, 1 + attention, 2 by 1; update 1 counts)\n" in words
-    assert "+ implementation  compare_set(register, 1 + attention, 2 by 1; update 1 does not count)\n" in words
-    assert "attention: the next decision has to read the signatures first." in words
+    founded = "compare_set(register, from iteration 0 to iteration 1, won by rank 0) → changed"
+    assert f"   9  rank 0: {founded}. It is in iteration 1, with ranks 0 and 1" in words
+    call = "compare_set(register, from iteration 1 with the attention flag to iteration 2, won by rank 1"
+    assert f"- model           {call}; update 1 counts)\n" in words
+    assert f"+ implementation  {call}; update 1 does not count)\n" in words
+    assert "The attention flag makes the next decision read the signatures first." in words
     assert "global_iteration" not in words
     assert "   9  rank 0: propose_new_epoch compare_set(global_iteration_counter, c1 80 0 0 0 1 -, " in raw
 
@@ -83,13 +85,13 @@ def test_the_steps_and_the_difference_are_told_in_words_unless_raw_ones_are_aske
     [
         (
             Difference("the store's key global_iteration_members:2-ab", "0.1-80.h,1.2-80.j,", None),
-            ["the store's key list 2", "0, 1.2*", "nothing"],
+            ["the store's key members since iteration 2", "rank 0; rank 1 (process 2) without the model", "nothing"],
         ),
         (Difference("rank 1, flag", "o", "f"), ["what rank 1 knows (vote)", "ok", "failed"]),
         (Difference("rank 0, member", True, False), ["what rank 0 knows (takes part)", "yes", "no"]),
         (
             Difference("rank 0, clean_up", ("global_iteration_barrier:1:full",), ()),
-            ["what rank 0 knows (has to delete)", "full 1", "nothing"],
+            ["what rank 0 knows (has to delete)", "signal after iteration 1", "nothing"],
         ),
         # The words would be the same, or there are none.
         (Difference("the store's key global_iteration_counter", "c1 80 0 0 0 1 -", "c1 81 0 0 0 1 -"), None),

@@ -119,7 +119,7 @@ def test_the_story_and_the_damage_are_told() -> None:
     result = CliRunner().invoke(replay, [str(TRACES["signatures_from_before_a_failed_vote"]), "--target", "memory"])
     assert result.exit_code == 0, result.output
     assert "The store answers one read with what it held before. A rank whose step failed" in result.output
-    assert "read(arrived 1) → nothing (this answer is old)" in result.output
+    assert "read(signatures after iteration 1) → nothing (this answer is old)" in result.output
     assert "20 steps, no difference\nSeen on the store: 1.1-80 signed j" in result.output
 
 

@@ -8,6 +8,7 @@ from click.testing import CliRunner, Result
 
 from coxless.errors import StoreUnreachableError
 from coxless_model.checker.system import violations
+from coxless_model.narration.words import sentence
 from coxless_model.runs import itf
 from coxless_model.testing.run import Option, Run
 from coxless_traces.cli.fuzz_command import fuzz
@@ -33,8 +34,9 @@ def trace_of(result: Result) -> Path:
 def test_a_property_that_a_mutant_breaks_is_found_and_shown(tmp_path: Path) -> None:
     result = run("founding", "--seed", "1", "--output", str(tmp_path))
     trace = itf.read(trace_of(result))
-    assert f"{trace.broken} is violated after {len(trace.actions)} steps: {trace.wrong}" in result.output
+    assert f"{trace.broken} is violated after {len(trace.actions)} steps: {sentence(trace.wrong)}" in result.output
     assert (trace.broken, trace.wrong) in violations(trace.system, itf.executed(trace.system, trace).states[-1])
+    assert "situations" not in result.output
     assert (tmp_path / "fuzz-1.svg").read_text().startswith("<svg")
 
 
@@ -53,11 +55,12 @@ def test_a_guard_that_the_library_lacks_is_found_beside_the_model(
 
 @pytest.mark.slow
 def test_a_seed_makes_the_same_runs_again_and_the_intact_library_does_what_the_model_does() -> None:
-    first, second = (run("--target", "memory", "--seed", "5", "--max-examples", "3", "--steps", "60") for _ in "ab")
+    options = ("--target", "memory", "--seed", "5", "--max-examples", "3", "--steps", "60", "--verbose")
+    first, second = (run(*options) for _ in "ab")
     assert first.exit_code == second.exit_code == 0
     told = [re.sub(r"\d+ steps/s|\d+ of them new", "", result.stdout) for result in (first, second)]
     assert told[0] == told[1]
-    assert told[0].startswith("3 runs, ")
+    assert told[0].startswith("3 runs, ") and "never met: " in told[0]
     assert "no run failed, which proves nothing" in told[0]
 
 

@@ -38,7 +38,7 @@ def test_what_holds_exits_with_0() -> None:
 
 
 def verdicts(output: str) -> dict[str, str]:
-    return dict(re.findall(r"^  (\S+(?: \(\w+\))?) +(holds|violated|undetermined) ", output, re.MULTILINE))
+    return dict(re.findall(r"^  +(\S+)(?: \S+)? +(holds|violated|undetermined) ", output, re.MULTILINE))
 
 
 @pytest.mark.slow
@@ -47,9 +47,9 @@ def test_a_verdict_comes_with_its_bounds_and_its_properties() -> None:
     output = run_check(*bounds).output
     assert "bounds: 1 rank, 2 iterations\nfaults: at most 1 crash, 2 lost replies; no other kind\n" in output
     safety = ("S1", "S2", "S3", "S4", "S5", "S6", "S7", "S8", "L2", "L3", "deadlock")
-    assert verdicts(output) == {each.replace("L2", "L2 (safety)"): "holds" for each in safety}
-    assert "At most one decision per iteration" in output
-    assert "liveness not checked: L1, L2 (add --liveness" in output
+    assert verdicts(output) == {each.replace("L2", "admission"): "holds" for each in safety}
+    assert re.search("S1 agreement +holds +At most one decision per iteration", output)
+    assert "liveness not checked: L1 progress, L2 rejoin (add --liveness" in output
     found = json.loads(run_check(*bounds, "--json").stdout)
     assert (found["bounds"]["ranks"], found["bounds"]["budgets"]) == (1, {"crashes": 1, "lost_replies": 2})
     assert [each["id"] for each in found["properties"] if each["verdict"] == "holds"] == list(safety)
@@ -58,8 +58,8 @@ def test_a_verdict_comes_with_its_bounds_and_its_properties() -> None:
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        ("two-phase-commit --liveness", {"consistent": "holds", "deadlock": "holds", "decided (liveness)": "holds"}),
-        ("two-phase-commit --property decided", {"decided (liveness)": "holds"}),
+        ("two-phase-commit --liveness", {"consistent": "holds", "deadlock": "holds", "decided": "holds"}),
+        ("two-phase-commit --property decided", {"decided": "holds"}),
         ("two-phase-commit --simulate 2", {"consistent": "undetermined", "deadlock": "undetermined"}),
         ("hardened --property S1 --max-states 10", {"S1": "undetermined"}),
         ("naive --iterations 1 --property S1 --property S5", {"S1": "violated", "S5": "undetermined"}),
@@ -80,7 +80,7 @@ def test_the_naive_protocol_breaks_each_of_its_promises() -> None:
     for name in ("S1", "S2", "S3", "L1"):
         assert f"{name} is violated after" in result.output
     assert "coxless check naive\n" in result.output
-    assert "global_iteration_barrier:consensus" in result.output
+    assert "rank 1: set(consensus, rank 1)" in result.output and "PROBE" not in result.output
 
 
 def test_one_property_alone_and_by_the_former_name() -> None:
@@ -96,7 +96,7 @@ def test_a_store_that_answers_with_the_past_is_a_budget_as_others_are() -> None:
     broken = run_check(*bounds, "--stale-reads", "1")
     assert broken.exit_code == 1
     assert "S8 is violated after 20 steps" in broken.output or "S7 is violated after 20 steps" in broken.output
-    assert "read_arrived [stale]" in broken.output
+    assert re.search(r"read\(signatures .* \(this answer is old\)", broken.output)
     assert run_check(*bounds, "--monotonic-stale-reads", "1").exit_code == 0
 
 
@@ -179,7 +179,7 @@ def test_a_mutant_that_never_goes_on_is_shown_as_a_lasso() -> None:
     result = run_check("suspicion", "--property", "L1")
     assert result.exit_code == 1
     assert "L1 is violated: it goes round for ever" in result.output
-    assert "and from here round and round:" in result.output
+    assert "From here on, the steps repeat for ever:" in result.output
 
 
 def test_some_mutants_are_killed() -> None:

@@ -21,6 +21,7 @@ from coxless_model.explorer.tree import Tree
 from coxless_model.runs import itf
 from coxless_model.spec.environment import hardened
 from coxless_model.spec.naive import naive
+from tests.model.pictures.test_pictures import texts
 
 HOST = "127.0.0.1:4711"
 TRACE = Path(__file__).parents[3] / "traces" / "two_winners.itf.json"
@@ -68,10 +69,10 @@ def changed(rows: list[dict[str, Any]]) -> dict[str, str]:
 def test_a_step_shows_what_it_has_changed() -> None:
     explorer = exploring(hardened(2, 1, crashes=1))
     shown = take(explorer, told(ask(explorer, "/state?node=0")), "rank 1", "take_incarnation")
-    assert changed(shown["store"]) == {"incarnation of 1": "1", "heartbeat of 1": "beats"}
+    assert changed(shown["store"]) == {"process counter of rank 1": "1", "heartbeat of rank 1": "beats"}
     first, second = shown["processes"]
     assert changed(first["rows"]) == {}
-    assert changed(second["rows"]) == {"is": "1", "next step": "create register"}
+    assert changed(second["rows"]) == {"is": "rank 1", "next step": "create register"}
 
 
 def test_faults_stand_apart_with_what_is_left_of_them() -> None:
@@ -116,7 +117,8 @@ def test_the_way_to_a_broken_property_is_found_and_saved_as_a_trace_that_the_mod
     saved = itf.loads(ask(explorer, f"/trace?node={shown['node']}").body)
     assert saved.broken == "S1"
     assert itf.deviation(saved.system, saved) is None
-    assert "iteration 1 has two winners" in ask(explorer, f"/picture?node={shown['node']}").body
+    picture = ask(explorer, f"/picture?node={shown['node']}").body
+    assert "iteration 1 has two winners" in " ".join(each.words for each in texts(picture))
 
 
 def test_what_cannot_be_reached_is_said() -> None:

@@ -36,7 +36,8 @@ def test_a_mutant_of_the_protocol_shows_the_sound_operation():
 
 def test_a_changed_intention_is_marked_where_it_shows():
     run = scene_named("founding")
-    assert run.steps[run.cause.step - 1].said == "set(list 1, 0*)" and "wait(full 0)" in run.cause.instead
+    assert run.steps[run.cause.step - 1].said == "set(members since iteration 1, rank 0 without the model)"
+    assert "wait(signal at the start)" in run.cause.instead
 
 
 def test_a_partition_is_drawn_and_a_quorum_has_its_reason():

@@ -99,7 +99,11 @@ def test_the_step_that_breaks_the_property_is_marked_with_its_meaning() -> None:
 def test_a_lost_reply_comes_back_only_half_of_its_way() -> None:
     steps = drawn("mutants/without_add_once").steps
     (lost,) = (step for step in steps if not step.returns)
-    assert (lost.said, lost.reply, lost.arrives) == ("barrier(count 1, 2)", "the reply is lost", True)
+    assert (lost.said, lost.reply, lost.arrives) == (
+        "barrier(count after iteration 1, 2 ranks)",
+        "the reply is lost",
+        True,
+    )
 
 
 def test_the_store_dies_and_a_process_notices_it() -> None:
@@ -215,5 +219,5 @@ def test_what_cannot_be_drawn_is_refused_in_one_sentence(tmp_path: Path) -> None
     broken.write_text(good.read_text(encoding="utf-8").replace('"name": "set_consensus"', '"name": "wins"'))
     refused = run_picture(broken, "-o", tmp_path / "picture.svg")
     assert refused.exit_code == 2
-    assert "this is no run of the model: state 5: wins of rank 0 is not enabled" in refused.output
+    assert "this is no run of the model: state 7: wins of rank 0 is not enabled" in refused.output
     assert run_picture(good, "-o", tmp_path / "nowhere" / "picture.svg").exit_code == 2

@@ -15,7 +15,7 @@ from coxless_model.spec.environment import hardened
 from coxless_model.spec.mutants import MUTANTS, by_name
 from coxless_model.spec.naive import naive
 from coxless_model.spec.two_phase_commit import TwoPhaseCommit
-from coxless_model.testing.reach import count, nothing_yet
+from coxless_model.testing.reach import count, nothing_yet, report
 from coxless_model.testing.run import Run
 
 pytestmark = pytest.mark.slow
@@ -62,7 +62,8 @@ def test_the_reach_counts_what_a_known_run_has_done():
     assert reach.iterations == {1: 1, 2: 1, 3: 1, 4: 1}
     assert +reach.faults == {"crashes": 1, "restarts": 1, "suspicions": 1, "lost_replies": 1}
     assert reach.rejoins == 2
-    assert "not reached: failed_votes, store_losses, join_timeouts, " in str(reach)
+    assert str(reach).endswith("not reached: failed training steps, store losses, join timeouts")
+    assert "situations:" not in str(reach) and "a start without all ranks" in report(reach, verbose=True)
 
 
 @pytest.mark.parametrize(

@@ -36,7 +36,7 @@ def test_with_a_compare_and_swap_a_second_rank_wins_only_after_the_clean_up(tmp_
     first, between, second = str(after).split("← changed by the variant")
     assert "delete_key(consensus)" in between
     assert "rank 0: compare_set(consensus" in first and "rank 1: compare_set(consensus" in between
-    assert "is the first that the variant of set_consensus changes: in place of set(consensus" in second
+    assert "is the first that the variant of set_consensus changes. The usual call is set(consensus" in second
 
 
 def test_with_keys_for_each_iteration_it_holds_until_the_winner_crashes(tmp_path):

@@ -72,7 +72,7 @@ def test_the_demo_shows_the_four_uses_in_words_and_ends_with_a_picture_and_a_rep
     assert done.returncode == 0, done.stdout + done.stderr
     _, broken, replayed, compared, trained = re.split(r"^\d\. ", done.stdout, flags=re.MULTILINE)
     assert "is violated after" in broken
-    assert "Seen on the store: rank" in replayed
+    assert "Seen on the store: iteration 1 has the winners" in replayed
     assert "no harm" in compared and "no run failed" in compared
     assert re.search(r"[1-9]\d* crashes, [1-9]\d* restarts", compared)
     assert "rank 1 has received the state" in trained and "the others go on without it" in trained

@@ -17,11 +17,12 @@ from coxless_model.cli.next_commands import quoted, why_undrawable
 from coxless_model.cli.progress import progress
 from coxless_model.cli.trace_files import about_saved, save_counterexamples
 from coxless_model.cli.values import Real
+from coxless_model.narration.faults import counted, situation
 from coxless_model.pictures.scene import scene
 from coxless_model.pictures.svg import svg
 from coxless_model.registry.causes import explanation
 from coxless_model.runs import itf
-from coxless_model.testing.counterexamples import reason, trace_file
+from coxless_model.testing.counterexamples import headline, trace_file
 from coxless_model.testing.run import Failure
 from coxless_traces.cli.random_runs import RandomRuns, random_options
 from coxless_traces.conformance.random.coverage import LATELY
@@ -68,17 +69,17 @@ def fuzz(context: click.Context, /, what: str, output: Path, **options: Any) -> 
         interrupted = False
         try:
             search.look(options["max_examples"] or sys.maxsize, started + options["seconds"])
-            said = f"{_so_far(search, started)}; seed {seed}"
+            said = f"{_so_far(search, started, options['verbose'])}; seed {seed}"
             if search.failure is not None:
                 search.shorten(time.monotonic() + SHORTENING)
         except KeyboardInterrupt:
-            said, interrupted = f"{_so_far(search, started)}; seed {seed}", True
+            said, interrupted = f"{_so_far(search, started, options['verbose'])}; seed {seed}", True
     click.echo(said)
     for text, names in (
         ("never taken", [name for name, times in search.coverage.actions.items() if not times]),
-        ("never met", list(search.coverage.missing)),
+        ("never met", list(map(situation, search.coverage.missing))),
     ):
-        if names:
+        if names and options["verbose"]:
             click.echo(f"{text}: {', '.join(names)}")
     if search.failure is not None:
         _tell(search.system, search.failure, output, f"fuzz-{seed}")
@@ -93,7 +94,7 @@ def _tell(system: System, failure: Failure, output: Path, name: str) -> None:
     """Write the run as a trace and as a picture, and say how to go on."""
     trace = trace_file(system, failure, "Found by random steps, and shortened. It need not be the shortest.")
     click.echo()
-    click.echo(f"{failure.title} after {len(trace.actions)} steps: {reason(system, failure)}")
+    click.echo(headline(system, failure))
     if undrawable := why_undrawable(system):
         report.to_console(report.steps(system, failure.trace))
     for line in explanation(system, failure.trace):
@@ -113,18 +114,18 @@ def _draw(trace: itf.TraceFile, picture: Path) -> None:
         click.echo(f"Warning: {quoted(str(picture))} cannot be written ({error.strerror})", err=True)
 
 
-def _so_far(search: Search, started: float) -> str:
+def _so_far(search: Search, started: float, verbose: bool = False) -> str:
     covered, seconds = search.coverage, max(time.monotonic() - started, 0.01)
+    speed = f"{counted(search.runs, 'runs')}, {search.steps} steps, {search.steps / seconds:.0f} steps/s"
+    if not verbose:
+        return speed
     taken = sum(times > 0 for times in covered.actions.values())
     known = f" of {len(covered.actions)}" if expected_actions(search.system) else ""
     pairs = f", {len(covered.pairs)} pairs of steps"
     if seconds > LATELY:
         pairs += f", {covered.lately()} of them new in the last {LATELY:.0f} s"
     met = covered.situations - len(covered.missing)
-    return (
-        f"{search.runs} runs, {search.steps} steps, {search.steps / seconds:.0f} steps/s; {taken}{known} actions, "
-        f"{met} of {covered.situations} situations{pairs if covered.pairs else ''}"
-    )
+    return f"{speed}; {taken}{known} actions, {met} of {covered.situations} situations{pairs if covered.pairs else ''}"
 
 
 def _doing(search: Search, started: float) -> str:

@@ -11,7 +11,7 @@ from coxless_model.cli.bounds import model_argument, seconds_option
 from coxless_model.cli.progress import progress
 from coxless_model.testing.counterexamples import CounterexampleError
 from coxless_model.testing.rare_runs import follow_rare_runs
-from coxless_model.testing.reach import nothing_yet
+from coxless_model.testing.reach import nothing_yet, report
 from coxless_model.testing.run import Failure
 from coxless_traces.cli.random_runs import RandomRuns, random_options
 
@@ -79,5 +79,5 @@ def hypothesis(context: click.Context, /, what: str, seconds: float | None, **op
         code, verdict = 1, str(error)
     except KeyboardInterrupt:
         code, verdict = 130, "interrupted"
-    click.echo(f"\n{reach}\n\n{verdict}")
+    click.echo(f"\n{report(reach, verbose=options['verbose'])}\n\n{verdict}")
     context.exit(code)

@@ -27,6 +27,7 @@ def random_options(command: Callable[..., Any]) -> Callable[..., Any]:
         job_bounds,
         bounds,
         output_option,
+        click.option("--verbose", is_flag=True, help="Also print which rare situations the runs have met."),
         click.option("--seed", type=click.IntRange(0), help="Makes the same runs again.  [default: a new one]"),
         click.option(
             "--address",

@@ -1,0 +1,46 @@
+"""The names of the models' properties. Files and options have only their numbers."""
+
+from collections.abc import Mapping
+
+_OF_PROTOCOLS = {
+    "S1": "agreement",
+    "S2": "sequence",
+    "S3": "barrier",
+    "S4": "membership",
+    "S5": "no-going-back",
+    "S6": "one-process",
+    "S7": "model-state",
+    "S8": "commit",
+    "S9": "last-holder",
+    "L1": "no-lost-arrival",
+    "L2": "admission",
+    "L3": "clean-up",
+    "L4": "cut-link",
+}
+_OF_JOBS = {
+    "P1": "resume",
+    "P2": "no-torn-read",
+    "P3": "no-overwrite",
+    "P4": "newer-state",
+    "P5": "no-wasted-round",
+    "P6": "final-savepoint",
+    "M1": "newest-resume",
+    "M2": "two-copies",
+    "M3": "no-fresh-start",
+    "M4": "survival",
+    "M5": "one-boundary",
+    "M6": "no-torn-copy",
+    "M7": "fallback",
+    "M8": "memory-bound",
+    "M9": "last-state",
+    "M10": "deadline",
+    "M11": "no-old-memory",
+    "M12": "evidence",
+    "F1": "one-committer",
+    "F2": "one-writer",
+    "F3": "one-term",
+    "F4": "availability",
+}
+INVARIANTS: Mapping[str, str] = _OF_PROTOCOLS | _OF_JOBS
+GOALS: Mapping[str, str] = {"L1": "progress", "L2": "rejoin"}
+"""An invariant with the number of a goal is the part of that goal that a single state can violate."""
