@@ -77,6 +77,11 @@ def wrapping_torch_save(wrapper: Callable[..., Any]) -> AbstractContextManager[N
     return wrapped(torch.serialization, name, wrapper) if hasattr(torch.serialization, name) else nullcontext()
 
 
+def wrapping_torch_archiving(wrapper: Callable[..., Any]) -> AbstractContextManager[None]:
+    """As `wrapped`, for the function with which `torch.save` writes an object into its open archive."""
+    return wrapped(torch.serialization, "_save", wrapper) if hasattr(torch.serialization, "_save") else nullcontext()
+
+
 # --- Modules
 
 CHILDREN, PARAMETERS, BUFFERS = "_modules", "_parameters", "_buffers"
