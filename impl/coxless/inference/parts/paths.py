@@ -1,7 +1,6 @@
 """Warns of a set-up that has chosen another folder than before the savepoint, or has emptied a file."""
 
 import inspect
-import math
 import os
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
@@ -34,7 +33,7 @@ class Paths(Part):
 
     def __init__(self, client: Client, warn: Callable[..., None]) -> None:
         self._warn, self._paths, self._files = warn, dict[str, str](), dict[str, str]()
-        self._began, self._has_looked = math.inf if client.rank else client.began, False
+        self._began, self._is_first_rank, self._has_looked = client.began - _TICK, not client.rank, False
 
     def begin_loop(self, loop: LoopStart, resume: Resume | None) -> None:
         """Note the strings that the first loop finds."""
@@ -58,13 +57,18 @@ class Paths(Part):
         """Warn of a folder that has another name now, and of a file that the set-up has cut."""
         before = resume.own.get("set-up", {})
         for name, was in before.get("paths", {}).items():
-            if (now := self._paths.get(name, was)) != was and (os.path.isdir(was) or _has_moved(was, now)):
+            now = self._paths.get(name, was)
+            if now != was and (os.path.isdir(was) or _has_moved(was, now)) and not self._was_found(now):
                 self._warn(_OTHER_FOLDER, name, now, was)
                 break
         for name, (path, then) in before.get("files", {}).items():
             size, written = _size(path)
-            if size < then and written >= self._began - _TICK:
+            if size < then and written >= self._began and self._is_first_rank:
                 self._warn(_TRUNCATED, name, path, then, size)
+
+    def _was_found(self, path: str) -> bool:
+        """Whether a path is older than this start, as the result of `get_last_checkpoint` is: no new place to save."""
+        return os.path.exists(path) and _size(path)[1] < self._began
 
 
 def _size(path: str) -> tuple[int, float]:

@@ -198,6 +198,21 @@ def test_a_folder_that_has_another_name_after_a_restart_is_named(tmp_path, warne
     assert warned()[0].startswith(f"`folder` is '{tmp_path}/run2' in this start, and was '{tmp_path}/run1' before.")
 
 
+@pytest.mark.slow
+def test_the_newest_checkpoint_that_the_set_up_finds_is_no_other_folder(tmp_path, warned):
+    def script(track, fault):
+        last = str(max(tmp_path.iterdir()))
+        for step in track().range(1, 4):
+            (folder := tmp_path / f"checkpoint-{step}").mkdir(exist_ok=True)
+            os.utime(folder, (0, folder.stat().st_mtime - 1))  # a real restart takes longer than a tick of this clock
+            if step == 2:
+                fault(step)
+        return last
+
+    (tmp_path / "checkpoint-0").mkdir()
+    assert disturbed(script).endswith("checkpoint-2") and not warned()
+
+
 @pytest.mark.parametrize("asks", [False, True])
 def test_a_log_that_the_set_up_empties_again_is_named(tmp_path, warned, asks):
     def script(track, fault):
