@@ -23,6 +23,7 @@ from coxless.reentry.unwinding import Reenter
 from coxless.runtime.fault_injection import observers_of_training
 from coxless.runtime.launchers import be_represented
 from coxless.savepoints.calls import Timeout
+from coxless.savepoints.exit_codes import report_exit_code
 from coxless.savepoints.messages import IN_CALL, IN_TRAINING, NEVER
 from coxless.stores.connect import connect
 from coxless.tracking.extensions import extended
@@ -150,6 +151,7 @@ class Calls:
             client = self._client = ElasticClient(self._address, self.options)
             if not self.has_own_launcher:
                 be_represented()
+                report_exit_code(client.exchange)
             client.call(Timeout(self._timeout.total_seconds(), applied=True))
             try:
                 client.read_savepoint()

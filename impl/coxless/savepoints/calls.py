@@ -286,6 +286,14 @@ class RollBack(Call[RolledBack]):
 
 
 @message
+class GetExitPipe(Call[Done]):
+    """Asks for the pipe that takes this process's exit code. Only a process behind a wrapper gets one."""
+
+    pid: int = 0
+    """The launcher fills it in."""
+
+
+@message
 class Finished(Call[Done]):
     """The script has run to its last line."""
 

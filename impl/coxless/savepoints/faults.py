@@ -18,6 +18,8 @@ OF_A_COLLECTIVE = 5
 """The lateness of an error that another rank may have caused."""
 WITH_LAST_WORDS = (1, -signal.SIGABRT)
 """The exit codes after a traceback of Python, and after an exception in a thread of torch."""
+KILLED_BEHIND_A_WRAPPER = -256
+"""The exit code of a tracked process that a signal has killed. Only its wrapper knows which signal."""
 _OF_THE_SET_UP = (
     "That is in the set-up, which has passed before and fails after a restart. If it refuses or reads its own "
     "output, let it ask coxless.job_info().restarted or .resuming first"
@@ -85,7 +87,8 @@ class Fault(NamedTuple):
 
 def ended_well(seen: Evidence) -> bool:
     """Whether the rank is done. Gloo may abort a finished process that has never destroyed its group."""
-    return seen.raised is None and (seen.code == 0 or (seen.finished and seen.code == -signal.SIGABRT))
+    may_be_an_abort = seen.code in (-signal.SIGABRT, KILLED_BEHIND_A_WRAPPER)
+    return seen.raised is None and (seen.code == 0 or (seen.finished and may_be_an_abort))
 
 
 def has_failed(seen: Evidence) -> bool:
@@ -175,5 +178,7 @@ def _own_fault(seen: Evidence) -> Fault:
         return Fault(seen.rank, "got SIGTERM", None)
     if seen.code > 0:
         return Fault(seen.rank, f"has ended with code {seen.code}", (seen.code, seen.step))
+    if seen.code == KILLED_BEHIND_A_WRAPPER:
+        return Fault(seen.rank, "was killed behind its wrapper", None)
     names = {each.value: each.name for each in signal.Signals}
     return Fault(seen.rank, f"was ended by {names.get(-seen.code, f'signal {-seen.code}')}", None)

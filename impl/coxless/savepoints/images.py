@@ -149,6 +149,11 @@ class Held(NamedTuple):
         """That of a rank."""
         return next((slots[rank - ranks.start] for ranks, slots in self.parts.items() if rank in ranks), None)
 
+    def files(self) -> set[File]:
+        """The files that hold the bytes of these slots."""
+        slots = [slot for slots in self.parts.values() for slot in slots]
+        return {each.file for slot in slots for each in slot.extents} | {*filter(None, (s.base_file for s in slots))}
+
     def first_ranks(self) -> dict[Base, int]:
         """For each base, the lowest of these ranks that has it."""
         ranks = sorted((rank for ranks in self.parts for rank in ranks), reverse=True)

@@ -17,6 +17,7 @@ from coxless._internal.introspection.libraries import place_in_script
 from coxless._internal.pytorch.error_texts import is_of_gloo, is_own_error
 from coxless.errors import CoxlessError
 from coxless.savepoints.calls import Failed, Finished
+from coxless.savepoints.exit_codes import report_exit_code
 from coxless.savepoints.faults import Raised
 from coxless.savepoints.messages import RELEASED
 from coxless.tracking.client.client import Client
@@ -37,6 +38,7 @@ class Process:
         self._outermost = [*frames.stack()][-1] if threading.current_thread() is threading.main_thread() else None
         self._print, sys.excepthook = sys.excepthook, self._uncaught
         atexit.register(self._exit)
+        report_exit_code(client.exchange)
 
     def _uncaught(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         """All ranks fail when one does. The launcher prints the traceback that matters."""

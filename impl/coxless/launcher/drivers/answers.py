@@ -9,6 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from coxless._internal.processes import stat_fields
 from coxless.launcher.drivers import sharing
 from coxless.launcher.drivers.cluster.messenger import Messenger
 from coxless.launcher.drivers.cluster.transfer import fill
@@ -22,6 +23,7 @@ from coxless.launcher.lifecycle.hangs import awaits_readers
 from coxless.launcher.lifecycle.rounds import PATIENCE
 from coxless.protocol.text import printable
 from coxless.savepoints import calls, messages
+from coxless.savepoints.exit_codes import ExitCode
 from coxless.savepoints.messages import TICK, Result
 from coxless.savepoints.progress import count
 from coxless.savepoints.vitals import Finding
@@ -77,6 +79,8 @@ class Answers:
                 return self._open(call)
             if isinstance(call, calls.Watch):
                 return calls.Done(), self._monitor.watch(rank, call.pid)
+            if isinstance(call, calls.GetExitPipe):
+                return calls.Done(), self._exit_pipe(start, rank, call.pid)
             if isinstance(call, calls.Loaded | calls.Running | calls.Ask):
                 self._driver.meter.reads.pop(start.ranks[rank], None)
             return self._reply(start, rank, call) or calls.Done(), ()
@@ -129,6 +133,14 @@ class Answers:
             case calls.Finished():
                 start.finished.add(rank)
         return None
+
+    def _exit_pipe(self, start: Start, rank: int, pid: int) -> list[int]:
+        """Return the writing end of a new pipe, if this launcher has started a wrapper of the process `pid`."""
+        if self._driver.job.manifest is None or stat_fields(pid)[1:2] == [str(os.getpid())]:
+            return []
+        reader, writer = os.pipe()
+        start.wrapped[rank] = ExitCode(reader)
+        return [writer]
 
     # --- Savepoints
 

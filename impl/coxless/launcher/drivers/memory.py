@@ -3,7 +3,8 @@
 import logging
 import os
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -20,6 +21,8 @@ _SPARE = 0.1
 """The share of a limit that slots leave free: a step needs more memory than a boundary shows."""
 _NEW_BASE = -1
 """In place of a slot's number: the base that a rank is filling."""
+_CHUNK = 64 << 20
+"""Bytes that are moved to a file between two flushes, so that its dirty pages stay few."""
 _IN_MEMORY = ("tmpfs", "ramfs")
 _AVAILABLE = ("MemFree:", "Active(file):", "Inactive(file):", "KReclaimable:")
 """The lines of a NUMA node that count towards the machine's MemAvailable."""
@@ -45,6 +48,8 @@ class Memory:
         self._folders = folders
         self._slots: dict[tuple[int, int], Slot] = {}
         self.in_files = False
+        self.is_short = False
+        """Whether the ranks need all memory, whatever is free at a boundary."""
         self.bases = Bases()
         self._latest_bases: dict[int, File | None] = {}
         """By rank. They are kept for a savepoint that has no image yet, and for the next after one has failed."""
@@ -92,7 +97,26 @@ class Memory:
 
     def free(self) -> int:
         """The bytes of memory that further slots may take."""
-        return room() - sum(map(_untouched, self._slots.values()))
+        return 0 if self.is_short else room() - sum(map(_untouched, self._slots.values()))
+
+    def move_to_disk(self, files: Iterable[File]) -> Iterator[None]:
+        """Give each file in memory a copy on a disk, under the same descriptor. Yields after each chunk.
+
+        Others may read the files meanwhile, but nobody may write them. Raises OSError.
+        """
+        by_inode = defaultdict[int, list[File]](list)
+        for file in set(files):
+            if os.readlink(f"/proc/self/fd/{file.descriptor}").startswith("/memfd:"):
+                by_inode[os.fstat(file.descriptor).st_ino].append(file)
+        for same in by_inode.values():
+            size, offset = os.fstat(same[0].descriptor).st_size, 0
+            copy = File(self._file(size, 0).descriptor)
+            while offset < size:
+                offset += os.sendfile(copy.descriptor, same[0].descriptor, offset, _CHUNK)
+                os.fdatasync(copy.descriptor)
+                yield
+            for file in same:
+                os.dup2(copy.descriptor, file.descriptor, inheritable=False)
 
     def detached(self, size: int) -> int:
         """The descriptor of a new file with room for so many bytes, which the caller closes. Raises OSError."""
@@ -151,6 +175,12 @@ def room(root: Path = Path("/")) -> int:
                 used = sum(stat.get(line, 0) for line in lines.split()) or int((folder / usage_file).read_text())
                 rooms.append(limit - int(_SPARE * limit) - used)
     return min(rooms)
+
+
+def oom_kills(root: Path = Path("/")) -> int:
+    """The number of processes that the kernel's OOM killer has ended in this process's cgroup; 0 if it is unknown."""
+    files = (folder / name for folder in _cgroups(root) for name in ("memory.events", "memory.oom_control"))
+    return next((found["oom_kill"] for found in map(_numbers, files) if "oom_kill" in found), 0)
 
 
 def _room_of_host(root: Path) -> int:

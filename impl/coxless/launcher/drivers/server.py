@@ -12,6 +12,7 @@ from typing import Any, Self
 
 from coxless.savepoints import calls, messages
 from coxless.savepoints.codec import encode
+from coxless.savepoints.exit_codes import ExitCode
 from coxless.savepoints.faults import Raised
 
 logger = logging.getLogger(__name__)
@@ -40,6 +41,8 @@ class Start:
     running: set[int] = field(default_factory=set)
     """Those that have resumed, or begun to train."""
     finished: set[int] = field(default_factory=set)
+    wrapped: dict[int, ExitCode] = field(default_factory=dict)
+    """For each rank whose tracked process runs behind a wrapper."""
     raised: dict[int, Raised] = field(default_factory=dict)
     """In the order of their arrival."""
     verdicts: dict[int, calls.Checked] = field(default_factory=dict)
@@ -111,8 +114,8 @@ class Server:
         try:
             while messages.is_own_user(connection):
                 message, _ = messages.receive(connection)
-                if isinstance(call := calls.decode(message), calls.Watch):
-                    call = calls.Watch(messages.pid_of(connection))
+                if isinstance(call := calls.decode(message), calls.Watch | calls.GetExitPipe):
+                    call = type(call)(messages.pid_of(connection))
                 answer, descriptors = self._answer(peer, call)
                 try:
                     messages.send(connection, encode(answer) | {"call": message["call"]}, descriptors)

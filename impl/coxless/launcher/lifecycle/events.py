@@ -75,6 +75,8 @@ class Process(NamedTuple):
     """The microseconds that it has spent in collectives. See `messages.WAITED`."""
     at_prompt: bool = False
     """It waits for the user's input."""
+    tracked_code: int | None = None
+    """If it is a wrapper: the exit code of the tracked process behind it, once that has ended."""
 
 
 class View(NamedTuple):
@@ -168,6 +170,7 @@ class Polled:
     """Of the script's collectives; 0 if it is not known."""
     timeout_is_ours: bool = False
     standby_pending: bool = False
+    """A restart has to wait: for the standby, or until the savepoints have left the memory."""
     stalled: tuple[int, ...] = ()
     """The ranks of the whole job that `health.stalls` has named as holding it up."""
     was_suspended: bool = False

@@ -78,6 +78,8 @@ def _evidence(state: Launcher, event: Polled, rank: int, raised: faults.Raised |
     step, code = max(status.step, state.saved_step), process.code
     if code is None and now - times.dying_at >= UNKILLABLE:
         code = 0 if process.finished else -signal.SIGKILL
+    if (tracked := process.tracked_code) and not faults.ended_well(Evidence(rank, 0, tracked, None, process.finished)):
+        code = tracked  # whatever its wrapper returns, or goes on to do
     if code is not None:
         seen = Evidence(rank, step, code, raised, process.finished)
         if raised is None and not faults.ended_well(seen):  # before `track` only its traceback tells why

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from coxless._internal.stacks import STACK_SIGNAL
 from coxless.errors import CoxlessError
 from coxless.launcher.drivers.keeper import Keeper
+from coxless.launcher.drivers.out_of_memory import OutOfMemory
 from coxless.launcher.events import Kind
 from coxless.launcher.lifecycle import effects as do
 from coxless.launcher.lifecycle import events as on
@@ -50,7 +51,7 @@ class RankGroup:
         self.was_suspended = False
         """Set it after Ctrl-Z, so that the time since the last poll is no hang."""
         self._console, self._ticks = console, dict[int, int]()
-        self._read_at = 0.0
+        self._read_at, self._out_of_memory = 0.0, OutOfMemory(keeper.driver)
         self._awaited: set[RankProcess] = set()
         self._kernel: dict[int, tuple[bool, bool]] = {}
         """By pid: whether it is stopped, and whether it is exiting."""
@@ -88,7 +89,9 @@ class RankGroup:
             told = tuple(start.raised.items()), start.refusal, start.drilled, start.timeout, start.timeout_is_ours
             stall = driver.board.get(0, vitals.Kind.HUNG)
             stalled = stall.ranks if stall else ()
-            effects = driver.dispatch(on.Polled(processes, *told, standby_pending, stalled, self.was_suspended))
+            self._out_of_memory.check()
+            waits = self._out_of_memory.delays_restart() or standby_pending
+            effects = driver.dispatch(on.Polled(processes, *told, waits, stalled, self.was_suspended))
             self.was_suspended = False
         for effect in effects:
             self._perform(effect)
@@ -102,14 +105,17 @@ class RankGroup:
 
     def _process(self, number: int) -> on.Process:
         rank, finished = self._ranks[number], number in self._driver.start.finished
+        wrapped = self._driver.start.wrapped.get(number)
+        own = wrapped.poll(wrapper_has_ended=rank.process is None) if wrapped else None
         if rank.process is None:
             printed = faults.raised_in(list(rank.last_lines), rank.returncode) if rank.returncode else None
-            return on.Process(rank.returncode or 0, rank.leftovers(), rank.watchdog or printed, finished)
+            code, pids = rank.returncode or 0, rank.leftovers()
+            return on.Process(code, pids, rank.watchdog or printed, finished, tracked_code=own)
         pid, parked = rank.process.pid, self._keeper.parked.get(self._keeper.processes[number])
         stopped, exiting = self._kernel.get(pid, (False, False))
         parked_since, waited = parked.since if parked else None, self._driver.start.rows[number][WAITED]
-        at_prompt = self._is_at_prompt(number, pid)
-        return on.Process(None, (pid,), rank.watchdog, finished, stopped, exiting, parked_since, waited, at_prompt)
+        prompt = self._is_at_prompt(number, pid)
+        return on.Process(None, (pid,), rank.watchdog, finished, stopped, exiting, parked_since, waited, prompt, own)
 
     def _is_at_prompt(self, number: int, pid: int) -> bool:
         if self._console is None:

@@ -8,7 +8,7 @@ from coxless.launcher.lifecycle import events as on
 from coxless.launcher.lifecycle import hangs, notices, tasks
 from coxless.launcher.lifecycle.notices import Halt
 from coxless.launcher.lifecycle.state import Phase
-from coxless.savepoints import machine
+from coxless.savepoints import faults, machine
 from coxless.savepoints.faults import Fault
 from tests.impl.launcher.states import (
     ALIVE,
@@ -141,3 +141,14 @@ def test_an_abort_without_a_message_is_an_effect_of_the_stall_of_another_rank():
         (1, (6,), False),
     ):
         assert bool(of_rank_1(training(), on.Polled((ALIVE, on.Process(code)), stalled=stalled)).raised) == excused
+
+
+def test_the_end_of_a_tracked_process_counts_whatever_its_wrapper_returns():
+    def seen(code, tracked, **fields):
+        return of_rank_1(training(), on.Polled((ALIVE, on.Process(code, tracked_code=tracked, **fields))))
+
+    killed = faults.KILLED_BEHIND_A_WRAPPER
+    for wrapper in (None, 0, 137):
+        reasons = [faults.first_cause([seen(wrapper, code)], 0).reason for code in (killed, 3)]
+        assert reasons == ["was killed behind its wrapper", "has ended with code 3"]
+        assert seen(wrapper, 0).code == seen(wrapper, killed, finished=True).code == wrapper

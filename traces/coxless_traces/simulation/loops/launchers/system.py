@@ -102,6 +102,7 @@ def standins(files: Files, sockets: LanSockets, size: Size | None) -> list[tuple
         (time, _Clocks(time, scheduler)),
         (memory_file, lambda name: files.noted(memory_file(name))),
         (memory.room, lambda: 1 << (40 if size is None or size.has_room else 30)),
+        (memory.oom_kills, lambda: 0),
         (memory.is_other_disk, lambda *_: True),
         (queue, Overlay(queue, scheduler, SimpleQueue=partial(SimpleQueue, scheduler))),
     ]
