@@ -5,6 +5,7 @@ import difflib
 import gc
 import logging
 import os
+import re
 import shlex
 import shutil
 import sys
@@ -17,9 +18,10 @@ from typing import TYPE_CHECKING
 import click
 
 from coxless._internal.garbage import no_garbage_collection
+from coxless._internal.patching import replaced
 from coxless.cli.checkpoint_folder import hint_about, refuse_unfit
 from coxless.cli.launch_commands import no_such_script
-from coxless.cli.log import Log
+from coxless.cli.log import Log, drop_unwritable_output
 from coxless.cli.parameters import VariableOption, as_time
 from coxless.cli.placement_options import placed, placement_options
 from coxless.cli.script_source import has_savepoints, keeps_savepoints, uses_coxless
@@ -40,6 +42,8 @@ _STABLE = timedelta(seconds=5)
 
 _BOOTSTRAP = "-mcoxless.integrations.bootstrap"
 """One word, since the supervisor takes the first one that is no option for the script's name."""
+
+_MISPLACED = "the script gets {0}, and coxless does not: its own flags go before {1}"
 
 _EXIT_CODES = """\b
 Exit code:
@@ -287,6 +291,9 @@ def run(
     settings |= {"exact": "1" if exact else None, "drill": "1" if drill else None, "reset": ";".join(reset) or None}
     settings["allow_delayed_writes"] = "1" if allow_delayed_writes else None
     log = Log(times=log_times)
+    click.get_current_context().call_on_close(drop_unwritable_output)
+    if misplaced := _misplaced_flags(script, arguments):
+        log.say(_MISPLACED.format(", ".join(misplaced), printable(script)))
     inherited = {name for name in placement.defaults if variable(name, os.environ)}
     defaults = {name: text for name, text in placement.defaults.items() if name not in inherited}
     restarts = restarts if placement.restarts is None else placement.restarts
@@ -295,9 +302,7 @@ def run(
     is_warm = standby or not (no_standby or as_host or restarts == 0)
     try:
         with contextlib.ExitStack() as served:
-            if (warnings_handler := logging.lastResort) is not None:  # among the lines of the ranks
-                served.callback(warnings_handler.setFormatter, warnings_handler.formatter)
-                warnings_handler.setFormatter(log)
+            served.enter_context(replaced(logging, "lastResort", log))  # warnings go among the lines of the ranks
             server = None
             if placement.store is None and placement.rendezvous is None and not as_host:
                 server = served.enter_context(spawn_server(placement.host, placement.port))
@@ -418,6 +423,18 @@ def _refuse_unknown_option(word: str) -> None:
     known = [spelling for each in click.get_current_context().command.params for spelling in each.opts]
     similar = [each for each in known if each.startswith(name)] or difflib.get_close_matches(name, known, cutoff=0.75)
     raise click.NoSuchOption(printable(name), possibilities=similar[:3])
+
+
+def _misplaced_flags(script: str, arguments: tuple[str, ...]) -> list[str]:
+    """Return the flags of this command that stand only behind the script's name, unless its source has them too."""
+    context, text = click.get_current_context(), b""
+    given = click.core.ParameterSource.COMMANDLINE
+    unused = [each for each in context.command.params if context.get_parameter_source(each.name or "") is not given]
+    ours = {name.replace("_", "-") for each in unused for name in each.opts if name.startswith("--")}
+    flags = [flag for word in arguments if (flag := word.partition("=")[0]).replace("_", "-") in ours]
+    with contextlib.suppress(OSError):  # a module, or a program on the PATH
+        text = Path(script).read_bytes() if flags else b""
+    return [flag for flag in dict.fromkeys(flags) if not re.search(rf"[\"']{flag}[\"']".encode(), text)]
 
 
 def _refuse_bad_syntax(script: Path) -> None:

@@ -35,7 +35,7 @@ class Kind(StrEnum):
 NEVER_JOINED = "it never joined the crew"
 """The `detail` of an event about the end of a process that was never a member."""
 WARM, COLD = "from the standby", "cold"
-"""The `detail` of a restart in a run with a standby. The reason follows "cold", for the first rank."""
+"""The `detail` of a restart. The reason follows "cold", for the first rank."""
 
 
 @dataclass(frozen=True)

@@ -30,7 +30,7 @@ from coxless.launcher.dead_marks import DeadMarker, expect_ranks, mark_dead
 from coxless.launcher.drivers.cluster.tenancy import Tenancy
 from coxless.launcher.drivers.job import Job
 from coxless.launcher.drivers.keeper import Keeper as SavepointKeeper
-from coxless.launcher.events import Event, Exited, Kind, RestartPolicy, backoff
+from coxless.launcher.events import COLD, Event, Exited, Kind, RestartPolicy, backoff
 from coxless.launcher.failover.service import Failover
 from coxless.launcher.lifecycle.events import Fatal
 from coxless.launcher.output import OnLine, OutputForwarder, print_line, without_colors
@@ -76,6 +76,8 @@ _CALM_TICK = 0.1
 _PER_PROCESS = ("TORCHELASTIC_RESTART_COUNT", MEMBER_FILE, END_FILE, messages.ADDRESS)
 _PER_PLAN = ("MASTER_ADDR", *(f"{of}{name}" for of in ("", "ROLE_", "GROUP_") for name in ("RANK", "WORLD_SIZE")))
 _USES_SAVEPOINTS = "COXLESS_USES_SAVEPOINTS"
+_NO_STANDBY = f"{COLD}, the job has no standby"
+_NO_DEFAULT_STANDBY = f"{COLD}, a job without savepoints has a standby only with --standby"
 _TO_DIE = 10.0
 """Seconds for which a stop waits after its SIGKILL."""
 _JOIN_TIMEOUT = timedelta(minutes=5)  # as that of `join`
@@ -386,7 +388,8 @@ class Supervisor:
             self._grace = grace
         if self._watcher is not None:
             self._watcher.claims.stopping = True
-        if self.running():
+        is_interrupted = self._stops and any(state.ended is None for state in self._ranks.values())
+        if self.running() or is_interrupted:  # no rank runs while the last checkpoint is written
             self._report(Kind.STOPPING)
         since = time.monotonic()
         if (group := self._protected()) is not None:
@@ -646,7 +649,10 @@ class Supervisor:
             store = (self._group and self._group.store) or self.store_address
             environment = {END_FILE: str(end_file), **self._environment_of(rank, store), **self._seed_of(rank)}
             environment |= self._pinning_of(rank)
-            return RankProcess(self._number_of(rank), self.command, environment, forwarder, folder, keeper)
+            process = RankProcess(self._number_of(rank), self.command, environment, forwarder, folder, keeper)
+            if keeper is None:
+                process.origin = _NO_STANDBY if self._standby is None else _NO_DEFAULT_STANDBY
+            return process
 
         self._ranks[rank].launch(folder, start)
 

@@ -1,7 +1,7 @@
 """How much longer a launcher waits for a store that is slow and not dead.
 
-torch looks up the name of each connection's peer, and the server answers nobody meanwhile. Each attempt that is given
-up adds to that queue, so fixed time limits would never let a crew form.
+Before 2.9, torch looks up the name of each connection's peer, and the server answers nobody meanwhile. Each attempt
+that is given up adds to that queue, so fixed time limits would never let a crew form. See `stores.resolver`.
 """
 
 import logging
@@ -44,8 +44,8 @@ class Slowness:
         if not self._for_lookups:
             return ""
         return (
-            f"the name server takes {self._lookup:.1f} s for an answer, and torch asks it at each connection to the "
-            "store. Repair it, or list the job's machines in /etc/hosts"
+            f"the name server takes {self._lookup:.1f} s for an answer, and torch before 2.9 asks it at each "
+            "connection to the store. Repair it, or list the job's machines in /etc/hosts"
         )
 
     def moved(self) -> None:

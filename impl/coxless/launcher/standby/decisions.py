@@ -39,6 +39,8 @@ class Facts(NamedTuple):
     """That the ranks leave."""
     has_restarted: bool = False
     """Whether the job has, since it began to train."""
+    age: float = 0.0
+    """Seconds since its process was started."""
 
 
 def why_not_started(facts: Facts) -> str:
@@ -56,4 +58,7 @@ def why_cold(facts: Facts) -> str:
     """Why a rank has to start as a new Python; "" if it may be a fork of the standby."""
     if facts.phase is Phase.READY:
         return facts.stale
-    return (facts.phase is Phase.ABSENT and why_not_started(facts)) or "no standby is ready"
+    if facts.phase is Phase.IMPORTING:
+        twice = ": it imports each library twice, the first time as a trial" * facts.automatic
+        return f"the standby is still importing, {facts.age:.0f} s after its start{twice}"
+    return why_not_started(facts) or "the standby starts once the ranks have done their imports"

@@ -176,7 +176,8 @@ class Keeper:
         is_ready = self._answer is not None and self._asked_at is None
         phase = Phase.ABSENT if self._process is None else Phase.READY if is_ready else Phase.IMPORTING
         facts = Facts(phase, self._wanted.automatic, self._dropped, self._trained, self._has_room)
-        return facts._replace(idle_cores=self._load.idle_cores, has_restarted=self._has_restarted)
+        age = 0.0 if self._process is None else time.monotonic() - self._process.started
+        return facts._replace(idle_cores=self._load.idle_cores, has_restarted=self._has_restarted, age=age)
 
     def _follow_ranks(self, now: float, *, trains: bool) -> None:
         with contextlib.suppress(FileNotFoundError):

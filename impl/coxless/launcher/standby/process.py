@@ -7,6 +7,7 @@ import os
 import signal
 import socket
 import subprocess
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -70,7 +71,7 @@ class StandbyProcess:
                 )
             on_error.pop_all()
         self._channel.setblocking(False)
-        self.pid = self._process.pid
+        self.pid, self.started = self._process.pid, time.monotonic()
         self._output = OutputForwarder(lambda rank, stream, line: setattr(self, "last_line", line or self.last_line))
         for name, reader in streams.readers.items():
             self._output.follow(0, name, reader)

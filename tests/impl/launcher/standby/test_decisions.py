@@ -22,7 +22,8 @@ from coxless.launcher.supervisor import Exited, Standby
     [
         (Facts(Phase.READY, True, trained=9), ""),
         (Facts(Phase.READY, True, trained=9, stale="a.py has changed"), "a.py has changed"),
-        (Facts(Phase.IMPORTING, True, trained=9), "no standby is ready"),
+        (Facts(Phase.IMPORTING, age=80.2), "the standby is still importing, 80 s after its start"),
+        (Facts(Phase.ABSENT, True, trained=9), "the standby starts once the ranks have done their imports"),
         (Facts(Phase.ABSENT, True, trained=4), "the standby starts after 5 s of training"),
         (Facts(Phase.ABSENT, True, trained=9, has_room=False), "a standby needs 1 GiB of free memory"),
         (Facts(Phase.ABSENT, dropped="it ended by signal 9"), "it ended by signal 9"),

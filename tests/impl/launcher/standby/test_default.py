@@ -169,7 +169,8 @@ def test_with_explicit_state_a_library_before_torch_is_named_with_the_flag(job):
 def test_a_job_without_savepoints_restarts_as_without_a_standby(project):
     project.script("import heavy")
     project.start(standby=AUTOMATIC, ranks=1)
-    assert (project.restart(0)["ahead"], str(project.of(Kind.RESTARTED)[0])) == ([], "rank 0 restarted")
+    assert project.restart(0)["ahead"] == []
+    assert project.of(Kind.RESTARTED)[0].detail == "cold, a job without savepoints has a standby only with --standby"
 
 
 UNSEEDED = """

@@ -82,7 +82,7 @@ def test_a_restart_does_not_wait_for_a_standby_that_hangs_and_the_end_of_the_run
     project.start()
     project.until((project.folder / "standby").is_symlink)
     assert project.restart(1)["ahead"] == []
-    assert str(project.of(Kind.RESTARTED)[0]) == "rank 1 restarted: cold, no standby is ready"
+    assert str(project.of(Kind.RESTARTED)[0]).startswith("rank 1 restarted: cold, the standby is still importing")
     project.supervisor.stop()
     assert state_of(int(os.readlink("standby"))) == ""
 
