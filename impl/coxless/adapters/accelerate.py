@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -68,17 +69,14 @@ class CheckpointNumbers(_Resizable):
         self._project = accelerator.project_configuration
         self._folder = Path(accelerator.project_dir or "", "checkpoints")
         self._of_earlier_jobs = sorted(each.name for each in self._folder.glob("checkpoint_*"))
-        save_state = accelerator.save_state
+        accelerator.save_state = functools.partial(self._save_again, accelerator.save_state)  # a closure has no pickle
 
-        @functools.wraps(save_state)
-        def save_again(*arguments: Any, **named: Any) -> Any:
-            # Accelerate would count the folder of the failed attempt in its rotation, and then refuse to write it.
-            if (name := f"checkpoint_{self._project.iteration}") not in self._of_earlier_jobs:
-                shutil.rmtree(self._folder / name, ignore_errors=True)  # on all ranks: they may not share a disk
-            accelerator.wait_for_everyone()
-            return save_state(*arguments, **named)
-
-        accelerator.save_state = save_again
+    def _save_again(self, save_state: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+        # Accelerate would count the folder of the failed attempt in its rotation, and then refuse to write it.
+        if (name := f"checkpoint_{self._project.iteration}") not in self._of_earlier_jobs:
+            shutil.rmtree(self._folder / name, ignore_errors=True)  # on all ranks: they may not share a disk
+        self.target.wait_for_everyone()
+        return save_state(*arguments, **named)
 
     def state_dict(self) -> dict[str, Any]:
         """The next number, and the folders that are never written over."""

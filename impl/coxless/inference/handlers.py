@@ -10,9 +10,12 @@ from typing import Any
 from typing_extensions import override
 
 from coxless._internal.introspection.kinds import NUMERIC, Kind, fields, remove_field, set_field
+from coxless._internal.observers import observing
 from coxless.inference.variables.baseline import Baseline
 from coxless.inference.variables.watched import MISSING, Watched
 from coxless.tracking.extensions.variables import HandlerWrites
+
+_RECORDING = "keep what a signal handler assigns out of the savepoints"
 
 
 class InferredHandlerWrites(HandlerWrites):
@@ -31,14 +34,16 @@ class InferredHandlerWrites(HandlerWrites):
     @contextmanager
     def recording(self, handler: Callable[..., object]) -> Iterator[None]:
         reachable = Baseline("__main__", self._left_alone)
-        reachable.add("handler", handler, outlives=True)
-        reachable.add_computed_globals()
-        reachable.keep_copies()
+        with observing(_RECORDING):
+            reachable.add("handler", handler, outlives=True)
+            reachable.add_computed_globals()
+            reachable.keep_copies()
         try:
             yield
         finally:
-            for changed in reachable.to_rewind():
-                self._note(changed)
+            with observing(_RECORDING):
+                for changed in reachable.to_rewind():
+                    self._note(changed)
 
     def _note(self, changed: Watched) -> None:
         value = changed.value

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from operator import itemgetter
 from types import FrameType
 from typing import Any
 
@@ -31,6 +32,40 @@ class _Handler:
     def __call__(self, number: int, frame: FrameType | None) -> None:
         self._handle(self, number, frame)
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy or a pickle is the script's handler: an object of the script may hold the result of `getsignal`."""
+        return itemgetter(0), ([self.own],)
+
+
+class _Forks(threading.local):
+    """Gives a fork the default action of SIGTERM back. A handler in Python cannot end one that is stuck in native code.
+
+    The signal is blocked meanwhile, since Python drops those that a new fork has caught.
+    """
+
+    has_blocked = False
+    has_reset = False
+    """In a fork: whether its parent had a `_Handler` in place of the default."""
+
+    def before(self) -> None:
+        if isinstance(handler := signal.getsignal(signal.SIGTERM), _Handler) and handler.own is signal.SIG_DFL:
+            self.has_blocked = signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+    def in_child(self) -> None:
+        self.has_reset = self.has_blocked
+        if self.has_reset:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        self.unblock()
+
+    def unblock(self) -> None:
+        if self.has_blocked:
+            self.has_blocked = False
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+
+_forks = _Forks()
+os.register_at_fork(before=_forks.before, after_in_parent=_forks.unblock, after_in_child=_forks.in_child)
+
 
 class Signals:
     """Its handlers stay until `close`. Outside of the main thread it installs none."""
@@ -50,7 +85,7 @@ class Signals:
         self._installed.enter_context(wrapping_worker_signals(self._in_worker))
 
     def _in_worker(self, of_torch: Callable[[], None]) -> None:
-        is_wrapped = isinstance(signal.getsignal(signal.SIGTERM), _Handler)
+        is_wrapped = _forks.has_reset or isinstance(signal.getsignal(signal.SIGTERM), _Handler)
         of_torch()
         if is_wrapped:
             signal.signal(signal.SIGTERM, self._end_worker)

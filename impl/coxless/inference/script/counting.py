@@ -14,6 +14,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from coxless._internal.introspection.heap import instances
+from coxless._internal.observers import observing
+from coxless._internal.pytorch.compiled import trace_as
 
 _ENUMERATE = builtins.enumerate
 _CONTAINERS = (list, tuple, str, bytes, range, dict, set, frozenset)
@@ -37,6 +39,8 @@ def counting_from(cursor: object) -> Iterator[None]:
     Enter this before the script calls `enumerate`. The builtin is back as soon as that pass has given a batch or has
     ended, and at the latest when the block is left.
     """
+    with observing("let torch.compile trace enumerate in a resume"):
+        trace_as(_Enumerate, _in_a_graph)
     _awaited.append(cursor)
     if builtins.enumerate is _ENUMERATE:
         vars(builtins)["enumerate"] = _Enumerate
@@ -80,6 +84,12 @@ def _release(cursor: object) -> None:
     _awaited[:] = [each for each in _awaited if each is not cursor]
     if not _awaited and builtins.enumerate is _Enumerate:
         vars(builtins)["enumerate"] = _ENUMERATE
+
+
+def _in_a_graph(iterable: Iterable[Any], start: int = 0) -> Iterator[tuple[int, Any]]:
+    for item in iterable:
+        yield start, item
+        start += 1
 
 
 class _LikeBuiltin(type):

@@ -96,6 +96,8 @@ class Pinning:
             data: dict[str, Any] = original(name)
             if name == "ignore":  # for the fork server, which would import the script from the disk
                 return {key: value for key, value in data.items() if key != _MAIN}
+            if os.fsdecode(spawn.get_executable()) != sys.executable:  # that Python may have no coxless
+                return data
             return data | {PINNING: _WorkerStart(self._sources.launch, data)}
 
         spawn.get_preparation_data = get_preparation_data

@@ -41,7 +41,7 @@ class Sources:
     def install(self) -> None:
         """Serve the imports of this process from now on."""
         # No finder would do: editable installs and `spec_from_file_location` make their own loaders of this class.
-        SourceFileLoader.get_code = lambda loader, name: self._code(loader, name)  # type: ignore[method-assign, assignment, arg-type]
+        SourceFileLoader.get_code = lambda loader, fullname: self._code(loader, fullname)  # type: ignore[method-assign, assignment, arg-type]
         sys.path_hooks.insert(len(sys.path_hooks) - 1, self._finder)  # before Python's own for folders
         for folder in [each for each in sys.path_importer_cache if self._is_users(os.path.abspath(each))]:
             del sys.path_importer_cache[folder]
@@ -77,6 +77,8 @@ class Sources:
         if not self._is_users(path := os.path.abspath(file := os.fspath(loader.path))):
             if name and "." not in name and name not in sys.stdlib_module_names:
                 self._compare_library(name, path)
+            return self._get_code(loader, name)
+        if type(loader).get_data is not SourceFileLoader.get_data:  # it decodes the file, whose bytes are no source
             return self._get_code(loader, name)
         if path in self._loaded and not self._replays():  # a reload asks for the edit
             linecache.cache.pop(file, None)

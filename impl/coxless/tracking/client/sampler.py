@@ -1,5 +1,6 @@
 """A thread in each rank that samples the training thread. That one runs no code for it, and no device is asked."""
 
+import _thread
 import atexit
 import faulthandler
 import json
@@ -64,9 +65,9 @@ class Sampler:
         faulthandler.register(SAMPLE_SIGNAL, file=dumps, all_threads=False)
         atexit.register(self.close)
         row[SAMPLES] = 1
-        self._thread = threading.Thread(target=self._run, name="coxless-sampler", daemon=True)
-        try:
-            self._thread.start()
+        self._has_ended = threading.Event()
+        try:  # `threading` must not list it: a script may join all threads that it finds there
+            _thread.start_new_thread(self._run, ())
         except RuntimeError:  # no thread is left. Samples that stand still would look like a frozen rank.
             row[SAMPLES] = -1
             atexit.unregister(self.close)
@@ -92,6 +93,7 @@ class Sampler:
                     self._write_snapshot(max(Activity, key=recent.count))
         finally:
             row[SAMPLES] = -1
+            self._has_ended.set()
 
     def _activity(self) -> Activity:
         if pending := self._nccl.is_pending():
@@ -125,7 +127,7 @@ class Sampler:
         if os.getpid() != self._pid or self._closed.is_set():
             return
         self._closed.set()
-        self._thread.join()
+        self._has_ended.wait()
         atexit.unregister(self.close)
         faulthandler.unregister(SAMPLE_SIGNAL)
         os.close(self._snapshots)

@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader
 from coxless._internal.introspection.frames import caller, is_called_from, module_of
 from coxless._internal.introspection.heap import instances
 from coxless._internal.patching import replaced
-from coxless._internal.pytorch.compiled import global_hooks_expected, uncompiled_hook
+from coxless._internal.pytorch.compiled import global_hooks_expected, unbroken_forward_hook, uncompiled_hook
 from coxless._internal.pytorch.dtensors import local
 from coxless._internal.pytorch.loaders import ITERATOR_CLASS, batches_given
 from coxless.tracking.loading import passes
@@ -222,7 +222,7 @@ def warning_of_use(has_later_weights: Callable[[nn.Module], bool], warn: Callabl
 
     with (
         global_hooks_expected(),
-        register_module_forward_pre_hook(torch.compiler.disable(used)),
+        register_module_forward_pre_hook(unbroken_forward_hook(used)),
         _preceded(nn.Module, "state_dict", used),
         _preceded(nn.Module, "__reduce_ex__", used),  # deepcopy
     ):

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+from importlib.util import cache_from_source
 from pathlib import Path
 
 import pytest
@@ -136,3 +137,21 @@ def test_a_package_that_was_installed_anew_is_named(starts, caplog):
         starts.start("-c", "import library")
     starts.keeper.poll()
     assert [each.split(" during")[0] for each in caplog.messages] == ["library was installed anew"]
+
+
+def test_a_loader_that_decodes_its_file_and_a_worker_of_another_python_are_left_alone(starts):
+    script = """
+        import codecs, multiprocessing.spawn
+        from importlib.machinery import SourceFileLoader
+
+        class Decoding(SourceFileLoader):
+            def get_data(self, path):
+                return codecs.decode(super().get_data(path).decode(), "rot13").encode() if path == self.path else b""
+
+        exec(Decoding("secret", "secret.rot").get_code(fullname="secret"))
+        multiprocessing.set_executable("/other/python")
+        print([key for key in multiprocessing.spawn.get_preparation_data("worker") if "COXLESS" in key])
+    """
+    starts.write({"train.py": script, cache_from_source("secret.rot"): "", "secret.rot": "cevag(1)"})
+    os.utime(cache_from_source("secret.rot"), (os.path.getmtime("secret.rot") - 0.5,) * 2)  # so it may be stale
+    assert starts.start("-B", "train.py")[:2] == (0, "1\n[]\n")

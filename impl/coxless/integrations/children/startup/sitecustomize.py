@@ -14,7 +14,7 @@ class _BeforeTorch:
         if name == "torch":
             try:
                 from coxless.integrations.unprotected import watch
-            except (ImportError, SyntaxError):
+            except Exception:  # noqa: BLE001  (an older Python can fail in any way)
                 return
             watch()
 
