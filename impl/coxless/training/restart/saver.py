@@ -336,6 +336,8 @@ class Saver:
                 break
             logger.warning("the last checkpoint, of position %d, is tried again in %.0f s", copy.position, pause)
             for _ in range(math.ceil(pause / SLICE)):
+                if stops():  # one last try, while the scheduler still waits
+                    break
                 self.waiting()
                 time.sleep(SLICE)
             self.mount.probe(self.checkpoints.check)

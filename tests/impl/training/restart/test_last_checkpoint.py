@@ -15,6 +15,7 @@ from coxless.savepoints.checkpoints.ownership import FolderTakenError, read_leas
 from coxless.training import DataParallel
 from coxless.training.restart import saver
 from coxless.training.restart.checkpoints import Checkpoints
+from coxless.training.restart.termination import Termination
 from tests.impl.training.joining import learn
 from tests.impl.training.ranks import Crew, Harbour, Killed, build, leave, together
 from tests.impl.training.restart.test_checkpoints import positions
@@ -112,6 +113,14 @@ def test_a_short_outage_at_the_last_write_costs_nothing(train, outage, tmp_path,
     assert_holds(outage.folder, trainer)
     assert outage.tries == [0, 1, 3, 7, 15] and not lacks_last_checkpoint(tmp_path)
     assert launcher or not Path(re.search(r"is saved in (\S+) instead", caplog.text)[1]).exists()
+
+
+def test_a_stop_ends_the_pause_between_two_tries_at_once(train, outage, monkeypatch):
+    trainer = train(False)
+    monkeypatch.setattr(Termination, "asked", property(lambda _: outage.now >= 9))
+    with pytest.raises(CheckpointError, match="has not confirmed"):
+        leave(trainer)
+    assert outage.tries == [0, 1, 3, 7, 9]
 
 
 def test_a_folder_that_another_job_has_taken_is_not_tried_again(train, outage):
