@@ -3,8 +3,6 @@
 They show real runs, so each time they differ a little. It needs Chromium.
 """
 
-import os
-import re
 import shutil
 import signal
 import subprocess
@@ -24,20 +22,14 @@ SIZE = {"width": 1200, "height": 768}
 
 def record(folder: Path) -> None:
     """Record a training run of four ranks, and kill one of them."""
-    command = [COXLESS, "run", "--ranks", "4", "examples/quickstart.py"]
-    environment = {**os.environ, "COXLESS_TRACE": str(folder)}
-    with subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True) as run:
-        assert run.stdout is not None
-        for line in run.stdout:
-            if found := re.match(r"\[rank 2\] update 100 .* process (\d+)", line):
-                os.kill(int(found[1]), signal.SIGKILL)
-    assert run.returncode == 0
+    command = [sys.executable, "-m", "examples.digits", "--kill", "barrier@100:2:late", "--out", str(folder)]
+    subprocess.run(command, cwd=ROOT, check=True)
 
 
 def report(page: Page, folder: Path) -> None:
     """Open the page of a recorded run."""
     record(folder / "run")
-    subprocess.run([COXLESS, "report", folder / "run", "-o", folder / "report.html"], check=True)
+    subprocess.run([COXLESS, "report", folder / "run" / "record", "-o", folder / "report.html"], check=True)
     page.goto((folder / "report.html").as_uri())
     page.wait_for_selector("main:not([hidden])")
 
