@@ -43,7 +43,7 @@ def unbroken_forward_hook(tell: Callable[[torch.nn.Module], None]) -> Callable[.
         tell(module)
         return True
 
-    torch.compiler.assume_constant_result(while_tracing)  # type: ignore[no-untyped-call]
+    torch.compiler.assume_constant_result(while_tracing)
 
     def hook(module: torch.nn.Module, *_: object) -> None:
         (while_tracing if torch.compiler.is_compiling() else disabled)(module)
