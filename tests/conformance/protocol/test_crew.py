@@ -6,6 +6,7 @@ import time
 from functools import cache
 
 import pytest
+from torch.distributed import FileStore, HashStore, PrefixStore, TCPStore
 
 from coxless.runtime import driver, housekeeping
 from coxless_model import CounterexampleError, Scenario
@@ -70,3 +71,51 @@ def test_the_variables_of_a_job_do_not_reach_a_replay(library, monkeypatch, tmp_
 @pytest.mark.long
 def test_a_crew_so_large_that_only_some_ranks_monitor_follows_too(library):
     assert library.replay(Scenario(34).advance().crash(5).advance(first=2)) > 0
+
+
+STORES = {
+    "HashStore": lambda folder: HashStore(),
+    "FileStore": lambda folder: FileStore(str(folder / "store"), -1),
+    "TCPStore": lambda folder: TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False),
+    "PrefixStore": lambda folder: PrefixStore("mine", HashStore()),
+}
+
+
+@pytest.mark.parametrize("kind", STORES)
+def test_a_store_of_the_users_carries_a_replay_and_is_empty_afterwards(kind, tmp_path):
+    store, scenario = STORES[kind](tmp_path), Scenario(2).advance(2).crash(1).advance().lose_store().advance()
+    with Library(store) as library:
+        assert library.replay(scenario, output=tmp_path) == len(scenario.states) - 1
+        assert store.get("global_iteration_counter").split()[2] == b"4"
+    assert [key for key in store.list_keys() if store.check([key])] == []
+
+
+def test_a_factory_makes_a_store_for_each_with():
+    made = []
+    library = Library(lambda: made.append(HashStore()) or made[-1])
+    for times in (1, 2):
+        with library:
+            library.replay(Scenario(2).advance())
+            assert len(made) == times and made[-1].check(["global_iteration_counter"])
+
+
+def test_a_store_with_data_is_refused_and_keeps_it_and_a_prefix_protects_it():
+    store = HashStore()
+    store.set("precious", "data")
+    with pytest.raises(ValueError, match="holds keys already, such as 'precious'"), Library(store):
+        pass
+    with Library(PrefixStore("replay", store)) as library:
+        library.replay(Scenario(2).advance().lose_store().advance())
+    assert store.list_keys() == ["precious"]
+
+
+def test_what_is_no_store_is_refused():
+    with pytest.raises(TypeError, match="not 29400"):
+        Library(29400)
+    with (
+        pytest.raises(TypeError, match=r"the factory has to return a torch\.distributed\.Store, not {}"),
+        Library(dict),
+    ):
+        pass
+    with pytest.raises(ValueError, match="the store 'HashStore' has no address"):
+        Library(HashStore(), address="127.0.0.1:1")

@@ -15,7 +15,7 @@ from coxless_model.testing.reach import nothing_yet, report
 from coxless_model.testing.run import Failure
 from coxless_traces.cli.random_runs import RandomRuns, random_options
 
-_OF_A_MUTANT = 1000
+_OF_A_MUTANT, _OF_A_CREW = 1000, 6
 _OTHER_SEEDS = 1 << 32
 
 
@@ -32,12 +32,13 @@ _OTHER_SEEDS = 1 << 32
 def hypothesis(context: click.Context, /, what: str, seconds: float | None, **options: Any) -> None:
     """Run the Hypothesis state machine, and print what its runs have reached.
 
-    Every property is checked after each step. With a store as the target, the library takes each step as well, and has
-    to do what the model does. A run that fails is shrunk, and saved as a trace.
+    Every property is checked after each step. With a store as the target, the library takes each step as well, through
+    `coxless.join` and its `Crew`, and has to do what the model does. A run that fails is shrunk, and saved as a trace.
 
     Unless you say otherwise, there are 3 ranks and 3 iterations, and each fault that the protocol tolerates may happen
-    once. A mutant has its own bounds. `savepoints`, `mirrors`, `failover` and their mutants have longer runs, with more
-    faults.
+    once. With a store and no bounds of yours there are 5 iterations, and explicit examples come first: the steps of the
+    named traces, and one long run. A mutant has its own bounds. `savepoints`, `mirrors`, `failover` and their mutants
+    have longer runs, with more faults.
 
     Exit code: 0 no run failed, 1 one did, 2 wrong usage, or the store does not answer, 130 Ctrl-C.
     """
@@ -46,6 +47,8 @@ def hypothesis(context: click.Context, /, what: str, seconds: float | None, **op
     usual = model.lockstep_examples if runs.in_lockstep else model.examples
     if runs.subject.guard and not runs.only_hangs:
         usual = _OF_A_MUTANT
+    elif runs.is_usual_test_of_a_crew:
+        usual = _OF_A_CREW
     profile = settings(hypothesis_machine.CI, max_examples=options["max_examples"] or usual)
     screened = model.screened_examples if runs.in_lockstep and not options["max_examples"] else 0
 
@@ -59,6 +62,11 @@ def hypothesis(context: click.Context, /, what: str, seconds: float | None, **op
         with runs.begun() as new_run, progress() as show:
             limit = math.inf if seconds is None else seconds
             watch = hypothesis_machine.Watch(limit, lambda shrinking: show(lambda: so_far(shrinking)))
+            if runs.is_usual_test_of_a_crew and runs.store is not None:
+                from coxless_traces.conformance.protocol.explicit_examples import follow_explicit_examples
+
+                followed = follow_explicit_examples(runs.store, options["output"], watch)
+                click.echo(f"explicit examples: {followed} runs, no difference")
             hypothesis_machine.check(
                 runs.system, profile, options["output"], seed=runs.seed, new_run=new_run, reach=reach, watch=watch
             )

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from coxless.errors import StoreUnreachableError
-from coxless_model.cli.bounds import bounds, job_bounds, subject_for, system_for
+from coxless_model.cli.bounds import bounds, bounds_given, job_bounds, subject_for, system_for
 from coxless_model.cli.next_commands import command_line
 from coxless_model.cli.scope import bounds_in_words
 from coxless_model.cli.trace_files import WrongInput, output_option
@@ -17,9 +17,11 @@ from coxless_model.cli.values import Name
 from coxless_model.testing.run import Run
 from coxless_traces.cli.options import in_lockstep, opened
 from coxless_traces.conformance.drivers import DRIVERS, NewRun
-from coxless_traces.conformance.targets import NAMES
+from coxless_traces.conformance.targets import NAMES, Target
 
 MODEL = "model"
+_ITERATIONS_OF_A_CREW = 5
+"""Enough for a rank to be left behind and to come back."""
 
 
 def random_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -52,7 +54,15 @@ class RandomRuns:
 
     def __init__(self, command: str, what: str, options: dict[str, Any]) -> None:
         self.subject = subject_for(command, what)
+        given = bounds_given(self.subject.model, options)
+        of_a_crew = command == "hypothesis" and options["kind"] != MODEL and self.subject.name == "hardened"
+        self.is_usual_test_of_a_crew = of_a_crew and not (given.sizes or given.faults or options["max_examples"])
+        """Whether `coxless hypothesis` runs the crew, and the user has not said how."""
+        if self.is_usual_test_of_a_crew:
+            options = {**options, "iterations": _ITERATIONS_OF_A_CREW}
         self.system = system_for(command, self.subject, options)
+        self.store: Target | None = None
+        """Open during `begun`, if the library runs."""
         self.seed: int = random.randrange(1_000_000) if options["seed"] is None else options["seed"]
         self._kind, self._address = options["kind"], options["address"]
         self.in_lockstep: bool = self._kind != MODEL
@@ -74,8 +84,7 @@ class RandomRuns:
             beside = ""
             try:
                 if self.in_lockstep:
-                    store = opened(self._kind, self._address)
-                    new_run = stack.enter_context(in_lockstep(self.system, lambda: stack.enter_context(store)))
+                    new_run = stack.enter_context(in_lockstep(self.system, partial(self._open, stack)))
                     beside = f", with {DRIVERS[self.subject.name].about.format(self._kind)}"
                 click.echo(
                     "\n".join((f"{self.system.name}{beside}; seed {self.seed}", *bounds_in_words(self.system))), err=err
@@ -83,6 +92,10 @@ class RandomRuns:
                 yield new_run
             except StoreUnreachableError as error:
                 raise WrongInput(str(error)) from None
+
+    def _open(self, stack: contextlib.ExitStack) -> Target:
+        self.store = stack.enter_context(opened(self._kind, self._address))
+        return self.store
 
     @property
     def only_hangs(self) -> bool:

@@ -32,8 +32,9 @@ from coxless_traces.conformance.naive.replay import Differs, NaiveReplay
 from coxless_traces.conformance.naive.same_schedule import Harm, hardened_on
 from coxless_traces.conformance.processes.plan import MOST_PROCESSES, plan
 from coxless_traces.conformance.protocol import mapping as table
+from coxless_traces.conformance.protocol.crew_replica import CrewLockstep
 from coxless_traces.conformance.protocol.damage import DECIDED_TWICE, Decisions
-from coxless_traces.conformance.protocol.lockstep import Lockstep, Mismatch, NewReplica, in_this_process, told
+from coxless_traces.conformance.protocol.lockstep import Lockstep, Mismatch, NewReplica, told
 from coxless_traces.conformance.protocol.processes import RankProcessError, in_processes
 from coxless_traces.conformance.protocol.stale_store import VISIBLE
 from coxless_traces.conformance.protocol.stale_store import damage as damage_of
@@ -258,7 +259,6 @@ def _in_processes(store: Target) -> NewReplica:
 def _replay_protocol(opened: Opened, asked: _Asked) -> int:
     (_, trace, system, run), store, quiet, raw = opened, asked.store(), asked.quiet, asked.raw
     assert isinstance(system, Hardened)
-    new_replica = _in_processes(store) if asked.processes else in_this_process
     _introduce(trace)
     guards = ", ".join(system.setting.missing)
     invisible = _why_invisible(system.setting.missing)
@@ -274,7 +274,7 @@ def _replay_protocol(opened: Opened, asked: _Asked) -> int:
     elif guards:
         click.echo(f"A mutant of the model (without {guards}). The library has this guard, so some step must differ.")
     parts = bool(guards) and invisible is None and not unused
-    lockstep = Lockstep(system, store, new_replica)
+    lockstep = Lockstep(system, store, _in_processes(store)) if asked.processes else CrewLockstep(system, store)
     decisions = Decisions(lockstep)
     printed: list[str] = []
     try:

@@ -1,8 +1,10 @@
 """The library on a store, as a user's test drives it: along a scenario, a trace file or the Hypothesis machine."""
 
 import os
+from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, closing
-from typing import Self
+from functools import partial
+from typing import TYPE_CHECKING, Self
 
 from coxless_model import hypothesis_machine
 from coxless_model.checker.results import Trace
@@ -19,29 +21,41 @@ from coxless_model.testing.reach import Reach
 from coxless_model.testing.run import option
 from coxless_model.testing.scenario import Scenario
 from coxless_traces.conformance.drivers import DRIVERS, NewRun
-from coxless_traces.conformance.targets import NAMES, Target, Torch, target
+from coxless_traces.conformance.targets import NAMES, Target, Torch, checked_store, own_target, target
 from coxless_traces.testkit.fork_server import ForkServer
+
+if TYPE_CHECKING:  # torch takes seconds to import
+    from torch.distributed import Store
 
 
 class Library:
-    """The library's protocol on a real store, compared with the model after every store operation. Use it in `with`.
+    """The library on a real store, compared with the model after every store operation. Use it in `with`.
 
-    The comparison covers the operation, its reply, the whole store and what each rank knows. All ranks run in this
-    process, each on a connection of its own. Starting a server takes a second or two, so share one among tests.
+    Each rank calls `coxless.join`, `vote`, `advance` and `leave`, in this process and on a virtual clock. The
+    comparison covers the operation, its reply, the whole store, what each rank knows, each `Iteration`, and the
+    heartbeats. Starting a server takes a second or two, so share one among tests.
 
     Args:
-        store: "tcp" for a TCPStore, "etcd", "hash" for torch's HashStore, or "memory" for a dict.
+        store: "tcp" for a TCPStore, "etcd", "hash" for torch's HashStore, or "memory" for a dict. Or an empty
+            `torch.distributed.Store` that `coxless.join` takes, which is emptied again at the end. Or a function
+            that returns one for each `with`; that one is closed at the end.
         address: That of a running TCPStore or etcd, which must be empty. Without it, a server is started.
 
     Raises:
-        ValueError: There is no such store, or the one at `address` is not empty.
-        CoxlessError: The store cannot be started or reached.
+        ValueError: There is no such store, or it is not empty.
+        TypeError: `store` is none of these.
+        CoxlessError: The store cannot be started or reached, or a crew cannot run on it.
     """
 
-    def __init__(self, store: str = "tcp", *, address: str | None = None) -> None:
-        self._store = names.named(str(store), NAMES, "store")
+    def __init__(self, store: "str | Store | Callable[[], Store]" = "tcp", *, address: str | None = None) -> None:
+        if isinstance(store, str):
+            self._store = names.named(store, NAMES, "store")
+            self._open = partial(target, self._store, address)
+        else:
+            self._store = type(store).__name__
+            self._open = partial(own_target, checked_store(store))
         if address is not None and self._store not in ("tcp", "etcd"):
-            raise ValueError(f"the store {store!r} has no address: leave it out, or take 'tcp' or 'etcd'")
+            raise ValueError(f"the store {self._store!r} has no address: leave it out, or take 'tcp' or 'etcd'")
         self._address = address
         self._stack = ExitStack()
         self._processes = ForkServer()  # it starts with its first process
@@ -50,7 +64,7 @@ class Library:
     def __enter__(self) -> Self:
         if self._target is not None:
             raise RuntimeError("this Library is open already: use it in one `with` at a time")
-        self._target = self._stack.enter_context(target(self._store, self._address))
+        self._target = self._stack.enter_context(self._open())
         return self
 
     def __exit__(self, *_: object) -> None:

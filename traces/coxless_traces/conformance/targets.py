@@ -155,12 +155,15 @@ class Torch:
     """
 
     def __init__(self, name: str, store: "object", address: str | None = None) -> None:
-        from torch.distributed import Store
+        from torch.distributed import FileStore, Store
+
+        from coxless.stores.torch_stores import base_of
 
         assert isinstance(store, Store)
         self.name = name
         self.store = store
         self.address = address
+        self._lists_too_much = isinstance(base_of(store), FileStore)
 
     def open(self) -> Wire:
         from coxless.stores.connection import Connection
@@ -170,14 +173,18 @@ class Torch:
         connection.reply_limit = PATIENCE.total_seconds()
         return Wire(connection)
 
+    def names(self) -> list[str]:
+        """The store's keys. A FileStore lists its own counters too, under names that no key has."""
+        return [name for name in self.store.list_keys() if not self._lists_too_much or self.store.check([name])]
+
     def contents(self) -> dict[str, str]:
         # On a store without a barrier command, the emulation of the barrier has keys of its own.
-        names = [name for name in self.store.list_keys() if not name.endswith(OPENED)]
+        names = [name for name in self.names() if not name.endswith(OPENED)]
         values = self.store.multi_get(names) if names else []
         return {without_ending(name): value.decode() for name, value in zip(names, values, strict=True)}
 
     def clear(self) -> None:
-        for name in self.store.list_keys():
+        for name in self.names():
             self.store.delete_key(name)
 
 
@@ -222,6 +229,18 @@ def target(name: str, address: str | None = None) -> Iterator[Target]:
         raise ValueError(f"there is no target {name!r}; there are {', '.join(NAMES)}")
 
 
+def checked_store(given: "Store | Callable[[], Store]") -> "Store | Callable[[], Store]":
+    """Return a store or a factory as it is. Raises TypeError for anything else."""
+    from torch.distributed import Store
+
+    if not isinstance(given, Store) and not callable(given):
+        raise TypeError(
+            f"a store is one of {', '.join(NAMES)}, a torch.distributed.Store, or a function that returns one, "
+            f"not {given!r:.60}"
+        )
+    return given
+
+
 @contextlib.contextmanager
 def own_target(given: "Store | Callable[[], Store]") -> Iterator[Target]:
     """Use a store of the caller's for the time of a `with` block, and leave it empty. One from a factory is closed.
@@ -250,13 +269,16 @@ def own_target(given: "Store | Callable[[], Store]") -> Iterator[Target]:
             stack.enter_context(_patience_with_etcd())
         _require_list_keys(type(base).__name__, store)
         opened = Torch(name, store, address(store) if isinstance(store, TCPStore) else None)
-        if held := store.list_keys():
+        if held := opened.names():
             raise ValueError(
                 f"the {type(store).__name__} holds keys already, such as {held[0][:60]!r}, and a replay deletes all: "
                 "give an empty store, or a PrefixStore over this one"
             )
-        yield opened
-        opened.clear()
+        try:
+            yield opened
+        finally:
+            with contextlib.suppress(RuntimeError):  # the store is gone, which the replay has reported
+                opened.clear()
 
 
 def _require_list_keys(name: str, store: object) -> None:

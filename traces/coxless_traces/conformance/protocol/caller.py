@@ -5,6 +5,7 @@ in between, and where a signal handler interrupts it.
 """
 
 import contextlib
+import json
 import math
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
@@ -13,14 +14,16 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+from torch.distributed import DistNetworkError
+
 import coxless
 from coxless.errors import CoxlessError, IterationTimeoutError, StoreUnreachableError, SupersededError
 from coxless.events import happened
-from coxless.metrics.catalogue import ITERATION, ITERATIONS, UPDATES, Key
+from coxless.metrics.catalogue import ITERATION, ITERATIONS, UPDATES, WAITING, Key
 from coxless.metrics.counts import COUNTS, Counts
 from coxless.protocol import keys
 from coxless.protocol.operations import Read
-from coxless.protocol.values import DEAD, LEFT, Flag, Member
+from coxless.protocol.values import DEAD, LEFT, Flag, Member, parse_member
 from coxless.runtime.crew import driver_of
 from coxless.runtime.failure_detector import is_monitor
 from coxless.runtime.fault_injection import observers_of_crew
@@ -29,6 +32,7 @@ from coxless.runtime.iteration import Iteration
 from coxless.runtime.launchers import OTHERS, OWN, REPLACED, tell_ending, tell_member
 from coxless.runtime.recording import recorder_from_env
 from coxless.runtime.run_identity import digest_of
+from coxless.stores.connection import Connection
 from coxless.stores.watchdog import watchdog
 from coxless_model.spec.environment import Shared
 from coxless_model.spec.process import Process, Setting
@@ -49,7 +53,11 @@ _TIMES = {
     "join_timeout": expected.JOIN_TIMEOUT,
     "timeout": expected.TIMEOUT,
 }
-_SHORT_TIMEOUT, _RETURN_TIMEOUT, _LAST_OUT = 0.3, 0.12, 10.0
+_SHORT_TIMEOUT, _RETURN_TIMEOUT = 0.3, 0.12
+_ANSWER_LIMIT, _RECONNECT_LIMIT = 2.5, 0.4
+"""For so long (s) a question between two advances waits for a reply, and for a new connection."""
+_LEAVE_LIMIT, _INTERRUPTED_LIMIT, _LAST_OUT = 2.0, 0.25, 10.0
+"""For so long (s) leaving waits for the store; after Ctrl-C; for the others, if this rank runs the store."""
 
 
 class Interrupted(BaseException):
@@ -109,7 +117,10 @@ class Caller:
         self._planned, self._updates = False, list[bool]()
         self._loop: Iterator[Iteration] | None = None
         self._recording = Recording(BOOTED) if rank % 3 else None
-        self._counts = Counts()
+        self._counts, self._waited = Counts(), 0.0
+        self._watched: list[Connection] = []
+        self._store_is_away = False
+        self._checked = (0, 0.0)
         self._stall = expected.STALL_TIMEOUT if rank % 2 else math.inf
         self.process = VirtualProcess(
             self._stand_ins(), lambda _: bytes.fromhex(translation.number_text(self.generation))
@@ -118,7 +129,7 @@ class Caller:
         note = {"world_size": setting.ranks, "min_ranks": setting.min_ranks, **_TIMES, "loop_timeout": 0.0}
         self.chores = Chores(lambda: self.process.now, self.perform, self.expect, self.events, note, self._stall)
         self._clients: list[SteppedStore] = []
-        training = Server(self._clients.append, serve)
+        training = Server(self._connect, serve)
         self._origin = SteppedStore(training, training, Server(self.chores.connect, self.chores.serve))
 
     def _stand_ins(self) -> Iterable[tuple[object, object]]:
@@ -147,10 +158,27 @@ class Caller:
             (is_monitor, lambda member, present: True),  # in the model all ranks read heartbeats, however many
             (COUNTS, self._counts),
             (digest_of, lambda run: ""),  # so that a generation is the model's
-            (watchdog, SimpleNamespace(watch=id, forget=id)),  # the trace says when a connection breaks
+            (watchdog, SimpleNamespace(watch=self._watched.append, forget=id)),  # the trace breaks the connections
         )
 
+    def _connect(self, client: SteppedStore) -> None:
+        if self._store_is_away:
+            raise DistNetworkError("the replay refuses the connection")
+        self._clients.append(client)
+
     # --- for the replay
+
+    def check_watchdog(self, *, is_step: bool, in_fast_path: bool) -> None:
+        """The training thread is in a call of the store. The watchdog has to know that, and when to end it."""
+        if self.process.current is not self.process.processes[0].tasks[0]:
+            return  # another thread makes a new connection
+        connection, now = self._watched[0], self.process.now
+        self.expect("whether the watchdog sees a call in flight", 1, connection.flight % 2)
+        if is_step:
+            deadline = self.began + expected.TIMEOUT if in_fast_path else self.deadline
+            self.expect("the deadline of a step", deadline, connection.deadline)
+        elif not self.in_call and not self.superseded:
+            self.expect("the time limit of a question", _ANSWER_LIMIT, round(connection.deadline - now, 6))
 
     def perform(self, request: Request) -> Any:
         """Perform a request on the real store. If that fails, the library is not to blame, and is not told."""
@@ -188,8 +216,13 @@ class Caller:
 
     def check(self) -> list[Difference]:
         """Compare all that is due, and return each difference so far."""
+        if self._checked == (checked := (self.process.turns, self.process.now)):
+            return self.differences
+        self._checked = checked
         if not self.process.over:
             self.chores.check()
+            if not self.in_call:
+                self.expect("whether the watchdog sees a call in flight", 0, self._watched[0].flight % 2)
         wanted, told = (sorted(each, key=lambda event: event[0]) for each in (self.events, self._told))
         self.expect("the events", [name for name, _ in wanted], [name for name, _ in told])
         for (name, details), (other, found) in zip(wanted, told, strict=False):
@@ -229,6 +262,7 @@ class Caller:
     def ask(self, *, at_once: bool) -> None:
         """Ask the crew something between two advances, or nothing. `at_once`: it may take no time."""
         questions = [self._iteration_in_store, self._active_ranks, self._trouble, self._misuse, self.beat]
+        questions.append(self._wait_elsewhere)
         questions += [] if at_once else [self._publish, self._await_return]
         self.suspected, self._planned = {}, False
         if self.chance.random() < 0.6:
@@ -237,7 +271,7 @@ class Caller:
     def reconnect(self) -> None:
         """Find the connection broken in a question between two advances."""
         self._clients[-1].close()
-        self._asked(self._iteration_in_store)
+        self._asked(self.chance.choice((self._iteration_in_store, self._ask_in_vain)))
 
     def advance(self, flag: Flag | None) -> None:
         """Begin the advance, with this vote; None for the first. Returns at its first operation."""
@@ -249,7 +283,9 @@ class Caller:
         self.crew.send_heartbeat()
 
     def leave(self) -> None:
-        self._asked(self._leave)
+        self._asked(
+            partial(self._leave, self.chance.choice((None, None, None, OSError(), KeyboardInterrupt(), SystemExit(0))))
+        )
         self.expect("threads after leaving", [], self.process.threads)
         clients = [self._clients[-1], self.chores.client]
         self.expect("open connections after leaving", [], [each for each in clients if each and not each.closed])
@@ -263,10 +299,13 @@ class Caller:
             totals.get(Key(ITERATIONS.name, self._rank, "", "")),
             totals.get(Key(UPDATES.name, self._rank, "committed", "")),
             states.get(Key(ITERATION.name, self._rank, "")),
+            round(totals.get(Key(WAITING.name, self._rank, "", ""), 0.0) - self._waited, 3),
         )
         assert self.iteration is not None
-        wanted = len(self._updates), sum(self._updates), self.iteration.number
-        self.expect("the metrics of iterations, updates and the last iteration", wanted, found)
+        wanted = len(self._updates), sum(self._updates), self.iteration.number, 0
+        self.expect(
+            "the metrics (iterations; updates; the last iteration; the error in the time of waiting)", wanted, found
+        )
 
     def _asked(self, job: Callable[[], object]) -> None:
         self.process.do(job)
@@ -296,6 +335,7 @@ class Caller:
             except (IterationTimeoutError, StoreUnreachableError) as error:
                 if self.process.now < self.deadline:
                     raise
+                self._waited += self.process.now - self.began
                 if way != "timeout":
                     self._expect_ending(OTHERS, left=False)
                 self.expect("the text of a timeout", True, "gave up waiting" in str(error) or "store" in str(error))
@@ -307,6 +347,7 @@ class Caller:
             # The vote that was given first counts.
             self.repeated, self._loop, ok, holds = True, None, True, None
         self.chores.sign_of_life()
+        self._waited += self.process.now - self.began
         self._got(iteration, previous)
 
     def _call(self, way: str, ok: bool, holds: bool | None) -> Iteration | None:
@@ -357,12 +398,15 @@ class Caller:
         """The error is final. It ends the `with` block."""
         self.superseded, self.in_call = True, False
         self.events.append(("superseded", {"message": str(error)}))
+        note = json.loads(self.perform(Read("", keys.process_note(self._rank))) or "{}")
+        newer = bool(note) and parse_member(note["member"]) > self.crew.member
+        self.expect("whether the error names the newer process", newer, "The newer one is process" in str(error))
         self._expect_ending(REPLACED, left=False)
         self.steps.append(("end",))
         self._refuses(SupersededError, self.crew.advance)
         self._leave(error)
 
-    def _leave(self, error: CoxlessError | None = None) -> None:
+    def _leave(self, error: BaseException | None) -> None:
         crew, began, called = self.crew, self.process.now, list[object]()
         crew.before_leave(lambda given: called.append(("first", given)))
         crew.before_leave(lambda given: called.append(("second", given)))
@@ -373,13 +417,17 @@ class Caller:
         else:
             crew.__enter__().__exit__(None if error is None else type(error), error, None)
         crew.leave()
-        self.expect("the calls before leaving", [("second", error), ("first", error)], called)
-        self._expect_ending(OWN if error is None else REPLACED, left=True)
+        given = None if isinstance(error, SystemExit) else error
+        self.expect("the calls before leaving", [("second", given), ("first", given)], called)
+        self._expect_ending(REPLACED if self.superseded else OWN, left=True)
         self.steps.append(("left",))
         self.chores.has_left()
         others = [each for each in self.iteration.participants if each != crew.member] if self.iteration else []
         stay = hosts and not (error or self.chores.cut) and not all(map(self._has_ended, others))
         self.expect("the time that leaving takes", _LAST_OUT if stay else 0, round(self.process.now - began))
+        limit = _LEAVE_LIMIT if error is None or isinstance(error, Exception) else _INTERRUPTED_LIMIT
+        limit = _LAST_OUT if hosts and error is None else limit
+        self.expect("the time limit of leaving", limit, round(self._watched[1].deadline - began, 6))
         self._refuses(CoxlessError, crew.advance)
         self._refuses(CoxlessError, partial(crew.before_leave, print))
         self._refuses(CoxlessError, partial(crew.await_return, (), timedelta(0)))
@@ -400,6 +448,18 @@ class Caller:
     def _iteration_in_store(self) -> None:
         record = self.scene.shared.store.get(REGISTER)
         self.expect("get_global_iteration", record.iteration if record else 0, self.crew.get_global_iteration())
+
+    def _ask_in_vain(self) -> None:
+        began, self._store_is_away = self.process.now, True
+        self.chores.sign_of_life()
+        self.expect("the trouble while the store is away", None, self.crew.trouble())
+        self._refuses(StoreUnreachableError, self.crew.get_global_iteration)
+        self.expect("the time of two questions in vain", 2 * _RECONNECT_LIMIT, round(self.process.now - began, 6))
+        self._store_is_away = False
+
+    def _wait_elsewhere(self) -> None:
+        self._waited += 0.7
+        self.crew.waited(0.7)
 
     def _active_ranks(self) -> None:
         assert self.iteration is not None
@@ -427,6 +487,7 @@ class Caller:
         self.chores.sign_of_life(in_call=True)
         found = self.crew.await_return(range(self._setting.ranks), timedelta(seconds=seconds))
         self.chores.sign_of_life()
+        self._waited += self.process.now - began
         self.expect("await_return", (away, seconds if away else 0), (found, round(self.process.now - began, 6)))
 
     def _publish(self) -> None:

@@ -27,6 +27,7 @@ from coxless.runtime.driver import Driver
 from coxless_model.checker.system import ENVIRONMENT, Action, State
 from coxless_model.spec.environment import Hardened
 from coxless_model.spec.process import Process
+from coxless_model.spec.store import SILENT_WHEN_LOST
 from coxless_traces import translation
 from coxless_traces.conformance.protocol.caller import Caller, Interrupted, Scene
 from coxless_traces.conformance.protocol.expectations import (
@@ -146,8 +147,10 @@ class CrewReplica(Replica):
 
     def kill(self) -> None:
         self.took_fast_path = self.in_fast_path
-        self.caller.process.close()
-        super().kill()
+        if not self.caller.process.over:
+            self.caller.process.close()
+            super().kill()
+            del self.line  # a TCPStore client closes its socket when it is dropped, and this object is part of cycles
 
     @property
     def deletions(self) -> list[str]:
@@ -298,6 +301,7 @@ class CrewReplica(Replica):
         """Serve the training thread. An operation of the protocol waits for its step, and all else is done at once."""
         caller = self.caller
         operation = self._step_of(request)
+        caller.check_watchdog(is_step=operation is not None, in_fast_path=self.in_fast_path)
         if operation is None:
             reply = caller.perform(request)
             if caller.monitors and isinstance(request, Read) and request.key.startswith(_BEATS):
@@ -378,6 +382,8 @@ class CrewLockstep(Lockstep):
         """Whether the fast path has taken the last step."""
         self._interrupting = interrupting
         self._history = 0
+        self._held: dict[str, str] | None = None
+        """The store's contents, until a step may have changed them."""
         self._crews: list[CrewReplica] = []
         self._spared: Collection[tuple[int, int]] | None = None
         if actions is not None:
@@ -416,6 +422,8 @@ class CrewLockstep(Lockstep):
             self.losses += 1
             for replica in self._crews:
                 replica.caller.chores.cut = True
+        if action.op is None or action.op[0] not in SILENT_WHEN_LOST:
+            self._held = None
         acting = self._acting(before, action, after)
         differences = super()._take(before, action, after)
         self.on_fast_path = False
@@ -445,6 +453,7 @@ class CrewLockstep(Lockstep):
             replica.state.nonce = translation.number_text(following.me.nonce)
 
     def _contents(self) -> dict[str, str]:
-        return {
-            key: text for key, text in super()._contents().items() if is_of_the_protocol(key) or key.startswith(_BEATS)
-        }
+        if self._held is None:
+            held = super()._contents().items()
+            self._held = {key: text for key, text in held if is_of_the_protocol(key) or key.startswith(_BEATS)}
+        return self._held

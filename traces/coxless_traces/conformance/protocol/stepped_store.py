@@ -6,6 +6,7 @@ So the replay decides when a call reaches the real store, and whether its reply 
 import re
 from collections.abc import Callable
 from datetime import timedelta
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from torch.distributed import DistNetworkError, DistStoreError
@@ -24,6 +25,7 @@ LOOK = "look"
 _incarnation = re.compile(keys.incarnation(0).replace("0", "[0-9]+"))
 
 
+@lru_cache(maxsize=1 << 12)
 def is_of_the_protocol(key: str) -> bool:
     """Whether the model has this key."""
     return (

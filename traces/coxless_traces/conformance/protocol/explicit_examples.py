@@ -1,0 +1,92 @@
+"""The explicit examples of `coxless hypothesis` in lockstep: runs that random steps seldom make.
+
+Each guard of the protocol has a shortest run that needs it, among the named traces. One more run is long enough for
+what a crew does only after dozens of iterations.
+"""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing
+from functools import partial
+from typing import Any
+
+from coxless_model.hypothesis_machine import Watch
+from coxless_model.registry.lookup import entry_of
+from coxless_model.runs import itf
+from coxless_model.runs.opening import named_traces
+from coxless_model.spec.environment import Hardened, hardened
+from coxless_model.testing.counterexamples import Folder, counterexample
+from coxless_model.testing.run import Option, Run
+from coxless_model.testing.shrink import shrunk
+from coxless_traces.conformance.protocol.run import LockstepRun
+from coxless_traces.conformance.targets import Target
+
+_AFTERWARDS = 12
+"""So many steps follow those of a trace, to show what the guard has done."""
+_LEAVES_AT, _LONG = 16, 36
+"""In the long run, rank 0 wins each race until it leaves. Rank 1 goes on alone."""
+
+
+def follow_explicit_examples(target: Target, folder: Folder, watch: Watch) -> int:
+    """Let the library follow each example until the time is over, and return the number of runs.
+
+    Raises:
+        CounterexampleError: The library differs from the model. The run is shrunk and saved.
+    """
+    runs = 0
+    for name, system, take_steps in _examples():
+        if watch.is_over():
+            break
+        runs += 1
+        with closing(LockstepRun(system, target)) as run:
+            take_steps(run)
+        # Some traces go beyond what the protocol promises. The library has to follow them all the same.
+        if run.failure is not None and not run.failure.broken:
+            watch.restart()
+            shorter = shrunk(run.failure, partial(LockstepRun, system, target), partial(watch.is_over, run.failure))
+            raise counterexample(system, shorter, folder, f"Found in {name}, and shrunk.")
+    return runs
+
+
+def _examples() -> Iterator[tuple[str, Hardened, Callable[[Run], None]]]:
+    for name, path in named_traces().items():
+        file = itf.read(path)
+        if isinstance(system := file.system, Hardened):
+            sound = entry_of(system).sound(system)
+            assert isinstance(sound, Hardened)
+            yield f"the steps of the trace {name}", sound, partial(_follow, file.actions)
+    yield "a long run", hardened(2, _LONG, leaves=1, spared_wakes=3), _go_on_for_long
+
+
+def _follow(actions: Sequence[Mapping[str, Any]], run: Run) -> None:
+    """Take these steps as far as the sound protocol has them. Then the last rank goes on, or another if it cannot."""
+    rank = 0
+    for action in actions:
+        wanted = rank, _, _ = action["rank"], action["name"], action["note"]
+        same = [each for each in run.options() if (each.action.rank, each.action.name, each.action.note) == wanted]
+        if not same:
+            break
+        run.take(same[0])
+    for _ in range(_AFTERWARDS):
+        if not (options := _calm(run)):
+            return
+        run.take(min(options, key=lambda each: each.action.rank != rank))
+
+
+def _go_on_for_long(run: Run) -> None:
+    while options := _calm(run):
+        decided = run.state.shared.ghost.decided
+        wanted = (
+            each
+            for each in run.options()
+            if (each.action[:2] == (0, "leave") and decided >= _LEAVES_AT)
+            or ("spared" in each.action.note and decided % 4)
+        )
+        run.take(
+            next(wanted, None)
+            or min(options, key=lambda each: ("ran out" in each.action.note, each.action.name != "clean_up"))
+        )
+
+
+def _calm(run: Run) -> list[Option]:
+    """The steps without a fault that lead to a new state."""
+    return [each for each in run.options(()) if not each.fault and each.after not in run.states[-_AFTERWARDS:]]
