@@ -4,10 +4,11 @@ import json
 import os
 from contextlib import suppress
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 
-from coxless import IterationTimeoutError, events
+from coxless import IterationTimeoutError, StoreUnreachableError, events
 from coxless.protocol import keys
 from coxless.protocol.notes import ProcessNote, encode_note, parse_note
 from coxless.protocol.values import Member
@@ -168,3 +169,113 @@ def test_a_probe_tells_a_link_that_loses_large_packets_from_a_closed_port(monkey
     finally:
         listener.close()
     assert failed == {4: "it connects, but large packets are lost", 5: "Connection refused"}
+
+
+def test_a_restored_store_is_told_once_and_an_ordinary_read_of_the_register_never(site, told):
+    def loop(crew):
+        for iteration in crew.iterations(until=5):
+            if iteration.number == 3:
+                crew._driver.connection.delete(keys.REGISTER)
+            crew.vote(iteration.number != 1)
+
+    site.start(0, loop, world_size=1)
+    site.run(1)
+    assert told("store_restored", "iteration") == [(3,)]
+
+
+def test_each_epoch_is_told_with_its_changes_and_the_seconds_that_its_advance_took(site, told):
+    def loop(crew):
+        for iteration in crew.iterations(until=2 + (crew.rank == 0)):
+            site.clock.sleep(2 * (crew.rank == 1 and iteration.number == 2))
+            crew.vote(iteration.number != 2)
+
+    for rank in range(2):
+        site.start(rank, loop, world_size=2)
+    site.run(4)
+    epochs = [
+        rest for rank, *rest in told("epoch_began", "rank", "iteration", "joined", "left", "seconds") if rank == 0
+    ]
+    assert [(*rest, round(seconds)) for *rest, seconds in epochs] == [
+        (1, [0, 1], [], 0),
+        (3, [], [], 2),
+        (4, [], [1], 0),
+    ]
+
+
+def test_a_loop_until_0_founds_the_crew_and_has_no_iteration(site):
+    seen = []
+    site.start(0, lambda crew: seen.append((list(crew.iterations(until=0)), crew.iteration.number)), world_size=1)
+    site.run(1)
+    assert seen == [([], 1)]
+
+
+def test_the_active_ranks_are_all_participants_but_those_that_are_gone(site):
+    def look(crew):
+        crew.advance()
+        site.clock.sleep(1 + crew.rank)
+        seen.append(crew.get_active_ranks_for_coordination())
+
+    seen = []
+    for rank in range(3):
+        site.start(rank, look)
+    site.run(4)
+    assert seen == [[0, 1, 2], [1, 2], [2]]
+
+
+@pytest.mark.parametrize(("others_take", "waits", "warnings"), [(3, 3, 0), (60, 10, 1)])
+def test_the_rank_that_runs_the_store_waits_ten_seconds_for_the_others(site, monkeypatch, others_take, waits, warnings):
+    def train(crew):
+        crew.advance()
+        began = site.clock.now
+        site.clock.sleep(0 if crew.rank == 1 else others_take)
+        crew.leave()
+        took[crew.rank] = round(site.clock.now - began)
+
+    took = {}
+    monkeypatch.setattr("coxless.runtime.crew.crew.runs_server", lambda store: True)
+    for rank in range(3):
+        site.start(rank, train)
+    lines = [text for _, text in site.run(12)]
+    assert took[1] == waits
+    assert lines == ["rank 1 runs the store in its own process and ends it now: ranks 0, 2 have not left"] * warnings
+
+
+def test_only_a_withdrawn_text_is_not_published_again(beating):
+    housekeeper, store, _ = beating
+    for name in ("a", "bb", "c"):
+        housekeeper.publish(name, "text")
+    housekeeper.withdraw("BB".lower())
+    housekeeper._publish()
+    assert set(store.data) == {"a", "c"}
+
+
+def rounds(housekeeper, count):
+    """Run so many rounds of the housekeeper's thread in this one. Returns its pauses, which take no time."""
+    pauses = []
+    housekeeper._stop = housekeeper._wake = SimpleNamespace(is_set=lambda: len(pauses) == count, wait=pauses.append)
+    housekeeper._wake.clear = housekeeper._wake.set = bool
+    housekeeper._run()
+    return pauses
+
+
+def test_the_thread_sleeps_until_the_next_heartbeat_and_for_a_second_at_most(beating):
+    housekeeper, _, clock = beating
+    assert rounds(housekeeper, 1) == [1]
+    clock.now = 7.75
+    assert rounds(housekeeper, 1) == [0.25]
+    housekeeper.alive()
+    clock.now = 100
+    assert rounds(housekeeper, 1) == [1] and housekeeper.stalled
+
+
+def test_a_failed_heartbeat_is_logged_once_for_each_reason_and_tried_again_within_an_interval(beating, caplog):
+    def reconnect(deadline):
+        deadlines.append(deadline)
+        raise next(errors)
+
+    housekeeper, deadlines = beating[0], []
+    errors = iter([*map(RuntimeError, ("bb\nmore", "bb\nmore", "a", "c")), StoreUnreachableError("away")])
+    housekeeper._connection.broken, housekeeper._connection.reconnect = True, reconnect
+    assert rounds(housekeeper, 5) == [0.05] * 5
+    assert caplog.messages == [f"no heartbeat could be sent: {reason}" for reason in ("bb", "a", "c")]
+    assert deadlines == [3 + 5] * 5
