@@ -93,3 +93,8 @@ def test_nothing_of_one_barrier_is_known_at_the_next():
 def test_a_new_process_has_done_nothing():
     state = RankState(0, 2, 1, nonce="a", generation="f")
     assert (state.is_member, state.signed, state.full, state.record.iteration) == (False, False, False, -1)
+
+
+@pytest.mark.parametrize(("rank", "replaces"), [("299", False), ("300", True), ("301", False)])
+def test_a_process_replaces_only_one_of_its_own_rank_also_in_a_large_crew(rank, replaces):
+    assert Member(300, 2, "a").replaces(Member(int(rank), 1, "a")) == replaces

@@ -292,3 +292,24 @@ def test_an_advance_whose_store_stays_away_can_be_repeated(monkeypatch: pytest.M
             with pytest.raises(StoreUnreachableError):
                 step(driver)
     assert driver.run(None, deadline=LATER).record.iteration == 2
+
+
+def test_the_watchdog_sees_each_of_its_store_calls_as_another_one_in_flight() -> None:
+    driver, logged, _ = driver_of(0, 1, dist.HashStore(), generator_only=False)
+    driver.run(enter(driver.state), deadline=LATER)
+    flights: dict[str, int] = {}
+    logged._log = SimpleNamespace(append=lambda call: flights.setdefault(call[0], driver.connection.flight))
+    before = driver.connection.flight
+    assert path_of(driver)(1, time.monotonic())
+    assert (flights["add"] - before, flights["compare_set"] - before, driver.connection.flight % 2) == (1, 3, 0)
+
+
+def test_it_ends_each_window_of_the_patience_at_its_iteration() -> None:
+    driver, _, _ = driver_of(0, 1, dist.HashStore(), generator_only=False)
+    driver.run(enter(driver.state), deadline=LATER)
+    fast, ended = path_of(driver), []
+    for number in range(1, 100):
+        window = driver.waits.next_window
+        assert fast(number, time.monotonic())
+        ended += [number + 1] * (driver.waits.next_window != window)
+    assert ended == [33, 97]

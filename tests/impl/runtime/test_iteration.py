@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import pytest
+
 from coxless.protocol import Decision
 from coxless.protocol.values import Listed, Member, Record
 from coxless.runtime.iteration import Iteration, iteration_from
@@ -51,3 +53,19 @@ def test_whoever_missed_an_iteration_or_is_another_process_has_to_receive_the_st
     assert told(3, 1, Listed(A, True), Listed(B, True), previous=FOUNDED).rejoined
     assert told(3, 3, Listed(A, True), Listed(B, True), previous=FOUNDED).rejoined
     assert told(2, 2, Listed(A2, False), Listed(B, True), previous=FOUNDED, me=A2).rejoined
+
+
+@pytest.mark.parametrize("epoch", [9, 300, 1])
+@pytest.mark.parametrize(("number", "rejoined"), [(300, True), (301, False), (302, True)])
+def test_only_the_next_iteration_follows_without_a_gap(number: int, epoch: int, rejoined: bool) -> None:
+    before = told(300, 9, Listed(A, True), Listed(B, True), previous=None)
+    now = told(number, epoch, Listed(A, True), Listed(B, False), previous=before, me=Member(*A))
+    assert (now.number, now.epoch.partition("-")[0], now.rejoined) == (number, str(epoch), rejoined)
+    assert now.holders == (True, number > epoch)
+
+
+@pytest.mark.parametrize(("was", "now"), [(A, A2), (A2, A)])
+def test_another_incarnation_has_rejoined_even_in_the_next_iteration(was: Member, now: Member) -> None:
+    assert told(
+        2, 2, Listed(now, False), previous=told(1, 1, Listed(was, False), previous=None, me=was), me=now
+    ).rejoined

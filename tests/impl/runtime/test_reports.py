@@ -279,3 +279,29 @@ def test_a_failed_heartbeat_is_logged_once_for_each_reason_and_tried_again_withi
     assert rounds(housekeeper, 5) == [0.05] * 5
     assert caplog.messages == [f"no heartbeat could be sent: {reason}" for reason in ("bb", "a", "c")]
     assert deadlines == [3 + 5] * 5
+
+
+@pytest.mark.parametrize(("count", "wakes"), [(31, False), (32, True), (33, True)])
+def test_32_deletions_wake_the_thread(beating, count, wakes):
+    beating[0].delete(map(keys.count, range(count)))
+    assert beating[0]._wake.is_set() == wakes
+
+
+@pytest.mark.parametrize(
+    ("count", "deadline", "looks", "deletes"),
+    [(511, None, 0, 0), (512, None, 1, 1), (513, None, 1, 1), (23, 9, 0, 23), (24, 9, 1, 1), (24, 2, 1, 0)],
+)
+def test_the_store_is_asked_for_512_rare_keys_or_for_24_at_the_end(beating, count, deadline, looks, deletes):
+    housekeeper, store, _ = beating
+    store.data |= {keys.REGISTER: "c1", keys.full(0): "1"}
+    housekeeper.delete(map(keys.full, range(count)))
+    housekeeper._delete_pending(deadline)
+    assert (store.asked("list_keys", ""), store.asked("delete_key", ":full")) == (looks, deletes)
+
+
+def test_before_the_first_iteration_rank_0_is_the_one_that_tells_of_a_lost_store(site):
+    tells = {}
+    for rank in range(2):
+        site.start(rank, lambda crew: tells.update({crew.rank: crew._outage.first}))
+    site.run(1)
+    assert tells == {0: True, 1: False}

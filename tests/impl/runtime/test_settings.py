@@ -119,3 +119,9 @@ def test_the_ranks_of_a_sharded_machine_cannot_join_without_a_store(monkeypatch)
     monkeypatch.setenv("COXLESS_JOB_STORE", "127.0.0.1:1")
     with pytest.raises(ValueError, match="would be a crew of their own"):
         coxless.join()
+
+
+@pytest.mark.parametrize("name", sorted(TIMES.keys() - {"stall_timeout"}))
+def test_only_the_stall_timeout_may_be_none(name):
+    with pytest.raises(TypeError, match=f"^{name} must be a datetime.timedelta"):
+        Timing(**TIMES | {name: None})
