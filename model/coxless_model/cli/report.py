@@ -99,7 +99,7 @@ def summary(result: Result, of: str = "") -> RenderableType:
     )
     parts: list[RenderableType] = [head, size]
     missed = [situation(name) for name, reached in result.reached.items() if not reached]
-    if missed:
+    if missed and result.verdict is not Verdict.VIOLATED:  # a violation ends the search early
         parts.append(Text(f"never reached: {', '.join(missed)}", style="red"))
     if result.never_taken and result.verdict is Verdict.HOLDS:
         parts.append(Text(f"warning: never taken within these bounds: {', '.join(result.never_taken)}", style="yellow"))

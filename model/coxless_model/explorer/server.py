@@ -144,7 +144,7 @@ class Explorer:
         tree = self._exploration(query).tree
         run = tree.run(int(query["node"]))
         broken = next(iter(violations(tree.system, run.states[-1])), ("", ""))
-        drawn = svg(scene_of(tree.system, run, *broken))
+        drawn = svg(scene_of(tree.system, run, *broken)._replace(folds=()))  # the user has taken each step
         return Response(HTTPStatus.OK, "image/svg+xml", drawn, {"Content-Security-Policy": "style-src 'unsafe-inline'"})
 
     def trace(self, query: Mapping[str, Any]) -> Response:

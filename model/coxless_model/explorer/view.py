@@ -5,12 +5,13 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from coxless_model.checker.search import DEADLOCK
-from coxless_model.checker.system import ENVIRONMENT, Action, State, System, successors
+from coxless_model.checker.system import ENVIRONMENT, Action, Goal, Invariant, State, System, successors
 from coxless_model.checker.ways import targets as breakable
 from coxless_model.explorer.meanings import meaning
 from coxless_model.explorer.tree import Tree
 from coxless_model.narration.faults import situation
 from coxless_model.narration.knowledge import known
+from coxless_model.narration.properties import GOALS, INVARIANTS
 from coxless_model.narration.protocol import step
 from coxless_model.narration.words import held, key, ranks, sentence, value
 from coxless_model.spec.store import key_text
@@ -65,12 +66,16 @@ def view(tree: Tree, number: int) -> Json:
         "store": _compared(dict(_store(before)), dict(_store(state)), "deleted"),
         "processes": _processes(before, state),
         "properties": [
-            {"id": each.id, "meaning": each.meaning, "wrong": sentence(each.check(state) or "")}
+            _named(each, INVARIANTS) | {"wrong": sentence(each.check(state) or "")}
             for each in system.invariants
         ],
-        "goals": [{"id": each.id, "meaning": each.meaning, "reached": each.reached(state)} for each in system.goals],
+        "goals": [_named(each, GOALS) | {"reached": each.reached(state)} for each in system.goals],
         "targets": targets(system),
     }
+
+
+def _named(what: Invariant | Goal, names: Mapping[str, str]) -> Json:
+    return {"id": what.id, "name": f"{what.id} {names.get(what.id, '')}".strip(), "meaning": what.meaning}
 
 
 def targets(system: System) -> dict[str, list[Json]]:

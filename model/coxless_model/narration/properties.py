@@ -40,6 +40,11 @@ _OF_JOBS = {
     "F2": "one-writer",
     "F3": "one-term",
     "F4": "availability",
+    "T1": "exactly-once",
+    "T2": "honest-exit",
+    "T3": "whole-collective",
+    "T4": "no-lost-state",
+    "T5": "same-result",
 }
 INVARIANTS: Mapping[str, str] = _OF_PROTOCOLS | _OF_JOBS
 GOALS: Mapping[str, str] = {"L1": "progress", "L2": "rejoin"}

@@ -24,7 +24,7 @@ def _noted(state: State, name: str) -> str | None:
 
 
 def _resumes_last_commit(state: State) -> str | None:
-    """All ranks of a start resume the last committed savepoint, which is whole and of one tick in every slot.
+    """All ranks of a start resume the last committed savepoint, which is whole and of one boundary in every slot.
 
     The checkpoint writer finds it so too.
     """
@@ -52,7 +52,7 @@ def _keeps_last_commit(state: State) -> str | None:
 
 
 def _saves_newer_state(state: State) -> str | None:
-    """A round is taken at a later tick than the committed savepoint."""
+    """A round is taken at a later boundary than the committed savepoint."""
     last, now = state.shared.ledger.committed, state.shared.ledger.round
     return f"{now.savepoint} follows {last}" if last and now and now.savepoint.tick <= last.tick else None
 

@@ -207,7 +207,7 @@ INVARIANTS = (
     _noted("M2", "When a plan to start or to wait counts, each part is on two machines that stay, or on the only one."),
     _noted("M3", "A job never starts from step 0 if a member or the store knows of a commit."),
     Invariant("M4", _survives),
-    _noted("M5", "All yes votes of a commit are for one tick."),
+    _noted("M5", "All yes votes of a commit are for one boundary."),
     Invariant("M6", _nothing_torn),
     _noted("M7", "If no savepoint is whole, the checkpoint is loaded, and it has all its parts."),
     Invariant("M8", _four_parts),
