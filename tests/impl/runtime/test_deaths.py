@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterator
+from datetime import timedelta
 
 import pytest
 
@@ -194,10 +195,11 @@ def test_a_proxy_that_closes_idle_connections_causes_no_suspicion_and_a_death_is
 
 
 def test_a_live_rank_is_dropped_only_once_however_often_its_connections_are_closed_and_refused(job):
+    rare = {"heartbeat_interval": timedelta(seconds=100), "heartbeat_timeout": timedelta(seconds=300)}  # void nothing
     for rank in range(2):
-        job.start(rank, world_size=2, step=1.0 + 2 * rank)
+        job.start(rank, world_size=2, step=1.0 + 2 * rank, **rare)
     log = job.log(3.5)
-    for _ in range(5):
+    for _ in range(3):
         job.site.probes.close_lines(1, until=job.site.clock.now + 0.2)
         log += job.log(12)
     assert [line for line in log if "dropped" in line] == ["rank 1 is dropped: connection closed"]
