@@ -12,7 +12,10 @@ def code_scene(trace: CodeTrace) -> Scene:
     steps = tuple(_step(order.index(each.rank), each, remark) for each, remark in trace.shown())
     name, wrong = printable(trace.broken), printable(trace.wrong)
     broken = Broken(len(steps), f"The property '{name}'", wrong, "")
-    title, story = printable(f"{trace.code.rpartition('/')[2]} fails"), f"{wrong[:1].upper()}{wrong[1:]}."
+    title, story = (
+        printable(f"{trace.code.rpartition('/')[2]} violates '{name}'"),
+        f"{wrong[:1].upper()}{wrong[1:]}. {trace.story()}",
+    )
     return Scene(title, story, "", lanes, store, steps, broken, None)
 
 

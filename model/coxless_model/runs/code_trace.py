@@ -4,6 +4,7 @@ import json
 import os
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -12,6 +13,7 @@ from coxless_model.runs import files
 FORMAT = "coxless code trace 1"
 CALLS = ("call", "blocks", "wakes", "timeout")
 """The kinds of events at the store: a call with its reply, one that has to wait, and the two ends of such a wait."""
+FAULTS = ("delay", "pause", "crash")
 
 
 class Fault(NamedTuple):
@@ -32,7 +34,7 @@ class Event(NamedTuple):
     time: float
     rank: int
     kind: str
-    """One of `CALLS`, a kind of `Fault`, `busy`, `enters`, `restart` or `ends`."""
+    """One of `CALLS`, of `FAULTS`, `busy`, `enters`, `restart` or `ends`."""
     what: str
     """The method of the store, or for other kinds what happens, in words."""
     where: str = ""
@@ -77,7 +79,10 @@ class CodeTrace(NamedTuple):
     events: Sequence[Event]
 
     def shown(self) -> Iterator[tuple[Event, str]]:
-        """The events, each with a remark. Of a call that is repeated within an iteration, the first and last remain."""
+        """The events from two iterations before the first fault on, each with a remark.
+
+        Of a call that is repeated within an iteration, only the first and the last remain.
+        """
         entered, alike = [0] * self.ranks, defaultdict(list)
         for index, each in enumerate(self.events):
             entered[each.rank] += each.kind in ("enters", "restart")
@@ -90,7 +95,17 @@ class CodeTrace(NamedTuple):
             remarks |= (
                 dict.fromkeys(same, "") if len(same) <= 3 else {same[0]: "", same[-1]: f"call {len(same)} of these"}
             )
-        return ((self.events[index], remarks[index]) for index in sorted(remarks))
+        quiet = takewhile(lambda index: self.events[index].kind not in FAULTS, range(len(self.events)))
+        entries = [index for index in quiet if self.events[index].kind == "enters"]
+        first = entries[-2 * self.ranks - 1] if len(entries) > 2 * self.ranks else 0
+        remarks |= {first: f"after {first} steps without a fault"} if first else {}
+        return ((self.events[index], remarks[index]) for index in sorted(remarks) if index >= first)
+
+    def story(self) -> str:
+        """The faults in words, each with the number of its step."""
+        steps = enumerate((each for each, _ in self.shown()), start=1)
+        told = (f"In step {n}, rank {each.rank} {each.what}." for n, each in steps if each.kind in FAULTS)
+        return files.printable(" ".join(told) or "It takes no fault.")
 
     def lines(self) -> Iterator[str]:
         """The steps as a table, and the verdict."""
@@ -100,7 +115,7 @@ class CodeTrace(NamedTuple):
             words = each.said + (each.answer and f" → {each.answer}") + (remark and f"  ({remark})")
             words = words if each.kind in CALLS else f"** {words}"
             yield files.printable(f"{number:4} {each.time:8.3f} s  rank {each.rank}  {each.where:{width}}  {words}")
-        yield files.printable(f"\nThe property '{self.broken}' is violated: {self.wrong}.")
+        yield files.printable(f"\nThe property '{self.broken}' is violated: {self.wrong}.\n{self.story()}")
 
     def write(self, path: Path) -> None:
         head = json.dumps({"format": FORMAT, **self._asdict(), "events": []}).removesuffix("]}")

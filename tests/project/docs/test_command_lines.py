@@ -50,7 +50,11 @@ WORK = {
     "prove": ["coxless_model.cli.prove.all_obligations"],
     "refinement": [f"coxless_model.cli.refinement.{each}_transitions" for each in ("all", "walked")],
     "fuzz": ["coxless_traces.cli.fuzz_command.Search", "coxless_traces.cli.options.target"],
-    "hypothesis": ["coxless_model.hypothesis_machine.check", "coxless_traces.cli.options.target"],
+    "hypothesis": [
+        "coxless_traces.simulation.own_code.search.Program",
+        "coxless_model.hypothesis_machine.check",
+        "coxless_traces.cli.options.target",
+    ],
     "cover": ["coxless_traces.cli.options.target"],
     "replay": ["coxless_traces.cli.options.target"],
     "simulate": ["coxless_traces.cli.simulate_command.sweep"],

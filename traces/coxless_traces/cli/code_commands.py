@@ -17,14 +17,18 @@ _SECONDS = 60.0
 """The time limit, unless the command has a limit of its own."""
 
 
-def search(context: click.Context) -> int:
-    """`hypothesis --code`. Returns the exit code."""
-    options = context.params
+def _refuse_other_options(context: click.Context, *taken: str) -> None:
     for each in context.command.params:
         given = context.get_parameter_source(each.name or "") is click.core.ParameterSource.COMMANDLINE
-        if given and each.name not in (*_BOUNDS, "code", "seconds", "seed", "output"):
-            what = each.opts[0] if isinstance(each, click.Option) else options[each.name or ""]
-            raise click.UsageError(f"--code does not go with {what}: its faults are --crashes, --restarts, --max-delay")
+        if given and each.name not in taken:
+            what = each.opts[0] if isinstance(each, click.Option) else context.params[each.name or ""]
+            raise click.UsageError(f"{what} does not apply to your own code: leave it out")
+
+
+def search(context: click.Context) -> int:
+    """`hypothesis --code`. Returns the exit code."""
+    _refuse_other_options(context, *_BOUNDS, "code", "seconds", "seed", "output", "verbose")
+    options = context.params
     from coxless_traces.simulation.own_code import search  # it imports torch
 
     bounds: dict[str, Any] = dict(search.check_code.__kwdefaults__ or {})
@@ -49,17 +53,18 @@ def search(context: click.Context) -> int:
     return 0
 
 
-def replay(trace: CodeTrace, code: str | None, open_store: Callable[[], Target], *, quiet: bool) -> int:
-    """`replay` of such a trace. Only `code` is ever run, and not what the trace names. Returns the exit code."""
+def replay(context: click.Context, trace: CodeTrace, open_store: Callable[[], Target]) -> int:
+    """`replay` of such a trace. It runs only the code that the command names. Returns the exit code."""
+    _refuse_other_options(context, "files", "code_to_run", "kind", "address", "quiet")
     from coxless_traces.simulation.own_code import replay, search
 
+    code, quiet = context.params["code_to_run"], context.params["quiet"]
     try:
         if code is not None:
             trace = search.under_the_faults_of(trace, code)
         store = open_store()
         if not isinstance(store, Torch) or store.name != "tcp":
             raise WrongInput(f"this trace is of a TCPStore, not of {store.name}: leave out --target")
-        store.clear()
         try:
             difference = replay.first_difference(trace, store.store)
         finally:

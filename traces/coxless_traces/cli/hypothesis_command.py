@@ -9,10 +9,12 @@ from hypothesis import settings
 from coxless_model import hypothesis_machine
 from coxless_model.cli.bounds import model_argument, seconds_option
 from coxless_model.cli.progress import progress
+from coxless_model.cli.values import Real
 from coxless_model.testing.counterexamples import CounterexampleError
 from coxless_model.testing.rare_runs import follow_rare_runs
 from coxless_model.testing.reach import nothing_yet, report
 from coxless_model.testing.run import Failure
+from coxless_traces.cli import code_commands
 from coxless_traces.cli.random_runs import RandomRuns, random_options
 
 _OF_A_MUTANT, _OF_A_CREW = 1000, 6
@@ -27,6 +29,17 @@ _OTHER_SEEDS = 1 << 32
     type=click.IntRange(1),
     help="How many examples Hypothesis tries. Each has several runs.  [default: up to 25; 1000 for a safety mutant]",
 )
+@click.option(
+    "--code",
+    metavar="FILE.py:FUNCTION",
+    help="Check your own code in place of a model: a generator `train(store, rank, world_size)` that yields each "
+    "iteration that it enters.",
+)
+@click.option(
+    "--max-delay",
+    type=Real(0),
+    help="With --code: the most seconds by which the ranks of a run are held up, in all.  [default: 60]",
+)
 @random_options
 @click.pass_context
 def hypothesis(context: click.Context, /, what: str, seconds: float | None, **options: Any) -> None:
@@ -40,8 +53,14 @@ def hypothesis(context: click.Context, /, what: str, seconds: float | None, **op
     named traces, and one long run. A mutant has its own bounds. `savepoints`, `mirrors`, `failover` and their mutants
     have longer runs, with more faults.
 
+    With --code there are 2 ranks, no crash and no restart unless you ask for them, and up to 1000 runs or 60 seconds.
+
     Exit code: 0 no run failed, 1 one did, 2 wrong usage, or the store does not answer, 130 Ctrl-C.
     """
+    if options["code"] is not None:
+        context.exit(code_commands.search(context))
+    if options["max_delay"] is not None:
+        raise click.UsageError("--max-delay is for --code: a model has no clock")
     runs = RandomRuns("hypothesis", what, options)
     model, reach = runs.subject.model, nothing_yet(runs.system)
     usual = model.lockstep_examples if runs.in_lockstep else model.examples

@@ -13,6 +13,7 @@ import click
 from coxless.errors import CoxlessError, StoreUnreachableError
 from coxless_model.cli import report
 from coxless_model.cli.next_commands import argument, command_line, next_commands
+from coxless_model.cli.picture import opened_code_trace
 from coxless_model.cli.trace_files import WrongInput, opened_trace
 from coxless_model.narration.words import explained, shortened
 from coxless_model.registry.causes import explanation, first_difference, omitted
@@ -25,6 +26,7 @@ from coxless_model.spec.environment import Hardened
 from coxless_model.spec.naive import Naive
 from coxless_model.testing.run import option
 from coxless_model.testing.scenario import TITLE
+from coxless_traces.cli import code_commands
 from coxless_traces.cli.options import SHARED, in_lockstep, opened, target_options
 from coxless_traces.conformance.drivers import DRIVERS
 from coxless_traces.conformance.mirrors.plans import plan_differences
@@ -63,6 +65,12 @@ The intact library follows the counterexample of the model without such a guard 
 @click.option("--processes", is_flag=True, help="Run each rank as a process of its own. A crash is then a SIGKILL.")
 @click.option("--quiet", is_flag=True, help="Print only the result, not the steps.")
 @click.option("--raw", is_flag=True, help="Print the names of the steps, and keys and values as the store holds them.")
+@click.option(
+    "--code",
+    "code_to_run",
+    metavar="FILE.py:FUNCTION",
+    help="For a trace of `coxless hypothesis --code`: run this code under its faults. Without it, no code is run.",
+)
 @click.pass_context
 def replay(
     context: click.Context,
@@ -72,6 +80,7 @@ def replay(
     processes: bool,
     quiet: bool,
     raw: bool,
+    code_to_run: str | None,
 ) -> None:
     """Replay traces on a real store, step by step.
 
@@ -101,6 +110,11 @@ def replay(
         own_store = kind == "tcp" and address is None
         forks = stack.enter_context(closing(ForkServer())) if processes and own_store else None
         for given in files:
+            if own := opened_code_trace(given):
+                code |= code_commands.replay(context, own, store)
+                continue
+            if code_to_run is not None:
+                raise click.UsageError(f"--code is for a trace of `coxless hypothesis --code`, and {given} is none")
             try:
                 trace = opened_trace(given)
                 differs = _replay_any(trace, _Asked(store, processes, quiet, raw, forks))

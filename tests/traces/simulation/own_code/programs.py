@@ -57,6 +57,16 @@ def counts_its_sleeps(store, rank, size):
         yield number
 
 
+def polls_in_its_step(store, rank, size):
+    """Its step takes 0.7 s, and a quick run stretches that beyond the timeout."""
+    for number in range(4):
+        meet(store, number, rank, size, timedelta(seconds=2))
+        yield number
+        for _ in range(60 * rank):
+            store.check(["stop"])
+            sleep(0.01)
+
+
 def catches_everything(store, rank, size):
     def beat(own):
         while True:

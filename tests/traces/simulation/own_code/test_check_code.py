@@ -61,6 +61,7 @@ def test_a_flaw_is_found_and_shrunk_to_the_faults_that_it_takes(code, bounds, br
     ("code", "bounds"),
     [
         (programs.restartable, {**RESTART, "max_examples": 30}),
+        (programs.polls_in_its_step, {"max_examples": 2}),
         (programs.uses_the_standard_library, {"max_examples": 5}),
         (f"{EXAMPLES}/with_coxless.py:train", {**RESTART, "max_examples": 15}),
         pytest.param(programs.counts_its_sleeps, {"max_examples": 2}, marks=pytest.mark.long),
@@ -109,6 +110,12 @@ def test_a_property_of_the_users_sees_the_yields_and_the_store():
 
     trace = failure(programs.restartable, properties=[stops_at_two])
     assert trace.broken == "stops_at_two" and trace.wrong.startswith("after 2")
+
+
+def test_quiet_iterations_are_left_out_of_the_steps_that_are_shown():
+    trace = failure(programs.starts_from_zero, properties=[lambda history: len(history.entries) < 30])
+    lines = list(trace.lines())
+    assert len(lines) < 20 < len(trace.events) and "steps without a fault" in lines[0]
 
 
 def test_a_mistake_in_a_property_is_raised_as_it_is():

@@ -55,7 +55,7 @@ class Computer(Scheduler):
         self.polling: dict[Task | None, Polling] = defaultdict(lambda: Polling(self.now))
         self.has_measured_time = False
         """Whether the code can have noticed that a rank is slow."""
-        self.longest_sleep = 0.0
+        self.has_dozed, self.longest_sleep = False, 0.0
         self._exact_rounds, self._guarded = exact_rounds, guarded
         self._version = self._clock_reads = self._kills = 0
         self._dozing: list[Task] = []
@@ -76,7 +76,8 @@ class Computer(Scheduler):
         self.has_measured_time = True
         self._clock_reads += 1
         if self._clock_reads > 100:
-            self.sleep(CALL)
+            self.block(CALL)
+            self._doze(spins=True)
             self._clock_reads = 95
         self.now += 1e-6
         return self.now
@@ -105,11 +106,13 @@ class Computer(Scheduler):
             self._doze()
         self.block(CALL)
 
-    def _doze(self) -> None:
+    def _doze(self, *, spins: bool = False) -> None:
         """End a round of a loop. The next one waits for a change of the store, or a tenth of the time so far."""
         task, polling = self.current, self.polling[self.current]
+        polls = polling.calls or spins  # mere sleeps may be a training step
         polling.rounds, polling.calls = polling.rounds + 1, 0
-        if task and polling.rounds > self._exact_rounds and polling.version == self._version:
+        if task and polls and polling.rounds > self._exact_rounds and polling.version == self._version:
+            self.has_dozed = True
             self._dozing.append(task)
             if not self.block(min((self.now - polling.since) / 10, 1.0)) and task in self._dozing:
                 self._dozing.remove(task)

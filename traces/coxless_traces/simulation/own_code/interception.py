@@ -92,6 +92,14 @@ def outside(computer: Computer) -> Iterator[None]:
         computer.current = task
 
 
+class _Lock(Lock):
+    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
+        acquired = super().acquire(blocking, timeout)
+        if not acquired and timeout > 0:
+            PRESENT.computer.has_measured_time = True
+        return acquired
+
+
 def _task(computer: Computer) -> Task:
     assert computer.current is not None
     return computer.current
@@ -189,7 +197,7 @@ def intercepted(owns: Callable[[str], bool], refuse: Callable[[str], NoReturn]) 
         dist.init_process_group: collective,
     }
     in_place: list[tuple[object, str, Replacement]] = [
-        *((threading, name, Lock) for name in ("Lock", "_allocate_lock")),
+        *((threading, name, _Lock) for name in ("Lock", "_allocate_lock")),
         (threading, "RLock", lambda _: vars(threading)["_PyRLock"]()),
         (threading, "get_ident", lambda c: _task(c).ident),
         (threading.Thread, "start", _start),

@@ -240,6 +240,8 @@ class Run:
         alive = [each for each in self.ranks if each.process.code is None]
         settled = [each for each in alive if not each.crashed or each.entered_anew > 1]  # the first may be to catch up
         witnessed = any(each.entered and not self._is_disturbed(each) for each in self.ranks)
+        if suspects and new.participants and (self._pending or any(each.crashed for each in self.ranks)):
+            witnessed = False  # a held-up rank may have left out the healthy ones
         expected = [] if suspects else [each.number for each in settled]
         if found := properties.violation(self.entries, new, expected, witnessed):
             self._stop(found)

@@ -106,7 +106,7 @@ class Runner:
             return self._latest.go()
 
     def confirmed(self, run: Run) -> Run:
-        """The run, once it has been repeated. One that hangs gets more patience, and may then turn out well."""
+        """The run, once it has been repeated. A failure stands only if it also comes with more patience."""
         again = self.run(run.struck)
         if again.events != run.events:
             pairs = zip([*run.events, None], [*again.events, None], strict=False)
@@ -117,11 +117,13 @@ class Runner:
                 f"{where}: the code is not deterministic. With the same schedule it did {first}, and then {then}. "
                 "Let it depend on no file, address of an object, or state that outlasts a run"
             )
-        if run.hangs and self.patience is QUICK:
-            if not (longer := self.run(run.struck, THOROUGH)).hangs:
+        if run.violation and (run.hangs or run.computer.has_dozed) and self.patience is QUICK:
+            exact = self.run(run.struck, THOROUGH)
+            if exact.violation is None or exact.violation.broken != run.violation.broken:
                 self.patience = THOROUGH
-                return longer
-            run.violation = longer.violation
+                return exact
+            if run.hangs:
+                run.violation = exact.violation
         return run
 
     def shrunk(self, run: Run, until: float) -> Run:

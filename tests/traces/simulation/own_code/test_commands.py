@@ -1,0 +1,87 @@
+"""`hypothesis --code` saves a failure, which `picture` draws and `replay` repeats on a real TCPStore."""
+
+import json
+import shlex
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+from click.testing import CliRunner
+
+from coxless.cli import main
+
+FLAWED = """
+from pathlib import Path
+from beside import meet
+
+Path("has run").touch()
+
+def train(store, rank, size):
+    while True:
+        meet(store, store.add(f"round {rank}", 1), rank, size)
+        yield 7
+"""
+BESIDE = """
+def meet(store, number, rank, size):
+    store.set(f"{number}/{rank}", "here")
+    store.multi_get([f"{number}/{each}" for each in range(size)])
+"""
+TRACE = "mine-train.trace.json"
+pytestmark = pytest.mark.slow
+
+
+def coxless(line):
+    return CliRunner().invoke(main, shlex.split(line), catch_exceptions=False)
+
+
+@pytest.fixture
+def found(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("mine.py").write_text(FLAWED)
+    Path("beside.py").write_text(BESIDE)
+    result = coxless("hypothesis --code mine.py:train --crashes 1 --restarts 1")
+    Path("has run").unlink()
+    return result
+
+
+def test_a_failure_is_printed_with_its_lines_and_drawn_by_the_printed_command(found):
+    assert found.exit_code == 1
+    assert "beside.py:3 in meet  set('1/0', 'here')" in found.output and "iteration 7 a second time" in found.output
+    assert coxless(found.output.partition("To draw:")[2].splitlines()[0].replace("coxless", "")).exit_code == 0
+    assert coxless(f"picture {TRACE} -o failure.svg").exit_code == 0
+    drawn = " ".join(" ".join(ElementTree.parse("failure.svg").getroot().itertext()).split())
+    assert "beside.py:3: set(" in drawn and "iteration 7 a second time" in drawn
+    assert not Path("has run").exists()
+
+
+@pytest.mark.processes
+def test_a_replay_compares_each_reply_and_runs_only_the_code_that_it_is_given(found):
+    trace = json.loads(Path(TRACE).read_text())
+    trace["events"][0][-1] += 1
+    Path("edited.json").write_text(json.dumps(trace))
+    result = coxless(f"replay {TRACE} edited.json")
+    assert result.exit_code == 1 and result.output.count("has given the same reply to each call") == 1
+    assert "the real store answers add('round 0', 1) with 1, not 2" in result.output
+    assert not Path("has run").exists()
+
+    Path("mended.py").write_text(FLAWED.replace("yield 7", "yield store.add(f'round {rank}', 0)"))
+    result = coxless(f"replay {TRACE} --code mended.py:train")
+    assert result.exit_code == 0 and "violates no built-in property" in result.output and Path("has run").exists()
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("hypothesis --code mine.py", "write FILE.py:FUNCTION"),
+        ("hypothesis --code absent.py:train", "absent.py cannot be loaded"),
+        ("hypothesis naive --code mine.py:train", "naive does not apply to your own code"),
+        ("hypothesis --code mine.py:train --hangs 1", "--hangs does not apply to your own code"),
+        ("hypothesis --max-delay 1", "--max-delay is for --code"),
+        ("replay two_winners --code mine.py:train", "--code is for a trace of"),
+        ("picture damaged.json -o x.svg", "damaged.json is a damaged trace"),
+    ],
+)
+def test_wrong_input_gets_one_error(found, line, message):
+    Path("damaged.json").write_text(Path(TRACE).read_text().replace('"ranks": 2', '"ranks": 1'))
+    result = coxless(line)
+    assert result.exit_code == 2 and message in result.output
