@@ -66,9 +66,9 @@ def text(value: Any) -> str:
 # --- For people -------------------------------------------------------------------------------------------------------
 
 
-def steps(system: System, trace: Trace, *, fails: bool = True, loop: int | None = None) -> RenderableType:
-    """The steps of a run, in the words of its model. The arguments are those of `listing`."""
-    return Group(*map(Text, listing(system, trace, fails=fails, loop=loop)))
+def steps(system: System, trace: Trace, loop: int | None = None) -> RenderableType:
+    """The steps of a run that fails, in the words of its model. Those after `loop` repeat for ever."""
+    return Group(*map(Text, listing(system, trace, loop=loop)))
 
 
 def counterexample(system: System, found: Counterexample) -> RenderableType:

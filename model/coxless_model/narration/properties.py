@@ -17,7 +17,7 @@ _OF_PROTOCOLS = {
     "L3": "clean-up",
     "L4": "cut-link",
 }
-_OF_JOBS = {
+_OF_OTHER_MODELS = {
     "P1": "resume",
     "P2": "no-torn-read",
     "P3": "no-overwrite",
@@ -45,7 +45,11 @@ _OF_JOBS = {
     "T3": "whole-collective",
     "T4": "no-lost-state",
     "T5": "same-result",
+    "H1": "host-decision",
+    "H2": "host-commit",
+    "H3": "host-state",
+    "H4": "host-rejoin",
 }
-INVARIANTS: Mapping[str, str] = _OF_PROTOCOLS | _OF_JOBS
+INVARIANTS: Mapping[str, str] = _OF_PROTOCOLS | _OF_OTHER_MODELS
 GOALS: Mapping[str, str] = {"L1": "progress", "L2": "rejoin"}
 """An invariant with the number of a goal is the part of that goal that a single state can violate."""

@@ -80,9 +80,6 @@ def sentence(wrong: str) -> str:
     return re.sub(votes, lambda found: several(tuple(f'"{FLAGS[each]}"' for each in found[0].split(","))), wrong)
 
 
-shortened = sentence
-
-
 def explained(texts: Iterable[str]) -> tuple[str, ...]:
     """What a reader of the texts has to know."""
     together = "\n".join(texts)

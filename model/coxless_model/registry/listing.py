@@ -1,4 +1,4 @@
-"""The steps of a run as numbered lines, for the terminal and for pytest."""
+"""The steps of a run that fails as numbered lines, for the terminal and for pytest."""
 
 from collections.abc import Iterator
 
@@ -16,13 +16,12 @@ def folds_of_failure(system: System, run: Trace, loop: int | None = None) -> tup
     return folds(system, run, (len(run.actions), 0 if loop is None else loop + 1, found.step if found else 0))
 
 
-def listing(system: System, run: Trace, *, fails: bool = True, loop: int | None = None, most: int = 0) -> Iterator[str]:
+def listing(system: System, run: Trace, *, loop: int | None = None, most: int = 0) -> Iterator[str]:
     """A line for each step or fold, and then what a reader has to know about the calls in them.
 
     Args:
         system: What the run is a run of.
         run: Its states and actions.
-        fails: Whether the run ends in a failure.
         loop: The steps after this one repeat for ever.
         most: Only so many lines of steps, the last ones. 0: all.
     """
@@ -31,7 +30,7 @@ def listing(system: System, run: Trace, *, fails: bool = True, loop: int | None 
         number: f"{number:4}  {narration.line(number - 1)}" + "  ← changed by the variant" * (number in changed)
         for number in range(1, len(run.actions) + 1)
     }
-    for first, last, words in folds_of_failure(system, run, loop) if fails else folds(system, run):
+    for first, last, words in folds_of_failure(system, run, loop):
         for number in range(first + 1, last + 1):
             del lines[number]
         lines[first] = f"      {words}"

@@ -10,6 +10,7 @@ from coxless.protocol import Operation
 from coxless.protocol.operations import Set
 from coxless.stores.connect import connect
 from coxless.stores.server import start_server
+from coxless_model import Scenario
 from coxless_model.runs import itf
 from coxless_model.runs.random_faults import fault_scenarios
 from coxless_model.spec.environment import hardened
@@ -64,6 +65,15 @@ def test_a_store_that_lies_is_found_out() -> None:
     system = hardened(2, 2)
     with pytest.raises(Mismatch, match="the store's key global_iteration_barrier:0:full"):
         replay_walk(system, Forgetful(), seed=1, length=300)
+
+
+def test_the_quiet_iterations_before_a_fault_are_one_line_unless_raw_steps_are_asked_for(tmp_path: Path) -> None:
+    path = str(Scenario(2).advance(to=5).crash(1).advance().save(tmp_path / "a.itf.json"))
+    words, raw = (CliRunner().invoke(replay, [path, "--target", "memory", *more]).output for more in ([], ["--raw"]))
+    title, _, folded, _, crash, *_ = words.splitlines()
+    assert title == "Rank 1 crashes in iteration 5; the job gets to iteration 6"
+    assert folded.endswith("without a fault, the job gets to iteration 5.") and crash.endswith("rank 1: crashes")
+    assert "   1  rank 0: take_incarnation" in raw and "without a fault" not in raw
 
 
 def test_the_steps_and_the_difference_are_told_in_words_unless_raw_ones_are_asked_for() -> None:

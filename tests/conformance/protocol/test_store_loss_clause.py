@@ -77,7 +77,7 @@ def test_the_story_and_the_damage_are_told() -> None:
     result = CliRunner().invoke(replay, [str(TRACES["the_only_rank_that_knew_is_suspected"]), "--target", "memory"])
     assert result.exit_code == 0, result.output
     assert "The clause asks: that rank is not suspected meanwhile. Here: rank 1 decides iteration 2" in result.output
-    assert "The model says (S2): iteration 2 was decided again\n" in result.output
+    assert "The sequence property S2 is violated: iteration 2 was decided again\n" in result.output
     assert "28 steps, no difference\nSeen on the store: iteration 2 was decided 2 times" in result.output
 
 

@@ -13,7 +13,7 @@ from coxless_model.pictures.scene import scene
 from coxless_model.pictures.svg import svg
 from coxless_model.registry.entry import Bounds
 from coxless_model.registry.listing import listing
-from coxless_model.registry.lookup import MODELS, entry_of
+from coxless_model.registry.lookup import MODELS, entry_of, taken_by
 from coxless_model.registry.titles import property_name
 from coxless_model.runs import itf
 from coxless_model.runs.configuration import BUDGETS
@@ -60,7 +60,7 @@ def test_a_variant_that_changes_only_a_reply_is_blamed_at_that_step(tmp_path):
     assert "the variant of take_incarnation changes. The rank acts as if the reply were 1." in str(raised.value)
 
 
-@pytest.mark.parametrize("model", ["hardened", "naive", "savepoints", "mirrors", "failover"])
+@pytest.mark.parametrize("model", [each.name for each in taken_by("hypothesis")])
 def test_each_property_has_a_name(model):
     system = MODELS[model].system_for("hypothesis", "", Bounds())
     assert [each.id for each in (*system.invariants, *system.goals) if not property_name(system, each.id)] == []

@@ -11,14 +11,16 @@ from typing import NamedTuple
 import click
 
 from coxless.errors import CoxlessError, StoreUnreachableError
-from coxless_model.cli import report
 from coxless_model.cli.next_commands import argument, command_line, next_commands
 from coxless_model.cli.picture import opened_code_trace
 from coxless_model.cli.trace_files import WrongInput, opened_trace
-from coxless_model.narration.words import explained, shortened
+from coxless_model.narration.words import explained
 from coxless_model.registry.causes import explanation, first_difference, omitted
+from coxless_model.registry.folds import fold_of, folds
+from coxless_model.registry.listing import folds_of_failure
 from coxless_model.registry.lookup import entry_of
-from coxless_model.runs import claims, itf
+from coxless_model.registry.titles import title, violated
+from coxless_model.runs import claims
 from coxless_model.runs.opening import Opened
 from coxless_model.savepoints.failover.system import Failover
 from coxless_model.savepoints.mirrors.system import Mirrors
@@ -64,7 +66,7 @@ The intact library follows the counterexample of the model without such a guard 
 @target_options
 @click.option("--processes", is_flag=True, help="Run each rank as a process of its own. A crash is then a SIGKILL.")
 @click.option("--quiet", is_flag=True, help="Print only the result, not the steps.")
-@click.option("--raw", is_flag=True, help="Print the names of the steps, and keys and values as the store holds them.")
+@click.option("--raw", is_flag=True, help="Print every step by its name, with keys and values as the store holds them.")
 @click.option(
     "--code",
     "code_to_run",
@@ -170,35 +172,59 @@ def _replay_any(trace: Opened, asked: _Asked) -> int:
 def _run_scenario(opened: Opened, forks: ForkServer, *, quiet: bool) -> int:
     from coxless_traces.conformance.processes.run import run_on_processes  # it imports much of the launcher
 
-    source, file, system, run = opened
+    source, _, system, run = opened
     assert isinstance(system, Hardened)
     try:
         plan(system, run)
     except ValueError as error:
         raise WrongInput(f"{source}: {error}") from None
-    _introduce(file)
+    _introduce(opened)
     failure = run_on_processes(forks, system, run, (lambda _: None) if quiet else click.echo)
     agreed = f"{run.states[-1].shared.ghost.decided} iterations on real processes, no difference"
     click.echo(agreed if failure is None else f"{failure.title}: {failure.why}")
     return int(failure is not None)
 
 
-def _introduce(file: itf.TraceFile) -> None:
-    click.secho(file.title, bold=True)
+def _introduce(trace: Opened) -> None:
+    _, file, system, run = trace
+    click.secho(title(file, system, run), bold=True)
     click.echo(file.prose)
 
 
-def _tell(trace: Opened, quiet: bool) -> None:
-    """Print the run of the model, what it violates, and why."""
+def _tell_violation(trace: Opened) -> None:
     _, file, system, run = trace
-    model = entry_of(system)
-    _introduce(file)
-    if not quiet:
-        report.to_console(report.steps(system, run))
     if file.broken:
-        click.echo(f"{file.broken} is violated: {model.verdict(system, file.broken, file.wrong)}")
+        model = entry_of(system)
+        line = f"{violated(system, file.broken, run.states[-1])}: {model.verdict(system, file.broken, file.wrong)}"
+        if line != title(file, system, run):
+            click.echo(line)
         if model.is_own(system, file.broken):
             click.echo(claims.OWN)
+
+
+def _step_printer(trace: Opened, asked: _Asked) -> Callable[[int, str], None]:
+    """What prints a step once it has been taken. Without --raw, a quiet stretch has one line, at its end."""
+    _, file, system, run = trace
+    quiet = () if asked.raw else folds_of_failure(system, run, file.loop) if file.broken else folds(system, run)
+
+    def print_step(number: int, words: str) -> None:
+        if (fold := fold_of(number, quiet)) is None:
+            click.echo(f"{number:4}  {words}")
+        elif number == fold.last:
+            click.echo(f"      {fold.words}")
+
+    return print_step
+
+
+def _tell(trace: Opened, asked: _Asked) -> None:
+    """Print the run of the model, what it violates, and why."""
+    _, file, system, run = trace
+    _introduce(trace)
+    if not asked.quiet:
+        narration, print_step = entry_of(system).narrate(run), _step_printer(trace, asked)
+        for index in range(len(run.actions)):
+            print_step(index + 1, narration.line(index))
+    _tell_violation(trace)
     for line in explanation(system, run):
         click.echo(line)
 
@@ -206,7 +232,7 @@ def _tell(trace: Opened, quiet: bool) -> None:
 def _replay_training(trace: Opened, asked: _Asked) -> int:
     """The steps of the training machine are the library's own code, so opening the trace has taken them."""
     _, file, system, run = trace
-    _tell(trace, asked.quiet)
+    _tell(trace, asked)
     if (step := first_difference(system, run)) is not None:
         click.echo(f"At step {step} the library differs from the mutant {file.configuration['mutant']}, as it must")
         return 0
@@ -220,7 +246,7 @@ def _replay_mirrors(trace: Opened, asked: _Asked) -> int:
     assert isinstance(system, Mirrors)
     if system.edition > 1:
         return _replay_job(trace, asked)
-    _tell(trace, asked.quiet)
+    _tell(trace, asked)
     if wrong := next(plan_differences(run, system._replace(missing="")), ""):
         click.echo(wrong)
         return 1
@@ -244,7 +270,7 @@ def _replay_job(trace: Opened, asked: _Asked) -> int:
             if lockstep.failure is not None and not lockstep.failure.broken:
                 mismatch = f"step {number}, {lockstep.failure.why}"
                 break
-    _tell(trace, asked.quiet)
+    _tell(trace, asked)
     if guards and mismatch:
         click.echo(f"The model of this trace is a mutant: it lacks the guard {', '.join(guards)}.")
     click.echo(mismatch or f"{len(run.actions)} steps, no difference")
@@ -273,13 +299,10 @@ def _in_processes(store: Target) -> NewReplica:
 def _replay_protocol(opened: Opened, asked: _Asked) -> int:
     (_, trace, system, run), store, quiet, raw = opened, asked.store(), asked.quiet, asked.raw
     assert isinstance(system, Hardened)
-    _introduce(trace)
+    _introduce(opened)
     guards = ", ".join(system.setting.missing)
     invisible = _why_invisible(system.setting.missing)
-    if trace.broken and claims.is_own(system, trace.broken):
-        click.echo(f"{trace.broken} is violated: {trace.wrong}\n{claims.OWN}")
-    elif trace.wrong:
-        click.echo(f"The model says ({trace.broken}): {trace.wrong if raw else shortened(trace.wrong)}")
+    _tell_violation(opened)
     unused = bool(guards) and invisible is None and first_difference(system, run) is None
     if unused:
         click.echo(f"A mutant of the model (without {guards}). With the guard the model takes the same steps.")
@@ -291,6 +314,7 @@ def _replay_protocol(opened: Opened, asked: _Asked) -> int:
     lockstep = Lockstep(system, store, _in_processes(store)) if asked.processes else CrewLockstep(system, store)
     decisions = Decisions(lockstep)
     printed: list[str] = []
+    print_step = _step_printer(opened, asked)
     try:
         for number, (before, action, after) in enumerate(run.steps, start=1):
             try:
@@ -313,7 +337,7 @@ def _replay_protocol(opened: Opened, asked: _Asked) -> int:
             decisions.look()
             if not quiet:
                 printed.append(told(action) if raw else step_in_words(before, action, after))
-                click.echo(f"{number:4}  {printed[-1]}")
+                print_step(number, printed[-1])
     finally:
         lockstep.close()
     _explain(printed, raw)
@@ -348,13 +372,14 @@ def _why_invisible(missing: tuple[str, ...]) -> str | None:
 def _replay_naive(opened: Opened, asked: _Asked) -> int:
     (_, trace, system, run), store, quiet, raw = opened, asked.store(), asked.quiet, asked.raw
     assert isinstance(system, Naive)
-    _introduce(trace)
+    _introduce(opened)
+    print_step = _step_printer(opened, asked)
     replaying = NaiveReplay(system, store)
     steps = run.steps
     try:
         for number, (rank, step, operation, reply, changed) in enumerate(replaying.story(run), start=1):
             if not quiet and not raw:
-                click.echo(f"{number:4}  {step_in_words(*steps[number - 1])}")
+                print_step(number, step_in_words(*steps[number - 1]))
             elif not quiet:
                 answer = "" if reply is None else f" -> {reply}"
                 click.echo(
@@ -363,8 +388,7 @@ def _replay_naive(opened: Opened, asked: _Asked) -> int:
         damage = replaying.damage(trace.broken)
     finally:
         replaying.close()
-    if trace.broken:
-        click.echo(f"The model says ({trace.broken}): {trace.wrong}")
+    _tell_violation(opened)
     for seen in damage or ["nothing"]:
         click.echo(f"Seen on the store: {seen}")
     try:
