@@ -126,7 +126,12 @@ class Caller:
             self._stand_ins(), lambda _: bytes.fromhex(translation.number_text(self.generation))
         )
         self.process.on_clock = self._interrupt
-        note = {"world_size": setting.ranks, "min_ranks": setting.min_ranks, **_TIMES, "loop_timeout": 0.0}
+        note: dict[str, object] = {
+            "world_size": setting.ranks,
+            "min_ranks": setting.min_ranks,
+            **_TIMES,
+            "loop_timeout": 0.0,
+        }
         self.chores = Chores(lambda: self.process.now, self.perform, self.expect, self.events, note, self._stall)
         self._clients: list[SteppedStore] = []
         training = Server(self._connect, serve)
@@ -502,14 +507,15 @@ class Caller:
     def _misuse(self) -> None:
         """Each of these is refused, and changes nothing."""
         crew = self.crew
+        seconds: Any = 1  # instead of a timedelta
         for call in (
             partial(crew.vote, True, holds=False),
             partial(crew.advance, True, holds=False),
             partial(crew.advance, timeout=timedelta(0)),
-            partial(crew.advance, timeout=1),
+            partial(crew.advance, timeout=seconds),
             partial(next, crew.iterations(until=-1)),
             partial(crew.await_return, (), timedelta(seconds=-1)),
-            partial(crew.await_return, (), 1),
+            partial(crew.await_return, (), seconds),
             partial(crew.publish, "", "no name"),
             partial(crew.publish, "x" * 201, "a long name"),
             partial(crew.publish, "no ASCII", "\N{DEGREE SIGN}"),

@@ -321,7 +321,7 @@ class CrewReplica(Replica):
         """The request as a step of the protocol; None if it is none."""
         if isinstance(request, ListKeys | ReadHeartbeat) or request.step == LOOK:
             return None
-        advance = self._driver and self._driver.in_progress
+        advance = self._driver.in_progress if self._driver else None
         asked = advance.operation if advance else None
         key: str = request[1]  # type: ignore[misc]  # each of the others has its key there
         if isinstance(request, Read) and isinstance(asked, ReadHeartbeat) and key.startswith(_BEATS):
