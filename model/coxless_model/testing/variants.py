@@ -81,8 +81,8 @@ def with_variants(system: AnyProtocol, variants: Mapping[str, Variant]) -> AnyPr
     changed = {step_named(system, name): _changing(name, variant) for name, variant in variants.items()}
     pairs, named = tuple(changed.items()), f"{system.name} with a variant of {', '.join(changed)}"
     if isinstance(system, Hardened):
-        return system._replace(setting=system.setting._replace(variants=pairs), name=named)  # type: ignore[return-value]
-    return system._replace(variants=pairs, name=named)  # type: ignore[return-value]
+        return system._replace(setting=system.setting._replace(variants=pairs), name=named)
+    return system._replace(variants=pairs, name=named)
 
 
 def _changing(name: str, variant: Variant) -> Callable[[int, Any, Any], Any]:

@@ -43,6 +43,12 @@ def test_the_trace_of_a_model_without_code_is_refused(tmp_path):
         library.replay(path)
 
 
+@pytest.mark.long
+def test_real_processes_do_not_run_the_naive_protocol():
+    with Library() as library, pytest.raises(ValueError, match="not the naive one: leave out processes"):
+        library.replay(Scenario(2, protocol="naive").advance(), processes=True)
+
+
 def test_a_store_whose_compare_and_swap_always_writes_differs_from_the_model(monkeypatch, tmp_path):
     perform = Memory.perform
 

@@ -218,7 +218,7 @@ def _step_printer(trace: Opened, asked: _Asked) -> Callable[[int, str], None]:
 
 def _tell(trace: Opened, asked: _Asked) -> None:
     """Print the run of the model, what it violates, and why."""
-    _, file, system, run = trace
+    _, _, system, run = trace
     _introduce(trace)
     if not asked.quiet:
         narration, print_step = entry_of(system).narrate(run), _step_printer(trace, asked)

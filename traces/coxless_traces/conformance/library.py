@@ -14,6 +14,7 @@ from coxless_model.runs import names
 from coxless_model.runs.opening import open_trace
 from coxless_model.savepoints.mirrors.state import EDITION
 from coxless_model.savepoints.mirrors.system import Mirrors
+from coxless_model.spec.environment import Hardened
 from coxless_model.testing.counterexamples import Folder, counterexample, folder_named
 from coxless_model.testing.job_scenario import JobScenario
 from coxless_model.testing.model import Model
@@ -134,6 +135,8 @@ class Library:
         if self._store != "tcp" or self._address is not None:
             raise ValueError("processes=True starts a TCPStore of its own: take Library('tcp'), without an address")
         system, trace = scenario._finished()
+        if not isinstance(system, Hardened):
+            raise ValueError("real processes run only the library's protocol, not the naive one: leave out processes")
         if (failure := run_on_processes(self._processes, system, trace)) is not None:
             raise counterexample(system, failure, folder, f"Found in the replay of {scenario} on real processes")
 
