@@ -8,13 +8,13 @@
 - `runs`: reads, writes and generates traces.
 - `narration`: puts steps into words.
 - `registry`: all models behind one interface.
-- `testing`: scenarios, and a user's own properties and variants.
-- `hypothesis_machine`: runs the same systems with Hypothesis.
+- `testing`: the Hypothesis state machine, scenarios, and a user's own properties and variants.
+- `hypothesis_machine`: the deep random search of any system, which `coxless hypothesis` runs.
 - `pictures`: draws traces.
 - `explorer`: the model in the browser.
 - `cli`: the commands.
 
-Imports neither torch nor coxless. Start with `spec/hardened.py`.
+Imports neither torch nor coxless. Start with `testing/protocol_machine.py`, and then `spec/hardened.py`.
 """
 
 from importlib import import_module
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from coxless_model.testing.job_snapshot import JobSnapshot
     from coxless_model.testing.job_strategies import job_scenarios
     from coxless_model.testing.model import Model
+    from coxless_model.testing.protocol_machine import ProtocolMachine
     from coxless_model.testing.reach import Reach
     from coxless_model.testing.scenario import Scenario
     from coxless_model.testing.snapshot import Snapshot
@@ -39,6 +40,7 @@ __all__ = [
     "JobScenario",
     "JobSnapshot",
     "Model",
+    "ProtocolMachine",
     "ProtocolStep",
     "Reach",
     "Scenario",
@@ -54,6 +56,7 @@ _HOME = {
     "JobScenario": "job_scenario",
     "JobSnapshot": "job_snapshot",
     "Model": "model",
+    "ProtocolMachine": "protocol_machine",
     "ProtocolStep": "variants",
     "Reach": "reach",
     "Scenario": "scenario",

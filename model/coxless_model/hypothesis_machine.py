@@ -1,4 +1,6 @@
-"""The protocols as a Hypothesis state machine. It drives the model alone, or the library in lockstep with it.
+"""The deep search: Hypothesis drives any model, alone or with the library in lockstep.
+
+`testing/protocol_machine.py` is the machine to read and to extend. This one kills more mutants in the same time.
 
 A rule is a burst of steps (`testing/walk.py`), and every property is checked after each step. One rule for each step
 would cost several times the step itself, and an example would end before the first decision. When a run is over, the

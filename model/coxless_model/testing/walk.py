@@ -1,4 +1,4 @@
-"""Schedules a random run in bursts of steps, for the rules of the Hypothesis machine.
+"""Schedules a random run in bursts of steps, for the rules of the deep search.
 
 A uniform choice among the enabled steps finds little: it spends every fault before the first decision, and then lets
 the ranks poll each other. Most bugs of the protocol need the opposite. One process runs alone for long, a fault strikes

@@ -27,7 +27,6 @@ def counterexample(system, folder, profile=FIND, **options):
     return caught.value
 
 
-@pytest.mark.quick
 def test_the_hardened_protocol_stands_in_runs_that_go_deep_with_every_fault(tmp_path):
     reach = check(hardened(3, 3, **EVERY_FAULT), settings(max_examples=2 * settings().max_examples), tmp_path)
     print(reach)

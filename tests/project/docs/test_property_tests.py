@@ -11,7 +11,7 @@ def write_examples(folder):
     """Each example as a test file. Returns how many tests they have."""
     for number, block in enumerate(EXAMPLES):
         (folder / f"test_example_{number}.py").write_text(block.code, encoding="utf-8")
-    return sum(block.code.count("\ndef test_") for block in EXAMPLES)
+    return sum(block.code.count("\ndef test_") + block.code.count("\nTest") for block in EXAMPLES)
 
 
 @pytest.mark.long

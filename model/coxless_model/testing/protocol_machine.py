@@ -1,0 +1,178 @@
+"""The protocol as a Hypothesis state machine: what can happen to a job, and what has to hold whatever happens.
+
+Ranks train in iterations, and have nothing in common but a key-value store. After its training step each rank arrives
+at a barrier. Then all race to *decide* the next iteration, with one compare-and-swap on one key, the *register*. The
+decision says who takes part, who holds the model, and whether the last update counts. No rank leads, so any may die.
+
+Each rule is an event, and each invariant is a guarantee. `spec/hardened.py` has the steps that a rank takes, and
+`spec/properties.py` the formula behind each "S1".
+"""
+
+from hypothesis import strategies as st
+from hypothesis.stateful import initialize, invariant, precondition, rule
+
+from coxless_model.testing.event_run import HANG, LIBRARY
+from coxless_model.testing.machine_base import CRASHED, ITERATIONS, RARE_EVENTS, RUNNING, UNTIDY, MachineBase, allows
+from coxless_model.testing.model import Model
+
+
+class ProtocolMachine(MachineBase):
+    """A Hypothesis state machine of one job, whose ranks interleave, crash and restart.
+
+    Subclass it to set the attributes, or to add a `@rule` or an `@invariant`; those read `self.job`, a `Snapshot`. Set
+    an inherited one to None to switch it off. An event that cannot happen at the moment does nothing.
+
+    Attributes:
+        model: A `Model`: the protocol, the ranks, how often each fault may happen, and your variants and properties.
+        library: With `Library("tcp")`, the library takes every step too, on a real TCPStore.
+        output: The folder for the trace of a counterexample.
+    """
+
+    model = Model(
+        ranks=3, iterations=5, crashes=2, restarts=2, suspicions=4, failed_votes=2, lost_replies=2, store_losses=1
+    )
+
+    # --- The ranks work
+
+    @initialize(iteration=ITERATIONS)
+    def start_in(self, iteration: int) -> None:
+        """The job gets to this iteration without a fault. In iteration 0 the ranks have only been started."""
+        self._run.advance_to(iteration)
+
+    @rule(rank=RUNNING, operations=st.integers(1, 12))
+    def take_steps(self, rank: int, operations: int) -> None:
+        """One rank takes so many store operations, while the others stand still. A wait for them times out."""
+        self._run.take_steps(rank, operations)
+
+    @rule()
+    def all_advance(self) -> None:
+        """The ranks take turns, one operation each, until they are in the next iteration or cannot get there."""
+        self._run.advance()
+
+    @precondition(lambda self: self._run.untidy)
+    @rule(rank=UNTIDY)
+    def clean_up(self, rank: int) -> None:
+        """The rank deletes the keys of past iterations. It does that in the background, so at any moment."""
+        self._run.clean_up(rank)
+
+    @precondition(lambda self: self._run.awaits_time)
+    @rule()
+    def time_passes(self) -> None:
+        """The heartbeats of crashed ranks go stale, and a new job stops waiting for ranks that have not started."""
+        self._run.let_time_pass()
+
+    # --- Faults
+
+    @precondition(allows("crashes"))
+    @rule(rank=RUNNING)
+    def crash(self, rank: int) -> None:
+        """The process dies between two operations. What it has written stays, and its heartbeat is still fresh."""
+        self._run.inject("crash", rank)
+
+    @precondition(allows("restarts"))
+    @precondition(lambda self: self._run.crashed)
+    @rule(rank=CRASHED)
+    def restart(self, rank: int) -> None:
+        """A new process of a crashed rank starts. It has no model, and knows nothing of its predecessor."""
+        self._run.inject("restart", rank)
+
+    @precondition(allows("suspicions", "clock_skews", "skews"))
+    @rule(rank=RUNNING)
+    def freeze(self, rank: int) -> None:
+        """The others take the rank for dead, until they have decided. Only `take_steps` lets it go on before that."""
+        self._run.freeze(rank)
+
+    @precondition(allows("failed_votes"))
+    @rule(rank=RUNNING)
+    def fail_step(self, rank: int) -> None:
+        """The rank's next training step fails, so it votes against the update."""
+        self._run.schedule("fail_step", rank)
+
+    @precondition(allows("lost_replies"))
+    @rule(rank=RUNNING, applied=st.booleans())
+    def lose_reply(self, rank: int, applied: bool) -> None:
+        """The rank's connection breaks in its next operation. It cannot tell whether the store has `applied` that."""
+        self._run.schedule("lose_reply" if applied else "lose_request", rank)
+
+    @precondition(allows("store_losses"))
+    @rule()
+    def lose_store(self) -> None:
+        """The store restarts without its data. The ranks have to restore the register from what they know."""
+        self._run.inject("lose_store")
+
+    @precondition(lambda self: self._run.rare_events)
+    @rule(rank=RUNNING, event=RARE_EVENTS)
+    def rare_event(self, rank: int, event: str) -> None:
+        """Another event that the model allows, such as "second_process", "leave", "hang" or "cut_link"."""
+        self._run.schedule(event, rank)
+
+    # --- Safety: in every state, also between the operations of one rule
+
+    @invariant()
+    def all_agree_on_one_decision(self) -> None:
+        self._assert_holds("S1")
+
+    @invariant()
+    def no_iteration_is_skipped_or_repeated(self) -> None:
+        self._assert_holds("S2")
+
+    @invariant()
+    def the_barrier_waits_for_every_live_rank(self) -> None:
+        self._assert_holds("S3")
+
+    @invariant()
+    def exactly_the_participants_train(self) -> None:
+        self._assert_holds("S4")
+
+    @invariant()
+    def no_rank_goes_back(self) -> None:
+        self._assert_holds("S5")
+
+    @invariant()
+    def one_process_speaks_for_a_rank(self) -> None:
+        self._assert_holds("S6")
+
+    @invariant()
+    def the_decision_knows_who_holds_the_model(self) -> None:
+        self._assert_holds("S7")
+
+    @invariant()
+    def an_update_counts_only_if_every_step_worked(self) -> None:
+        self._assert_holds("S8")
+
+    @invariant()
+    def the_last_holder_of_the_model_is_not_evicted(self) -> None:
+        self._assert_holds("S9")
+
+    @invariant()
+    def no_arrival_is_overlooked(self) -> None:
+        self._assert_holds("L1", "L2")
+
+    @invariant()
+    def old_keys_do_not_pile_up(self) -> None:
+        self._assert_holds("L3")
+
+    @invariant()
+    def a_cut_link_fails_one_iteration_at_most(self) -> None:
+        self._assert_holds("L4")
+
+    @invariant()
+    def your_properties_hold(self) -> None:
+        self._assert_holds(*self._run.own_properties)
+
+    @invariant()
+    def the_library_does_what_the_model_does(self) -> None:
+        self._assert_holds(LIBRARY)
+
+    # --- Liveness
+
+    @invariant()
+    def the_job_never_hangs(self) -> None:
+        self._assert_holds(HANG)
+
+    def teardown(self) -> None:
+        """At the end the faults stop. Then the job has to reach its last iteration, with every rank that is alive."""
+        with self._ending() as passed:
+            while passed and not self._run.is_over:
+                self._run.run_without_faults()
+                self._check_invariants()
