@@ -140,6 +140,7 @@ bench-goodput: $(STAMP)
 bench-model: $(STAMP)
 	$(BIN)/python -m bench.model
 	$(BIN)/python -m bench.model.strength
+	$(BIN)/python -m bench.model.machines
 	$(BIN)/python -m bench.recorded
 
 install: $(STAMP)

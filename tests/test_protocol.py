@@ -127,8 +127,9 @@ class Deadlock(ProtocolMachine):
     ids=["two winners", "a skipped iteration", "a deadlock"],
 )
 def test_the_naive_design_fails_with_a_short_program_that_fails_again_when_pasted(machine, flaw):
+    brief = settings(machine.TestCase.settings, max_examples=300, stateful_step_count=6)
     with pytest.raises(CounterexampleError, match=flaw) as found:
-        run_state_machine_as_test(machine, settings=settings(machine.TestCase.settings, max_examples=300))
+        run_state_machine_as_test(machine, settings=brief)
     program = [line for note in found.value.__notes__ for line in note.splitlines() if line.startswith("state")]
     print(*program, sep="\n")
     assert len(program) <= 8

@@ -34,7 +34,6 @@ def coxless(*arguments):
     return CliRunner().invoke(main, list(map(str, arguments)))
 
 
-@pytest.mark.quick
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("model", "faults", "examples"),

@@ -15,6 +15,8 @@ from hypothesis.control import current_build_context
 from hypothesis.stateful import INVARIANT_MARKER, RuleBasedStateMachine
 
 from coxless_model.checker.system import System
+from coxless_model.spec.environment import Hardened
+from coxless_model.spec.naive import Naive
 from coxless_model.testing.counterexamples import CounterexampleError, Folder, counterexample, folder_named
 from coxless_model.testing.event_run import EventRun
 from coxless_model.testing.job_model import JobModel
@@ -92,7 +94,8 @@ class MachineBase(RuleBasedStateMachine):
     @property
     def job(self) -> Snapshot:
         """The state that the job is in now."""
-        return snapshot(self.model._system, self._run.run.state)
+        assert isinstance(self._run.system, Hardened | Naive)
+        return snapshot(self._run.system, self._run.run.state)
 
     def _in_lockstep(self, library: Library) -> Run:
         try:
