@@ -53,7 +53,7 @@ _TIMES = {
     "join_timeout": expected.JOIN_TIMEOUT,
     "timeout": expected.TIMEOUT,
 }
-_SHORT_TIMEOUT, _RETURN_TIMEOUT = 0.3, 0.12
+_SHORT_TIMEOUT, _RETURN_TIMEOUT = 0.2, 0.12
 _ANSWER_LIMIT, _RECONNECT_LIMIT = 2.5, 0.4
 """For so long (s) a question between two advances waits for a reply, and for a new connection."""
 _LEAVE_LIMIT, _INTERRUPTED_LIMIT, _LAST_OUT = 2.0, 0.25, 10.0
