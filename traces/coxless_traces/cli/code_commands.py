@@ -11,6 +11,7 @@ from coxless_model.cli.trace_files import WrongInput
 from coxless_model.runs.code_trace import CodeTrace
 from coxless_model.runs.files import printable
 from coxless_traces.conformance.targets import Target, Torch
+from coxless_traces.simulation.own_code.program import UncheckableCodeError
 
 _BOUNDS = ("ranks", "crashes", "restarts", "iterations", "max_delay", "max_examples")
 _SECONDS = 60.0
@@ -43,7 +44,7 @@ def search(context: click.Context) -> int:
     except search.CodeFailure as failure:
         click.echo(printable(str(failure)))
         return 1
-    except (search.UncheckableCodeError, ValueError) as error:
+    except (UncheckableCodeError, ValueError) as error:
         raise WrongInput(str(error)) from None
     except KeyboardInterrupt:
         click.echo("interrupted", err=True)
@@ -69,7 +70,7 @@ def replay(context: click.Context, trace: CodeTrace, open_store: Callable[[], Ta
             difference = replay.first_difference(trace, store.store)
         finally:
             store.clear()
-    except (search.UncheckableCodeError, ValueError) as error:
+    except (UncheckableCodeError, ValueError) as error:
         raise WrongInput(str(error)) from None
     if trace.broken:
         click.echo("\n".join(list(trace.lines())[-1 if quiet else 0 :]).lstrip("\n"))

@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import NoReturn
 
-import numpy
 import torch
+from numpy.random import MT19937
+from numpy.random.mtrand import get_bit_generator, set_bit_generator
 
 from coxless_traces.simulation.machine.scheduler import SWITCH, Process, Scheduler, Task
 
@@ -40,7 +41,7 @@ class Own:
     def __init__(self, process: Process) -> None:
         self.modules: dict[str, ModuleType] = {}
         self.random = random.Random(process.random.getrandbits(64))
-        self.numpy = numpy.random.MT19937(process.random.getrandbits(32))
+        self.numpy = MT19937(process.random.getrandbits(32))
         self.torch = torch.Generator().manual_seed(process.random.getrandbits(32)).get_state()
 
 
@@ -61,7 +62,7 @@ class Computer(Scheduler):
         self._dozing: list[Task] = []
         self._loaded: Process | None = None
         self.real_environment = dict(os.environ)
-        self._real = os.environ, numpy.random.get_bit_generator(), torch.get_rng_state()
+        self._real = os.environ, get_bit_generator(), torch.get_rng_state()
 
     def start(self, process: Process, target: Callable[[], object], name: str) -> Task:
         if process not in self.own:
@@ -158,5 +159,5 @@ class Computer(Scheduler):
         environment, bits, state = (process.environment, own.numpy, own.torch) if process and own else self._real
         sys.modules.update(own.modules if own else {})
         vars(os)["environ"] = environment
-        numpy.random.set_bit_generator(bits)
+        set_bit_generator(bits)
         torch.set_rng_state(state)

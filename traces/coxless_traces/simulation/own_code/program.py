@@ -28,8 +28,8 @@ class Program:
             if not file or not self.function.isidentifier():
                 raise UncheckableCodeError(f"{code!r} names no function: write FILE.py:FUNCTION")
         else:
-            inner = inspect.unwrap(getattr(code, "func", code))
-            if not inspect.isroutine(inner) or not hasattr(inner, "__code__"):
+            inner: Any = inspect.unwrap(getattr(code, "func", code))
+            if not hasattr(inner, "__code__"):
                 raise UncheckableCodeError(f"{code!r:.80} is no function: give train(store, rank, world_size)")
             file, self.function = inner.__code__.co_filename, inner.__name__
             if inner.__module__ == "__main__" or inner.__globals__.get(self.function) is not code:

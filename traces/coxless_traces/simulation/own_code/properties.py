@@ -23,7 +23,7 @@ class History(NamedTuple):
     """What a property of your own gets, after each yield and each change of the store."""
 
     entries: Sequence[Entry]
-    """All yields so far, in order. Each has `rank`, `restarts`, `number` and `participants`."""
+    """All yields so far, in order. Each has `rank`, its `restarts` until then, `number` and `participants` or None."""
     store: Mapping[str, bytes]
     """What the store holds now."""
 

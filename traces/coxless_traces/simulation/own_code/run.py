@@ -293,8 +293,10 @@ class Run:
         def held(seconds: float) -> str:
             return f"is {'paused, with all threads,' if fault.kind == 'pause' else 'delayed'} for {seconds:.3f} s"
 
-        self._note(rank, fault.kind, f"crashes before its {name}" if crashes else held(seconds), where)
-        if not crashes or sum(each.kind == "crash" for each in self.struck) <= self.job.restarts:
+        for_good = crashes and sum(each.kind == "crash" for each in self.struck) > self.job.restarts
+        crash = f"crashes before its {name}" + ", and no restart is left" * for_good
+        self._note(rank, fault.kind, crash if crashes else held(seconds), where)
+        if not for_good:
             self._pending[end], self._lost = Counter(), self._lost + seconds
             computer.call_at(began + seconds, end)
         if crashes:

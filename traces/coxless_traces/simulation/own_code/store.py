@@ -203,5 +203,6 @@ def prefixes_in_python() -> Iterator[None]:
         return property(lambda self: getattr(clients[self][0], name) if self in clients else real.__get__(self, Store))
 
     names = [name for name in vars(Client) if not name.startswith("_") and hasattr(PrefixStore, name)]
-    with patch.multiple(PrefixStore, __init__=init, **{name: forwarded(name) for name in names}):
+    replaced: dict[str, Any] = {name: forwarded(name) for name in names}
+    with patch.multiple(PrefixStore, __init__=init, **replaced):
         yield
