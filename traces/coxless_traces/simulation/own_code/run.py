@@ -36,10 +36,10 @@ class Patience(NamedTuple):
 
     exact_rounds: int
     turns: int
-    """A rank that enters no iteration during so many turns of all threads hangs."""
+    """A rank that enters no iteration during so many turns of threads, for each rank, hangs."""
 
 
-QUICK, THOROUGH = Patience(10, 2_000), Patience(4_000, 40_000)
+QUICK, THOROUGH = Patience(10, 1_000), Patience(4_000, 20_000)
 
 
 class Job(NamedTuple):
@@ -332,7 +332,7 @@ class Run:
         computer = self.computer
         for rank in [] if self._pending or self._ended else self._awaited():
             waited, turns = computer.now - rank.since[0], computer.turns - rank.since[1]
-            if waited > STANDS_STILL + 10 * computer.longest_sleep or turns > self._patience.turns:
+            if waited > STANDS_STILL + 10 * computer.longest_sleep or turns > self._patience.turns * self.job.ranks:
                 self._ended = True
                 if not self.gave_up and not self._is_late(rank):
                     main = rank.process.tasks[0].greenlet

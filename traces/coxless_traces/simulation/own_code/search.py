@@ -256,8 +256,11 @@ def _search(runner: Runner, crashes: int, longest: int, most: int, seconds: floa
             raise _Over
         run = runner.run(faults)
         gave_up.append(run.gave_up)
+        if run.hangs:
+            run = runner.confirmed(run)  # to shrink a long wait that ends well would take minutes
         if run.violation:
-            run = runner.confirmed(runner.shrunk(run, time.monotonic() + seconds))
+            small = runner.confirmed(runner.shrunk(run, time.monotonic() + seconds))
+            run = small if small.violation else runner.confirmed(runner.run(run.struck))
         if run.violation:
             failing.append(run)
             raise _Over
