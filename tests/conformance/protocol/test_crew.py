@@ -29,6 +29,11 @@ BUGS = {
     "no sweep": (f"{CREW}._begin_epoch", "self._housekeeper.sweep(iteration.number - 1, participants)", "pass"),
     "the fast path after a failed step": (f"{CREW}.advance", "fast is not None and ok", "fast is not None"),
     "no fast path": (f"{CREW}.advance", "fast is not None and ok", "False"),
+    "a broken connection is used again": (
+        "runtime.driver:Driver._reconnect",
+        "self.connection.reconnect(deadline)",
+        "self.connection.broken = False",
+    ),
     "a vote is lost": (f"{CREW}.vote", "self._vote = checked_vote(ok, holds)", "checked_vote(ok, holds)"),
 }
 
@@ -55,7 +60,7 @@ def test_the_crew_follows_a_troubled_run_in_silence_and_leaves_the_library_as_it
 @pytest.mark.parametrize("bug", BUGS)
 def test_a_bug_in_the_runtime_is_a_counterexample(library, bug, monkeypatch, tmp_path):
     apply(Mutant(bug, (Edit(*BUGS[bug]),)), monkeypatch)
-    with pytest.raises(CounterexampleError, match="the library differs from the model"):
+    with pytest.raises(CounterexampleError, match=r"the library (differs from the model|raises an error)"):
         library.replay(troubled(), output=tmp_path)
 
 

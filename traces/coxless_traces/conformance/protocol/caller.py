@@ -273,9 +273,13 @@ class Caller:
         if self.chance.random() < 0.6:
             self._asked(self.chance.choice(questions))
 
+    def cut(self) -> None:
+        """The training thread's connection carries nothing from now on."""
+        self._clients[-1].close()
+        self.silence.reconnected()
+
     def reconnect(self) -> None:
         """Find the connection broken in a question between two advances."""
-        self._clients[-1].close()
         self._asked(self.chance.choice((self._iteration_in_store, self._ask_in_vain)))
 
     def advance(self, flag: Flag | None) -> None:

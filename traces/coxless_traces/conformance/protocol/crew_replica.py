@@ -127,7 +127,7 @@ class CrewReplica(Replica):
         self.line.close()
         self.line = target.open()
         caller.generation = self._lockstep.losses
-        caller.silence.reconnected()
+        caller.cut()
         self._entered = -math.inf
         if self._pretends:
             self._pretends = False

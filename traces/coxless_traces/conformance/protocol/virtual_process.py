@@ -27,7 +27,7 @@ BOOTED = 1000.0
 """What the clock says at first."""
 LONGEST_CALL = 60.0
 """For so long (s) a call may sleep without a store operation of the protocol."""
-_MOST_LOOKS = 200_000
+_MOST_LOOKS = 10_000
 """A process that reads the clock so often while the replay waits for it is in an endless loop."""
 
 
