@@ -125,7 +125,7 @@ def uses_the_standard_library(store, rank, size):
 def use_the_whole_store(store):
     """Returns all replies."""
     inner = PrefixStore("b", PrefixStore("a", store))
-    inner.set_timeout(timedelta(milliseconds=20))
+    inner.set_timeout(timedelta(minutes=2))
     inner.multi_set(["x", "y"], ["1", b"\xff"])
     inner.clone().set("z", "")
     inner.append("x", "2")
@@ -133,6 +133,7 @@ def use_the_whole_store(store):
     replies += [inner.add("x", 1), inner.compare_set("x", "0", "5"), inner.compare_set("new", "1", "2")]
     replies += [inner.delete_key("y"), inner.delete_key("y"), inner.check(["x", "y"]), sorted(inner.list_keys())]
     replies.append(store.num_keys())
+    inner.set_timeout(timedelta(milliseconds=20))  # only for a key that never comes
     for wrong in (
         lambda: inner.get("y"),
         lambda: store.set("x", 1),
