@@ -17,7 +17,7 @@ from coxless.savepoints.images import File
 
 
 class ExitCode:
-    """The launcher's end of the pipe. It owns the descriptor."""
+    """The launcher's end of the pipe to which a process writes its exit code. It owns the descriptor."""
 
     def __init__(self, descriptor: int) -> None:
         os.set_blocking(descriptor, False)
@@ -25,7 +25,7 @@ class ExitCode:
         self._code: int | None = None
 
     def poll(self, *, wrapper_has_ended: bool) -> int | None:
-        """Return the code, or None while the process runs. The end of its wrapper kills it."""
+        """Return the exit code, or None while the process runs. It counts as killed once its wrapper has ended."""
         if self._code is None:
             try:
                 self._code = next(iter(os.read(self._pipe.descriptor, 1)), KILLED_BEHIND_A_WRAPPER)
@@ -35,9 +35,9 @@ class ExitCode:
 
 
 def report_exit_code(exchange: Callable[[GetExitPipe], tuple[object, list[int]]]) -> None:
-    """Have the launcher's present start get this process's exit code, if a wrapper would hide it.
+    """Arrange for this process to send its exit code to the launcher at exit, if a wrapper would hide the code.
 
-    exchange: `Client.exchange`. It needs glibc, as torch's wheels do.
+    exchange: `Client.exchange`. Without glibc, which torch's wheels need too, this function does nothing.
     """
     for pipe in exchange(GetExitPipe())[1] if hasattr(ctypes.CDLL(None), "on_exit") else ():
         os.dup2(pipe, _install(), inheritable=False)
@@ -46,7 +46,7 @@ def report_exit_code(exchange: Callable[[GetExitPipe], tuple[object, list[int]]]
 
 @cache
 def _install() -> int:
-    """Hook both ways to exit, and return the descriptor that the hooks write to."""
+    """Hook the normal exit and `os._exit`, and return the descriptor to which both write the exit code."""
     libc, exit_at_once = ctypes.CDLL(None), os._exit
     nowhere = os.open(os.devnull, os.O_WRONLY)
     own = os.dup(nowhere)

@@ -1,4 +1,4 @@
-"""The kinds of fault and the rare situations in words. Options and attributes have shorter names for them."""
+"""Readable phrases for the kinds of fault and the rare situations, keyed by their short names."""
 
 from collections.abc import Mapping
 
@@ -54,13 +54,13 @@ _SITUATIONS: Mapping[str, str] = {
 
 
 def noun(kind: str, number: int = 2) -> str:
-    """`crash` or `crashes`, for so many of a fault or a bound."""
+    """Return the noun for a kind of fault or a bound, singular if `number` is 1: `crash` or `crashes`."""
     one, many = _NOUNS.get(kind) or (singular(kind).replace("_", " "), kind.replace("_", " "))
     return one if number == 1 else many
 
 
 def counted(number: int, kind: str) -> str:
-    """`1 crash`, `2 lost replies`."""
+    """Return the number with its noun, such as `1 crash` or `2 lost replies`."""
     return f"{number} {noun(kind, number)}"
 
 

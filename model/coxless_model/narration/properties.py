@@ -1,4 +1,4 @@
-"""The names of the models' properties. Files and options have only their numbers."""
+"""Maps the ids of the models' properties, such as S1, to readable names. Files and options use only the ids."""
 
 from collections.abc import Mapping
 
@@ -52,4 +52,4 @@ _OF_OTHER_MODELS = {
 }
 INVARIANTS: Mapping[str, str] = _OF_PROTOCOLS | _OF_OTHER_MODELS
 GOALS: Mapping[str, str] = {"L1": "progress", "L2": "rejoin"}
-"""An invariant with the number of a goal is the part of that goal that a single state can violate."""
+"""The names of the liveness goals. An invariant with the same id is the part that one state can violate."""

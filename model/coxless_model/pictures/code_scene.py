@@ -1,4 +1,4 @@
-"""What there is to draw of the trace of a user's own code."""
+"""Converts a trace of a user's own code to a `Scene` for drawing."""
 
 from coxless_model.narration.step import Step, around_hub
 from coxless_model.pictures.scene import Broken, Scene
@@ -7,7 +7,7 @@ from coxless_model.runs.files import printable
 
 
 def code_scene(trace: CodeTrace) -> Scene:
-    """A lane for each rank. Each step names its line of the code."""
+    """Build the scene of a trace, with a lane for each rank and the source line at each step."""
     order, lanes, store = around_hub(trace.ranks, "rank", "store")
     steps = tuple(_step(order.index(each.rank), each, remark) for each, remark in trace.shown())
     name, wrong = printable(trace.broken), printable(trace.wrong)

@@ -1,4 +1,4 @@
-"""Finds the stretches of a run in which the job only advances. A picture or a listing has one line for each."""
+"""Finds the uneventful ranges of steps in a run (folds), which a picture or a listing collapses to one line."""
 
 from collections.abc import Iterable, Iterator
 from itertools import groupby
@@ -9,11 +9,11 @@ from coxless_model.checker.system import System
 from coxless_model.registry.lookup import entry_of
 
 LEAST = 6
-"""Fewer steps are not worth a fold."""
+"""The minimum number of steps in a fold."""
 
 
 class Fold(NamedTuple):
-    """Steps that are not shown, by their numbers."""
+    """A range of steps, `first` to `last` inclusive, that is shown as the one line `words`."""
 
     first: int
     last: int
@@ -26,7 +26,10 @@ def fold_of(number: int, among: Iterable[Fold]) -> Fold | None:
 
 
 def faults(run: Trace) -> Iterator[tuple[int, str]]:
-    """The number of each step that is a fault, and the budget that pays for it."""
+    """Yield the step number (from 1) and the kind of each fault in the run.
+
+    The kind is the name of the fault budget that the step uses, such as "crashes".
+    """
     for number, (before, _, after) in enumerate(run.steps, start=1):
         then, now = (getattr(each.shared, "budgets", ()) for each in (before, after))
         if then != now:
@@ -34,10 +37,10 @@ def faults(run: Trace) -> Iterator[tuple[int, str]]:
 
 
 def folds(system: System, run: Trace, marked: Iterable[int] = ()) -> tuple[Fold, ...]:
-    """The stretches without a fault, a recovery or a marked step, in which at least one iteration is decided.
+    """Return the ranges of steps to collapse: those that decide an iteration without a fault, recovery or mark.
 
     Args:
-        system: What the run is a run of.
+        system: The model that produced the run.
         run: Its states and actions.
         marked: The steps that explain a failure. With any of them, the whole iteration before each fault and mark is
             shown too, since the cause of a race may lie there.

@@ -1,4 +1,4 @@
-"""The steps of a run that fails as numbered lines, for the terminal and for pytest."""
+"""Formats the steps of a failing run as numbered lines, for the terminal and for pytest."""
 
 from collections.abc import Iterator
 
@@ -17,13 +17,13 @@ def folds_of_failure(system: System, run: Trace, loop: int | None = None) -> tup
 
 
 def listing(system: System, run: Trace, *, loop: int | None = None, most: int = 0) -> Iterator[str]:
-    """A line for each step or fold, and then what a reader has to know about the calls in them.
+    """Yield a line for each step or fold of the run, and then notes that explain the calls in those lines.
 
     Args:
-        system: What the run is a run of.
+        system: The model that produced the run.
         run: Its states and actions.
         loop: The steps after this one repeat for ever.
-        most: Only so many lines of steps, the last ones. 0: all.
+        most: Show only the last `most` lines of steps. 0 shows all.
     """
     narration, changed = entry_of(system).narrate(run), changes(system, run)
     lines = {

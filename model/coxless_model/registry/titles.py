@@ -12,9 +12,9 @@ from coxless_model.registry.lookup import entry_of
 from coxless_model.runs.itf import TraceFile
 
 MOST_FAULTS = 3
-"""A title names so many."""
+"""The most faults that a title names."""
 _WITHOUT_WORDS = re.compile(r"a scenario|[\w-]+-\d+x\d+(-\d+)+")
-"""The title of a scenario, and that of a random run: the name of its file."""
+"""Matches the placeholder titles: that of a scenario, and a random run's file name."""
 _SAME_SUBJECT, _ONE_SUBJECT = re.compile(r"\b(rank \d+) (\w+(?:,| and)) \1 "), r"\1 \2 "
 
 
@@ -31,13 +31,13 @@ def property_name(system: System, number: str, state: State | None = None) -> st
 
 
 def violated(system: System, number: str, state: State) -> str:
-    """`The agreement property S1 is violated`."""
+    """Return a clause such as `The agreement property S1 is violated`."""
     name = property_name(system, number, state)
     return f"The {name} property {number} is violated" if name else f"{number} is violated"
 
 
 def title(file: TraceFile, system: System, run: Trace) -> str:
-    """The title of a trace. One that was written for it stays."""
+    """Return the title to show for a trace. A custom title is kept, and a generated one is put into words."""
     model = entry_of(system)
     wrong = model.verdict(system, file.broken, file.wrong) if file.broken else ""
     if file.broken and file.title.startswith(file.broken):
@@ -50,7 +50,7 @@ def title(file: TraceFile, system: System, run: Trace) -> str:
 
 
 def _course(system: System, run: Trace) -> str:
-    """`rank 1 crashes in iteration 2; the job gets to iteration 3`."""
+    """Summarize a run, as in `rank 1 crashes in iteration 2; the job gets to iteration 3`."""
     model, struck = entry_of(system), list(faults(run))
     narration = model.narrate(run)
     parts = []

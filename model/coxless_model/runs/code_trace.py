@@ -1,4 +1,4 @@
-"""The trace of a user's own code: its file, and its steps in words. It is data, and reading it runs nothing."""
+"""Reads, writes and prints the trace of a user's own code. Reading a trace executes no code."""
 
 import json
 import os
@@ -17,11 +17,11 @@ FAULTS = ("delay", "pause", "crash")
 
 
 class Fault(NamedTuple):
-    """What happens to a rank before one of its store calls."""
+    """A delay, pause or crash that is injected before one of a rank's store calls."""
 
     rank: int
     call: int
-    """Counts from 0, across restarts. Further rounds of a polling loop do not count."""
+    """The index of that call, from 0 and across restarts. Further rounds of a polling loop do not count."""
     kind: str
     """A `delay` holds up the calling thread, a `pause` all threads of the process, and a `crash` ends it."""
     milliseconds: int
@@ -53,7 +53,7 @@ class Event(NamedTuple):
 
 
 def plain(value: Any) -> Any:
-    """The value as a file holds it."""
+    """Convert a value for JSON: tuples become lists, and bytes become Latin-1 text."""
     if isinstance(value, list | tuple):
         return [plain(each) for each in value]
     return value.decode("latin-1") if isinstance(value, bytes) else value
@@ -65,7 +65,7 @@ def _short(value: object) -> str:
 
 
 class CodeTrace(NamedTuple):
-    """A run that fails."""
+    """The record of one run of a user's own code: its bounds, faults and events, and the property it violates."""
 
     code: str
     """FILE.py:FUNCTION. It is only ever printed."""
@@ -73,7 +73,7 @@ class CodeTrace(NamedTuple):
     restarts: int
     iterations: int
     broken: str
-    """The name of the property."""
+    """The name of the violated property."""
     wrong: str
     faults: Sequence[Fault]
     events: Sequence[Event]
@@ -124,7 +124,7 @@ class CodeTrace(NamedTuple):
 
 
 def read(given: str) -> CodeTrace | None:
-    """The trace in this file, or None if it is none of this format. Raises ValueError for a damaged one."""
+    """Read the trace at the path `given`; None if the file is not a code trace. Raises ValueError if damaged."""
     try:
         text = files.read_text(Path(given)) if os.path.isfile(given) else ""
     except files.Unreadable:

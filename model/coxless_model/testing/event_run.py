@@ -36,17 +36,17 @@ RARE = {
     "read_behind": ("monotonic_stale_reads", "behind"),
 }
 LIBRARY, HANG = "the library differs", "the job hangs"
-"""They stand for the name of a property in `EventRun.violations`."""
+"""The keys in `EventRun.violations` for the two failures that have no property name."""
 _EVENTS = USUAL | RARE
 _MISJUDGED = ("suspicions", "clock_skews", "skews")
 """The budgets that let a live rank look dead."""
 _TRAINING = ("arrive", "train")
-"""Where a process trains: in coxless's protocol, and in the naive one."""
+"""The values of `Process.at` during training: in coxless's protocol, and in the naive one."""
 _FOUNDING = ("join_timeouts",)
 _BACKGROUND = ("clean_up", "go_stale")
 _ENDED = ("down", "done", "stopped", "left")
 _MOST_ROUNDS = 200
-"""Of one advance, which takes about 20. It ends a run that changes for ever without a decision."""
+"""The most rounds in one advance, which takes about 20. The limit ends a run that never decides."""
 
 
 class EventRun:
@@ -97,7 +97,7 @@ class EventRun:
     # --- Events. Each ends early at a new violation.
 
     def take_steps(self, rank: int, operations: int) -> None:
-        """If the rank has two processes, they take turns from call to call."""
+        """Let the rank take up to `operations` steps. If it has two processes, they alternate from call to call."""
         self._begin(rank)
         checked_number("operations", operations, 1, MOST)
         second = rank in self._second_runs_next
@@ -114,7 +114,10 @@ class EventRun:
                 return
 
     def advance(self) -> None:
-        """Time passes only when nothing else helps: first the waits and heartbeats run out, then the join timeout."""
+        """Run the unfrozen ranks in turn until they reach the next iteration, or are stuck.
+
+        Time passes only when nothing else helps: first the waits and heartbeats run out, then the join timeout.
+        """
         self._begin()
         awake = [rank for rank in self.ranks if rank not in self._frozen]
         target, standstills = self._decided + 1, 0
@@ -151,7 +154,10 @@ class EventRun:
         self._frozen.add(rank)
 
     def inject(self, event: str, rank: int | None = None) -> bool:
-        """Let the event happen now, unless it is an outcome of the rank's own step. Returns whether it has."""
+        """Apply the event now if the model allows that, and return whether it was applied.
+
+        An event that is the outcome of a rank's own step, such as a lost reply, needs `schedule`.
+        """
         self._begin(*(() if event == "lose_store" else (rank,)))
         budget, name = _EVENTS[event]
         self._require(event, budget)
@@ -182,7 +188,7 @@ class EventRun:
     # --- Liveness
 
     def _run_fairly(self) -> bool:
-        """Every process takes its turns, and time passes. Returns whether that leads to a decision or a violation."""
+        """Run all processes in turn, with timeouts. Return whether that leads to a decision or a violation."""
         decided = self._decided
         seen: dict[State, int] = {}
         while self.run.state not in seen and len(seen) < _MOST_ROUNDS:
@@ -196,7 +202,7 @@ class EventRun:
         return False
 
     def _note_hang(self, loop: int | None) -> None:
-        """`loop`: the number of the state to which the run has returned."""
+        """Record a hang if a liveness goal is unmet. `loop`: the index of the state to which the run has returned."""
         state = self.run.state
         missed = [goal for goal in self.system.goals if not goal.reached(state) and not goal.excused(state)]
         if missed and self.run.failure is None and not self._lacks_a_join_timeout():
@@ -205,7 +211,7 @@ class EventRun:
             self.violations.setdefault(HANG, hang._replace(loop=None if loop == len(self.run.actions) else loop))
 
     def _lacks_a_join_timeout(self) -> bool:
-        """A founder waits because the budget of join timeouts is spent. That is a flaw of the bounds."""
+        """Whether a new job waits only because the budget of join timeouts is spent, which is no real hang."""
         waiting = (p for rank in self.running for p in self._processes(rank) if getattr(p, "record", None))
         return not self.has_left("join_timeouts") and any(p.k == 0 and not p.join_timeout for p in waiting)
 
@@ -237,7 +243,7 @@ class EventRun:
             self._step(rank, bool(second), timeouts=timeouts)
 
     def _step(self, rank: int, second: bool, *, timeouts: bool) -> bool:
-        """The process takes its next step, or suffers an event that is due. Returns False if it cannot."""
+        """Take the process's next step, or apply an event that is scheduled for it. Returns False if it cannot."""
         due = [event for event, struck in self._due if struck == rank]
         offered = self.run.options([*(_EVENTS[event][0] for event in due), *(_MISJUDGED if self._frozen else ())])
         own = [
@@ -294,7 +300,7 @@ def _is_time_passing(action: Action) -> bool:
 
 
 def _struck(action: Action) -> int | None:
-    """The rank to which it happens. A link is that of its culprit, and the store is nobody's."""
+    """Return the rank that an action affects: the culprit for a cut link, and None for a fault of the store."""
     if isinstance(action.result, Cut):
         return action.result.culprit
     return None if action.rank == ENVIRONMENT else action.rank
@@ -307,7 +313,7 @@ def _asked_about(action: Action) -> object:
 
 
 def _iteration(p: Any) -> int:
-    """The latest one that the process knows."""
+    """Return the latest iteration that the process knows."""
     if hasattr(p, "iteration"):
         return int(p.iteration)
     return 0 if p.record is None else int(p.k)

@@ -27,7 +27,7 @@ from coxless_model.testing.snapshot import Snapshot, snapshot
 
 @runtime_checkable
 class Library(Protocol):
-    """`coxless_traces.Library`, which the model must not import."""
+    """The interface of `coxless_traces.Library`, which the model must not import."""
 
     def __enter__(self) -> object: ...
 
@@ -42,7 +42,7 @@ _sampled_from = cache(st.sampled_from)
 
 @st.composite
 def _one_of(draw: st.DrawFn, choices: Callable[[EventRun], Sequence[Any]]) -> Any:
-    """One of the values that make sense in the present state of the machine."""
+    """Draw one of the values that `choices` returns for the machine's current run."""
     return draw(_sampled_from(choices(draw(_MACHINE)._run)))
 
 
@@ -54,7 +54,7 @@ RARE_EVENTS = _one_of(lambda run: run.rare_events)
 
 
 def allows(*budgets: str) -> Callable[["MachineBase"], bool]:
-    """The precondition that one of these budgets of faults is not spent."""
+    """Return a rule precondition that holds while any of these fault budgets is left."""
 
     def has_budget(machine: MachineBase) -> bool:
         return any(map(machine._run.has_left, budgets))
@@ -63,16 +63,17 @@ def allows(*budgets: str) -> Callable[["MachineBase"], bool]:
 
 
 class MachineBase(RuleBasedStateMachine):
-    """One run of a model, without rules or invariants."""
+    """The base of `ProtocolMachine`: a state machine that holds one run of a model, without rules or invariants."""
 
     model: ClassVar[Model]
     library: ClassVar[Library | None] = None
     output: ClassVar[Folder] = "."
 
     def __init_subclass__(cls) -> None:
-        """Examples have 20 rules: most of Hypothesis's 50 would come after the last iteration.
+        """Set the subclass's Hypothesis defaults: 20 rules per example, and no `explain` phase.
 
-        Its phase `explain` traces each line of the model, which makes shrinking several times slower.
+        Most of the usual 50 rules would come after the last iteration. `explain` traces each line of the model, which
+        makes shrinking several times slower.
         """
         usual = cls.TestCase.settings
         phases = [each for each in usual.phases if each is not Phase.explain]
@@ -107,7 +108,7 @@ class MachineBase(RuleBasedStateMachine):
         return self._stack.enter_context(runs)()
 
     def check_invariants(self, profile: settings, output: Callable[[str], object], *more: Any) -> None:
-        """Hypothesis prints each invariant after each rule. Leave out those of ours that hold: they change nothing."""
+        """Check the invariants, but omit the passing built-in ones from the example that Hypothesis prints."""
         lines: list[str] = []
         failed = True
         try:
@@ -119,7 +120,7 @@ class MachineBase(RuleBasedStateMachine):
                     output(line)
 
     def _check_invariants(self) -> None:
-        """The same outside a rule, and in a pasted program."""
+        """Check the invariants without Hypothesis's runner: outside a rule, or in a pasted example."""
         for each in _invariants(type(self)):
             if all(holds(self) for holds in each.preconditions):
                 each.function(self)
@@ -140,7 +141,7 @@ class MachineBase(RuleBasedStateMachine):
 
     @contextmanager
     def _ending(self) -> Iterator[bool]:
-        """Says whether the example has passed so far, and closes the run afterwards."""
+        """Wrap `teardown`: yield whether the example has passed so far, and close the run afterwards."""
         raised = sys.exception()  # Hypothesis calls `teardown` in a `finally`
         with self._stack:
             if raised is not self._handled:
@@ -172,10 +173,10 @@ def _quiet_lines(machine: type) -> frozenset[str]:
 
 @cache
 def _error_type(kind: str) -> type[CounterexampleError]:
-    """Hypothesis tells failures apart by their type. With one for each, it shrinks no flaw into another."""
+    """Return an exception type for each kind of failure, so that Hypothesis never shrinks one kind into another."""
     return type(CounterexampleError.__name__, (CounterexampleError,), {"__module__": "coxless_model"})
 
 
 def _is_shown() -> bool:
-    """Whether anybody will read this failure. While Hypothesis shrinks, words and a trace file would only cost time."""
+    """Whether this failure will be shown to the user. During shrinking it is not, so its report can be skipped."""
     return not currently_in_test_context() or current_build_context().is_final

@@ -21,17 +21,17 @@ class NaiveScheduler:
     """Takes steps until every running rank trains iteration `target`."""
 
     def __init__(self, run: Run, target: int, order: Sequence[int], strikes: Sequence[Strike] = ()) -> None:
-        """`order`: the ranks that run. The first one that competes is to win."""
+        """Prepare the advance. `order` lists the running ranks; the first of them that competes wins the race."""
         self._run, self._target, self._order = run, target, order
         self._strikes = list(strikes)
         self._frozen = {each.rank for each in strikes if each.budget == "suspicions"}
         self._start = len(run.actions)
         self._seen: set[tuple[int, Process]] = set()
         self._polling: set[int] = set()
-        """The ranks that have come back to a state of theirs since the store or a heartbeat last changed."""
+        """The polling ranks: those that have repeated a state since the store or a heartbeat last changed."""
 
     def run(self) -> None:
-        """Ends early if a property is violated, as by a wait without end. Raises ImpossibleError."""
+        """Take the steps, and stop early at a violation, such as a hang. Raises ImpossibleError."""
         run = self._run
         most = self._start + 100 * len(run.state.ranks) ** 2
         while run.failure is None and self._behind() and len(run.actions) < most:
@@ -92,7 +92,7 @@ class NaiveScheduler:
             self._polling.add(rank)
 
     def _hang(self) -> None:
-        """End the run with the violation. The ranks that poll go round once more: those steps repeat for ever."""
+        """Fail the run with a hang, after one more polling round that shows the steps that repeat for ever."""
         run, loop = self._run, len(self._run.actions)
         self._seen.clear()
         self._polling.clear()

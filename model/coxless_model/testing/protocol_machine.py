@@ -41,7 +41,7 @@ class ProtocolMachine(MachineBase):
 
     @rule(rank=RUNNING, operations=st.integers(1, 12))
     def take_steps(self, rank: int, operations: int) -> None:
-        """One rank takes so many store operations, while the others stand still. A wait for them times out."""
+        """One rank performs `operations` store operations, while the others stand still. A wait for them times out."""
         self._run.take_steps(rank, operations)
 
     @rule()
@@ -79,7 +79,7 @@ class ProtocolMachine(MachineBase):
     @precondition(allows("suspicions", "clock_skews", "skews"))
     @rule(rank=RUNNING)
     def freeze(self, rank: int) -> None:
-        """The others take the rank for dead, until they have decided. Only `take_steps` lets it go on before that."""
+        """The rank freezes and is suspected until the next decision. Before that, only `take_steps` runs it."""
         self._run.freeze(rank)
 
     @precondition(allows("failed_votes"))

@@ -1,4 +1,4 @@
-"""What `coxless hypothesis` and `coxless replay` do with a user's own code."""
+"""Implements `coxless hypothesis --code`, and `coxless replay` for the traces that it saves."""
 
 import math
 import random
@@ -15,7 +15,7 @@ from coxless_traces.simulation.own_code.program import UncheckableCodeError
 
 _BOUNDS = ("ranks", "crashes", "restarts", "iterations", "max_delay", "max_examples")
 _SECONDS = 60.0
-"""The time limit, unless the command has a limit of its own."""
+"""The default time limit (s) of a search, used if neither --seconds nor --max-examples is given."""
 
 
 def _refuse_other_options(context: click.Context, *taken: str) -> None:
@@ -27,7 +27,7 @@ def _refuse_other_options(context: click.Context, *taken: str) -> None:
 
 
 def search(context: click.Context) -> int:
-    """`hypothesis --code`. Returns the exit code."""
+    """Run `coxless hypothesis --code`, and return the exit code."""
     _refuse_other_options(context, *_BOUNDS, "code", "seconds", "seed", "output", "verbose")
     options = context.params
     from coxless_traces.simulation.own_code import search  # it imports torch
@@ -55,7 +55,10 @@ def search(context: click.Context) -> int:
 
 
 def replay(context: click.Context, trace: CodeTrace, open_store: Callable[[], Target]) -> int:
-    """`replay` of such a trace. It runs only the code that the command names. Returns the exit code."""
+    """Run `coxless replay` on a trace of a user's own code, and return the exit code.
+
+    The trace's store calls are repeated on a real TCPStore. Code runs only if --code names it, never from the trace.
+    """
     _refuse_other_options(context, "files", "code_to_run", "kind", "address", "quiet")
     from coxless_traces.simulation.own_code import replay, search
 

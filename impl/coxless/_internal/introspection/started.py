@@ -1,4 +1,4 @@
-"""The packages that the command has started. They are the script, even if they are installed."""
+"""Finds the packages that the command line has started. They count as the user's script, even if installed."""
 
 import ast
 import functools
@@ -13,7 +13,10 @@ _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Lambda)
 
 
 def started_packages() -> frozenset[str]:
-    """Return the top-level names of the package that `__main__` is in or hands over to, and of its distribution."""
+    """Return the top-level names of the running program's packages.
+
+    These are the package of `__main__`, those that a console script imports, and the rest of their distributions.
+    """
     main = getattr(sys.modules.get("__main__"), "__dict__", {})
     return _started(getattr(main.get("__spec__"), "name", ""), str(main.get("__file__", "")))
 
@@ -28,12 +31,15 @@ def _started(module: str, file: str) -> frozenset[str]:
 
 
 def _top_level(name: str) -> str:
-    """Of a dotted name, or of a path within `site-packages`."""
+    """Return the first component of a dotted name, or of a path within `site-packages`."""
     return name.partition("/")[0].partition(".")[0]
 
 
 def _entry_point(file: str) -> set[str]:
-    """What a file imports if it has no variable or function of its own, as the console scripts of all installers."""
+    """Return the top-level packages that a console script imports; an empty set for any other file.
+
+    A file counts as a console script if it defines no variable, function or class.
+    """
     try:
         nodes = list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
     except (SyntaxError, ValueError):
@@ -48,7 +54,10 @@ def _entry_point(file: str) -> set[str]:
 
 
 def _installed_with(names: set[str]) -> set[str]:
-    """The top-level names of the distributions that have one of these. `importlib.metadata` takes seconds for that."""
+    """Return all top-level names of the distributions that provide any of `names`.
+
+    It reads the RECORD files directly, because `importlib.metadata` takes seconds.
+    """
     found = set[str]()
     starts = [f"\n{name}{end}" for name in names for end in ("/", ".py,")]
     for folder in filter(lambda each: each.name in SITE_FOLDERS, map(Path, sys.path)):

@@ -1,4 +1,4 @@
-"""Names a kill by the OOM killer, and moves the savepoints out of memory before the restart.
+"""Reports a kill by the OOM killer, and moves the savepoints from memory to disk before the restart.
 
 Slots are placed by the memory that is free at a boundary. A peak between two boundaries, as in an evaluation, can need
 more, and would kill each restart again.
@@ -21,7 +21,7 @@ _NEEDS_MORE = "The savepoints are in files already, so raise the memory limit, o
 
 
 class OutOfMemory:
-    """The supervisor's thread calls its methods, with the driver's lock."""
+    """Detects OOM kills and moves savepoints to disk. The supervisor's thread calls it with the driver's lock."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver, self._start, self._kills = driver, driver.start, oom_kills()
@@ -29,7 +29,7 @@ class OutOfMemory:
         self._mover: threading.Thread | None = None
 
     def check(self) -> None:
-        """After each start, compare the kernel's count of OOM kills, and warn if that start has failed."""
+        """Warn if the previous start failed and had an OOM kill, and schedule the move to disk. Acts once per start."""
         driver = self._driver
         if driver.start is self._start:
             return
@@ -42,7 +42,7 @@ class OutOfMemory:
     def delays_restart(self) -> bool:
         """Begin to move the savepoints if that is due, and return whether they are being moved.
 
-        It waits for the restart: a job that ends may need the disk for its rescue.
+        The move begins only when a restart is due: a job that ends may need the disk for its rescue.
         """
         driver = self._driver
         if self._has_to_move and driver.state.group.phase is GroupPhase.DUE:

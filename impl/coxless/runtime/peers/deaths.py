@@ -28,13 +28,13 @@ logger = logging.getLogger(__name__)
 WATCHED = 8
 """A rank watches at most this many participants of an epoch, and is watched by as many."""
 _FIRST_RETRY, _LAST_RETRY = 0.01, 60.0
-"""The pauses (s) double between these while a member has no address, or does not answer there."""
+"""The bounds (s) of the exponential backoff while a member has no address, or does not answer there."""
 _SHORTEST_LIFE = 0.1
-"""An answered connection is made anew at most this often (s), in case something closes each at once."""
+"""The least time (s) between two connections to a member that answers, in case each is closed at once."""
 _HEAD_START = 0.1
-"""An epoch waits at most so long (s) for its new connections, so that a death in its first iterations is noticed."""
+"""The longest wait (s) for a new epoch's connections. It lets a death in the first iterations be noticed."""
 _SECOND_REPORT_AFTER = 0.5
-"""Seconds. The last heartbeat of a dead process may still be on its way, and void the first report."""
+"""The delay (s) before a report is repeated: a dead process's last heartbeat may arrive late and void the first."""
 
 
 def watched_by(me: Member, participants: Sequence[Member]) -> list[Member]:
@@ -48,17 +48,17 @@ def watched_by(me: Member, participants: Sequence[Member]) -> list[Member]:
 
 
 class Contact(NamedTuple):
-    """What the connections to one member have shown so far."""
+    """The state of the watch on one member: the last connection's outcome, the backoff, and the verdict."""
 
     end: End = End.UNANSWERED
-    """How the last one has ended."""
+    """How the last connection ended."""
     pause: float = 0.0
-    """Seconds until the next one."""
+    """Seconds until the next attempt to connect."""
     suspect: bool = False
 
 
 def after(contact: Contact, end: End, lasted: float) -> Contact:
-    """The contact after one more connection, which has lasted so many seconds.
+    """Return the new `Contact` after a connection that lasted `lasted` seconds and ended as `end`.
 
     A member is suspected only if an established connection was closed in order, and the next one is not answered. A
     firewall refuses, drops or resets. A proxy that closes idle connections lets the next one through.
@@ -69,7 +69,7 @@ def after(contact: Contact, end: End, lasted: float) -> Contact:
 
 
 class DeathWatch:
-    """A crew's listener, and its watches of other members. It opens nothing until `enabled` is set."""
+    """Detects dead members through idle TCP connections, and accepts theirs. It is off until `enabled` is set."""
 
     def __init__(self, housekeeper: Housekeeper, *, expects_others: bool) -> None:
         """Prepare the watch.
@@ -87,7 +87,7 @@ class DeathWatch:
         self._reported: dict[int, Member] = {}
 
     def listen(self) -> links.Address | None:
-        """Listen, and publish the address. Returns None if the interface has no address.
+        """Open the port for the other ranks, and publish its address. Returns None if the interface has no address.
 
         Raises:
             PeerUnreachableError: GLOO_SOCKET_IFNAME names an interface that this host does not have.
@@ -103,7 +103,7 @@ class DeathWatch:
         return None if listener is None else listener.address
 
     def update(self, me: Member, participants: Sequence[Member] = ()) -> None:
-        """Follow a new incarnation of this process, or a new epoch with these participants."""
+        """Update the listener and the watched members, after a new incarnation of this process or a new epoch."""
         self._me = me
         if not self.enabled:
             return

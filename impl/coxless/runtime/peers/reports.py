@@ -1,6 +1,7 @@
-"""The report in the store that a member's connection was closed (deaths.py). All calls raise ConnectionBroken.
+"""Writes and reads the store's reports that a member's connection was closed (see deaths.py).
 
-A report names the member and its heartbeat. So it says nothing of a newer process, or of one that has beaten since.
+A report names the member and its heartbeat. So it says nothing of a newer process, or of one with a later heartbeat.
+Each call of the store may raise ConnectionBroken.
 """
 
 from coxless.protocol import keys
@@ -9,7 +10,7 @@ from coxless.stores.connection import Connection
 
 
 def report_closed(connection: Connection, member: Member) -> None:
-    """Report the member, unless it has left or is marked dead."""
+    """Write a report that the member's connection was closed, unless it has left or is marked dead."""
     heartbeat = connection.read(keys.heartbeat(member))
     if heartbeat not in (DEAD, LEFT):
         connection.set(report_key(member.rank), f"{member} {heartbeat}")

@@ -1,4 +1,4 @@
-"""The savepoint of a script that ends between two boundaries: the last savepoint again, with the last weights.
+"""Builds the savepoint of a script that ends between two boundaries: the previous one, plus the final weights.
 
 A loop that the script has left cannot resume at that place, and only the script can tell an early stop from a time
 limit. So a resume takes the earlier state and repeats the last steps, while the files for users get the last weights.
@@ -20,12 +20,15 @@ _KEY = "last weights"
 
 
 class LastWeights:
-    """The contents of one rank's slot."""
+    """One rank's slot of the final savepoint: the previous savepoint's state, plus the current weights."""
 
     def __init__(
         self, weights: Mapping[str, Tensor], last: Sequence[Reader], rank: int, record: Record, *, under: str
     ) -> None:
-        """last: the slots of the last savepoint, if any. under: the tree's key for tensors that ranks may share."""
+        """Combine the previous savepoint with `weights`.
+
+        last: the slots of that savepoint, if any. under: the tree's key for tensors that ranks may share.
+        """
         slot = last[rank] if last else None
         index = slot.index if slot else Index(pack({})[0], {}, {})
         stored = {name: each for name, each in index.tensors.items() if not name.startswith(f"[{under!r}][{_KEY!r}]")}
@@ -37,7 +40,7 @@ class LastWeights:
         self.tree = trees.Flattened({under: {_KEY: {key: each for key, each in weights.items() if key not in frozen}}})
         self.tree.text = pack(unpack(index.tree, []) | {trainings.KEY: record._asdict()})[0]
         self.names = {key: frozen.get(key) or str(self.tree.name_of(each)) for key, each in weights.items()}
-        """As `Index.weights`."""
+        """The name of the stored tensor for each weight, as in `Index.weights`."""
         views = {name: tensor_of(last, each) for name, each in stored.items() if each.owner == rank}
         self.kept = Kept(stored, views, slot.base if slot else None)
 

@@ -1,4 +1,4 @@
-"""The operations, replies and store of the naive protocol's model, as a real store has them."""
+"""Converts the operations, replies and store contents of the naive protocol's model to those of a real store."""
 
 from typing import Any
 
@@ -40,7 +40,7 @@ def operation(step: str, op: tuple[Any, ...]) -> Operation:
 
 
 def performed(issued: naive.NaiveOperation) -> Operation:
-    """What an operation of the generators asks the store."""
+    """Return the store operation that carries out an operation of the naive protocol's generators."""
     match issued:
         case naive.SendHeartbeat(step, rank):
             return Set(step, naive.heartbeat(rank), "beat")
@@ -50,7 +50,7 @@ def performed(issued: naive.NaiveOperation) -> Operation:
 
 
 def reply(op: tuple[Any, ...], result: Any) -> object:
-    """The model's reply to the operation, as the generators get it."""
+    """Convert the model's result of `op` to the reply that the protocol's generators expect."""
     if op[0] in ("set", "append", "delete_key") or result == PROBE:
         return None
     if op[0] == "wait":
@@ -59,19 +59,19 @@ def reply(op: tuple[Any, ...], result: Any) -> object:
 
 
 def settled(action: Action, given: object) -> object:
-    """A real reply in a form that can be compared: the order of those who have arrived has no meaning."""
+    """Normalize a real store's reply for comparison: the list of arrived ranks is sorted and deduplicated."""
     assert action.op is not None
     return _settled(key(action.op[1]), given) if isinstance(given, str) else given
 
 
 def contents(state: State) -> dict[str, str]:
-    """What the model's store holds."""
+    """Return the contents of the model's store, with the keys and values of a real store."""
     beats = {naive.heartbeat(rank): "beat" for rank, seen in enumerate(state.shared.pulse) if seen != "never"}
     return {key(which): text(value) for which, value in state.shared.store.entries} | beats
 
 
 def normal(held: dict[str, str]) -> dict[str, str]:
-    """What a real store holds, in a form that can be compared."""
+    """Normalize a real store's contents for comparison: the list of arrived ranks is sorted and deduplicated."""
     return {name: _settled(name, value) for name, value in held.items()}
 
 

@@ -1,4 +1,4 @@
-"""The events of a scenario that decide who takes part in each iteration.
+"""Turns a scenario's trace into the events to trigger on real processes: joins, kills, store losses, advances.
 
 Real processes race within an advance. So a fault is accepted only if its result is the same in every such race.
 """
@@ -51,7 +51,9 @@ Event = Join | Kill | LoseStore | Advance
 
 
 def plan(system: Hardened, trace: Trace) -> dict[int, Event]:
-    """The events of a scenario's trace, by the number of the step that completes each.
+    """Convert a scenario's trace to the joins, kills, store losses and advances to trigger on real processes.
+
+    Each event's key is the number of its last step in the trace, counted from 1.
 
     Raises:
         ValueError: Real processes cannot run this scenario.
@@ -76,7 +78,7 @@ class _Planner:
         self.events: dict[int, Event] = {}
         self._system = system
         self._advances: dict[int, Advance] = defaultdict(Advance)
-        """By the iteration that they leave."""
+        """The advances, keyed by the iteration that each ends."""
         self._joining: dict[int, set[int]] = defaultdict(set)
         self._store_lost: set[int] = set()
 

@@ -16,11 +16,11 @@ from coxless_traces.testkit.faults import reached
 
 _POLL = 0.002
 HELD, PASSED = "held", "passed"
-"""The reports of a rank that has signed at a barrier and stands still, and of one that has passed its place."""
+"""A rank's reports: `HELD` once it has signed at a barrier and paused, `PASSED` after an order to `pass`."""
 
 
 class Seen(NamedTuple):
-    """What the model and an `Iteration` both say. The tuples hold ranks."""
+    """The fields of an `Iteration` that are compared with the model. The tuples hold ranks."""
 
     iteration: int
     participants: tuple[int, ...]
@@ -29,10 +29,10 @@ class Seen(NamedTuple):
 
 
 class Order(NamedTuple):
-    """What a process does next."""
+    """A command from the replay to the process of a rank."""
 
     what: Literal["advance", "pass", "end"]
-    """`advance` also lets a held process go on. `pass` takes it to the place `step`, where a fault may strike."""
+    """`advance` also resumes a held process. `pass` goes through the fault injection point numbered `step`."""
     step: int = 0
     ok: bool = True
     hold: Literal["participant", "joiner"] | None = None
@@ -66,7 +66,7 @@ class Mailbox:
 
 
 def take_part(folder: Path, min_ranks: int, heartbeat_timeout: timedelta) -> None:
-    """Report the process id, and then obey until the order to end."""
+    """Run one rank: report the process id, and then execute each `Order` from the mailbox until `end`."""
     orders, reports = Mailbox(folder, f"to{os.getpid()}"), Mailbox(folder, f"from{os.environ['RANK']}")
 
     def await_advance() -> Order:

@@ -1,4 +1,4 @@
-"""Brings about the events of a scenario on real processes, one after the other, and compares what the ranks report."""
+"""Triggers the events of a scenario on real processes in order, and compares the ranks' reports with the model."""
 
 import math
 import signal
@@ -23,7 +23,7 @@ from coxless_traces.testkit.rank import Job
 ANSWER_LIMIT = 60.0
 """How long (s) a rank may take for an order."""
 _SILENCE, _LONG_SILENCE = timedelta(seconds=3), timedelta(seconds=30)
-"""The heartbeat timeout of a scenario that waits for it, and of any other: a busy machine makes nobody a suspect."""
+"""Heartbeat timeouts: short if the scenario waits for one, else long, so that load causes no false suspicion."""
 
 
 class _Differs(Exception):
@@ -38,7 +38,7 @@ def run_on_processes(
     Args:
         processes: Starts the ranks and the store.
         system: The scenario's model.
-        trace: Its run.
+        trace: The scenario's steps in that model.
         say: Gets a line for each event.
 
     Raises:
@@ -83,7 +83,7 @@ class _Conductor:
 
     def __init__(self, processes: ForkServer, folder: Path, ranks: int, say: Callable[[str], object]) -> None:
         self.step = 0
-        """The model's step that the ranks are on their way to."""
+        """The number of the model's step that the current event ends with."""
         self._processes, self._folder, self._say = processes, folder, say
         self._reports = [Mailbox(folder, f"from{rank}") for rank in range(ranks)]
         self._pids: dict[int, int] = {}
@@ -147,7 +147,7 @@ class _Conductor:
             self._say(f"rank {rank} is killed with SIGKILL{where}")
 
     def _await(self, ranks: Iterable[int], expected: object = None) -> Iterator[None]:
-        """Wait for this report of each rank. Without one, wait for a new process of each."""
+        """Wait until each rank reports `expected`; with None, until each has started a new process."""
         for rank in sorted(ranks):
             until = time.monotonic() + ANSWER_LIMIT
             while (report := self._reports[rank].get()) is None:

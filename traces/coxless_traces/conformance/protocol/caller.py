@@ -55,9 +55,9 @@ _TIMES = {
 }
 _SHORT_TIMEOUT, _RETURN_TIMEOUT = 0.2, 0.12
 _ANSWER_LIMIT, _RECONNECT_LIMIT = 2.5, 0.4
-"""For so long (s) a question between two advances waits for a reply, and for a new connection."""
+"""How long (s) a query between two advances waits for a reply, and for a new connection."""
 _LEAVE_LIMIT, _INTERRUPTED_LIMIT, _LAST_OUT = 2.0, 0.25, 10.0
-"""For so long (s) leaving waits for the store; after Ctrl-C; for the others, if this rank runs the store."""
+"""How long (s) `leave` waits: for the store; for the store after Ctrl-C; for the others, if it hosts the store."""
 
 
 class Interrupted(BaseException):
@@ -65,7 +65,7 @@ class Interrupted(BaseException):
 
 
 class Scene(NamedTuple):
-    """The step of the model that the process is taking."""
+    """The model's state around the step that the process is taking."""
 
     shared: Shared
     process: Process
@@ -85,7 +85,7 @@ class Caller:
 
         Args:
             rank: Its rank.
-            setting: The model's.
+            setting: The model's configuration.
             store: Performs a request on the real store.
             serve: Serves the connection of the training thread.
         """
@@ -93,15 +93,15 @@ class Caller:
         self.chance = Random(rank)
         self.differences: list[Difference] = []
         self.generation = 0
-        """What the model draws as a generation now."""
+        """The generation number that the mocked `os.urandom` returns, so that the crew's equals the model's."""
         self.silence = Silence()
         self.monitors = False
-        """The loop asks the crew something that makes it read heartbeats."""
+        """Whether the loop is in a query that makes the crew read heartbeats."""
         self.suspected: dict[Member, bool] = {}
-        """What those reads have shown."""
+        """For each member whose heartbeat was read, whether the crew has to suspect it."""
         self.iteration: Iteration | None = None
         self.began, self.deadline = -math.inf, math.inf
-        """Of the present attempt to advance."""
+        """The start time and the deadline of the current attempt to advance."""
         self.loses_answer = False
         """A signal handler is to raise between the decision and the return of the present call."""
         self.repeated = False
@@ -109,7 +109,7 @@ class Caller:
         self.in_call = self.superseded = False
         self.events: list[Event] = []
         self.steps: list[Entry] = [("start",)]
-        """What the library has yet to log, and to record."""
+        """The entries that the library has yet to record. `events` has those that it has yet to log."""
         self.doomed: list[str] = []
         """The keys that the training thread has handed to the housekeeper."""
         self._told: list[Event] = []
@@ -174,7 +174,7 @@ class Caller:
     # --- for the replay
 
     def check_watchdog(self, *, is_step: bool, in_fast_path: bool) -> None:
-        """The training thread is in a call of the store. The watchdog has to know that, and when to end it."""
+        """Check that the watchdog sees the training thread's current store call, with the right deadline."""
         if self.process.current is not self.process.processes[0].tasks[0]:
             return  # another thread makes a new connection
         connection, now = self._watched[0], self.process.now
@@ -186,7 +186,7 @@ class Caller:
             self.expect("the time limit of a question", _ANSWER_LIMIT, round(connection.deadline - now, 6))
 
     def perform(self, request: Request) -> Any:
-        """Perform a request on the real store. If that fails, the library is not to blame, and is not told."""
+        """Perform a request on the real store. An error aborts the replay, and never reaches the library."""
         try:
             with inside(None):
                 return self._store(request)
@@ -205,7 +205,7 @@ class Caller:
             self.process.elapse(RETRY)
 
     def heard(self, member: Member, heartbeat: str | None) -> bool:
-        """Note what the failure detector is given, and return whether it has to suspect the member."""
+        """Record a heartbeat that the failure detector has read, and return whether it has to suspect the member."""
         suspected = self.suspected[member] = self.silence.read(member, heartbeat, self.process.now)
         if not suspected:
             self._silent.discard(member)
@@ -220,7 +220,7 @@ class Caller:
         self.events.append(("member", {"name": f"{PREFIX}{member}"}))
 
     def check(self) -> list[Difference]:
-        """Compare all that is due, and return each difference so far."""
+        """Compare the crew's housekeeping, events and recording with the expected ones; return all differences."""
         if self._checked == (checked := (self.process.turns, self.process.now)):
             return self.differences
         self._checked = checked
@@ -259,13 +259,13 @@ class Caller:
         self._before_the_first_iteration()
 
     def train(self) -> None:
-        """Let a step's time pass. Now and then the housekeeper's connection breaks in it."""
+        """Let the time of a training step pass. Sometimes this also breaks the housekeeper's connection."""
         seconds = self.chance.choice(STEP_TIMES)
         self.chores.cut |= seconds > expected.HEARTBEAT_INTERVAL and self.chance.random() < 0.2
         self.elapse(seconds)
 
     def ask(self, *, at_once: bool) -> None:
-        """Ask the crew something between two advances, or nothing. `at_once`: it may take no time."""
+        """Maybe make one random query of the crew between two advances. `at_once`: only one that takes no time."""
         questions = [self._iteration_in_store, self._active_ranks, self._trouble, self._misuse, self.beat]
         questions.append(self._wait_elsewhere)
         questions += [] if at_once else [self._publish, self._await_return]
@@ -274,12 +274,12 @@ class Caller:
             self._asked(self.chance.choice(questions))
 
     def cut(self) -> None:
-        """The training thread's connection carries nothing from now on."""
+        """Break the training thread's connection to the store."""
         self._clients[-1].close()
         self.silence.reconnected()
 
     def reconnect(self) -> None:
-        """Find the connection broken in a question between two advances."""
+        """Make a query between two advances, so that the crew notices its broken connection."""
         self._asked(self.chance.choice((self._iteration_in_store, self._ask_in_vain)))
 
     def advance(self, flag: Flag | None) -> None:
@@ -404,7 +404,7 @@ class Caller:
             self.silence.keep(iteration.participants)
 
     def _end(self, error: SupersededError) -> None:
-        """The error is final. It ends the `with` block."""
+        """Check the crew's behaviour after a SupersededError, and then leave as a `with` block would."""
         self.superseded, self.in_call = True, False
         self.events.append(("superseded", {"message": str(error)}))
         note = json.loads(self.perform(Read("", keys.process_note(self._rank))) or "{}")
@@ -509,7 +509,7 @@ class Caller:
         self.expect("a published text", text, self.crew.published(name))
 
     def _misuse(self) -> None:
-        """Each of these is refused, and changes nothing."""
+        """Check that calls with invalid arguments raise ValueError."""
         crew = self.crew
         seconds: Any = 1  # instead of a timedelta
         for call in (

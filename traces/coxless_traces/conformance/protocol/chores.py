@@ -26,16 +26,16 @@ from coxless_traces.conformance.protocol.stepped_store import (
 )
 
 ROUND = 1.0
-"""A deletion may wait for so long (s), unless its key is a rare one."""
+"""How long (s) a deletion may be put off. Keys that seldom exist (`_is_rare`) have no limit."""
 RETRY = 0.05
-"""After so long (s) a broken connection is replaced."""
+"""The delay (s) before a broken connection is replaced."""
 _EXACT = 1e-6
 _BEATS = keys.heartbeat("")
 _BARRIER = re.compile(r"global_iteration_barrier:([0-9]+):")
 
 
 class Chores:
-    """What the housekeeping thread of one process has to do, and by when."""
+    """Tracks the heartbeats, notes and deletions that one housekeeping thread owes, and checks their timing."""
 
     def __init__(
         self,
@@ -46,12 +46,12 @@ class Chores:
         note: dict[str, object],
         stall: float,
     ) -> None:
-        """Nothing is due yet.
+        """Start with no work due.
 
         Args:
-            clock: That of the process.
+            clock: Returns the time of the virtual process.
             perform: Performs a request on the real store.
-            expect: Gets what is compared, what is right, and what the library has.
+            expect: Compares two values. It takes a description, the expected value and the actual one.
             events: Gets the events that the library has to log.
             note: The fields of the process's note that never change.
             stall: The process's stall timeout (s).
@@ -61,9 +61,9 @@ class Chores:
         self.cut = False
         """The connection is lost. The thread notices it at its next operation that has a reply."""
         self.reconnects = False
-        """It has noticed that, and has no new connection yet."""
+        """Whether the thread has noticed the lost connection, and has no new one yet."""
         self.recorded: list[Entry] = []
-        """What a recording has to say of the deletions."""
+        """The entries that the recording must have for the deletions."""
         self.member: Member | None = None
         self.first = self.failed = 0
         self._iteration = 0
@@ -94,14 +94,14 @@ class Chores:
             self._stalled, self._beat_due = False, self._clock()
 
     def thawed(self) -> None:
-        """All that became due while the process was frozen is due now."""
+        """Move the deadlines that passed while the process was frozen to the current time."""
         now = self._called_at = self._clock()
         self._beat_due = now
         self._doomed = [(key, max(due, now)) for key, due in self._doomed]
         self._sweep = self._sweep and (self._sweep[0], now)
 
     def decided(self, iteration: Iteration, *, failed: bool) -> None:
-        """The caller has got this iteration. The lowest member that goes on cleans up after a change of members."""
+        """Record a new iteration. After a membership change, expect the lowest remaining member to clean up."""
         self._iteration, self._decided_at = iteration.number, self._clock()
         self.first, self.failed = (iteration.number, 0) if iteration.rejoined else (self.first, self.failed + failed)
         staying = [member for member in iteration.participants if member not in iteration.joined]
@@ -120,7 +120,7 @@ class Chores:
         self.leaving, self._beat_due, self._note_due = True, math.inf, {}
 
     def has_left(self) -> None:
-        """Check that the process has said so, and has finished its deletions, unless its store is gone."""
+        """Check that the process has marked itself as left and finished its deletions, unless it is cut off."""
         if self.member is None or self.cut:
             return
         held = self._perform(ListKeys())
@@ -164,7 +164,7 @@ class Chores:
         return reply
 
     def check(self) -> None:
-        """Compare what is due by now. The thread must have had its turn."""
+        """Check that no housekeeping is overdue. Call it only after the thread has had a chance to run."""
         self._notice_stall()
         now = self._clock()
         if self.member is None or self.leaving:
@@ -244,7 +244,10 @@ class Chores:
             self.recorded.append(("delete", key))
 
     def _listed(self, held: list[str]) -> None:
-        """The thread has the store's keys: for a sweep, or to skip the rare keys that do not exist."""
+        """Update the expected deletions after the thread has listed the store's keys.
+
+        It lists them for a sweep of old keys, or to skip the rare keys that do not exist.
+        """
         if self._sweep is None:
             absent = [each for each in self._doomed if each[1] == math.inf and each[0] not in held]
             self.recorded += [("delete", key) for key, _ in absent]

@@ -1,4 +1,4 @@
-"""Lockstep replay on what users call: each process of the model is a `Crew` from `coxless.join`, with all its threads.
+"""Lockstep replay through the public API: each model process is a `Crew` from `coxless.join`, with its threads.
 
 A crew stops at each store operation of the protocol (`stepped_store.py`) until the trace takes that step. Its clock is
 virtual (`virtual_process.py`). Where the model lets time pass in one step, the crew has to see it pass:
@@ -49,7 +49,7 @@ _SHORTEST_WAIT, _SHORT_WAIT, _PER_RANK = 0.005, 0.025, 0.001
 
 
 class CrewReplica(Replica):
-    """One process, which runs a crew."""
+    """A process of the model, played by a real `Crew` in a virtual process."""
 
     def __init__(self, state: RankState, lockstep: "CrewLockstep") -> None:
         super().__init__(state, lockstep.target.open())
@@ -67,16 +67,16 @@ class CrewReplica(Replica):
         """In the present call: how often it has waited as a member, and whether its connection broke."""
         self._queue: list[str] = []
         self._named: Counter[str] = Counter()
-        """`state.deletions` at the last look."""
+        """The keys in `state.deletions` when the crew last stopped."""
         self._entered = -math.inf
         """When the last advance began, if the fast path made all of it."""
         self._arrived: object = None
         self._alive: list[Member] = []
-        """Those of the missing members that it has not suspected since it last read the signatures."""
+        """The missing members that the crew has not suspected since it last read the signatures."""
         self._timed_out = ""
-        """The genesis whose join timeout has passed."""
+        """The generation of the initial record whose join timeout has passed."""
         self._pretends = False
-        """`operation` is a step of the model that the crew rightly does not ask for."""
+        """Whether `operation` is a placeholder for a model step that the crew correctly skips."""
 
     # --- the steps of the trace
 
@@ -172,9 +172,9 @@ class CrewReplica(Replica):
     # --- steps in which time passes
 
     def _propose(self, operation: Operation, reply: object) -> None:
-        """Answer the fast path's proposal. By its own clock the winner wakes the others, or knows that nobody waits.
+        """Answer the fast path's proposal, and check that a winner wakes the others only if they may be waiting.
 
-        The model may do either, in a step that follows. The store gets what the model does.
+        The crew decides that by its own clock, and the model in a later step. The store gets what the model does.
         """
         caller, k = self.caller, self.state.record.iteration
         wakes = caller.process.now - self._entered >= PATIENCE
@@ -227,7 +227,7 @@ class CrewReplica(Replica):
                 self._poll(0.0)
 
     def _poll(self, lateness: float) -> None:
-        """One more round at the barrier, in which nothing has changed. The store answers the wait so much (s) late."""
+        """Run one more polling round at the barrier, with unchanged replies. The wait returns `lateness` s late."""
         record = self.state.record
         self._patience += lateness
         for operation, reply in (
@@ -280,7 +280,7 @@ class CrewReplica(Replica):
         self._stopped()
 
     def _stopped(self) -> None:
-        """The crew asks for an operation, or its call has ended. Note the keys that it has named for deletion."""
+        """Update this replica after the crew has paused or returned, and queue the keys that it wants deleted."""
         caller = self.caller
         caller.elapse(0.0)
         self.generator = None if self.operation is None else RUNNING
@@ -318,7 +318,7 @@ class CrewReplica(Replica):
         return self._reply
 
     def _step_of(self, request: Request) -> Operation | None:
-        """The request as a step of the protocol; None if it is none."""
+        """Return the protocol operation that a store request belongs to, or None if it is outside the protocol."""
         if isinstance(request, ListKeys | ReadHeartbeat) or request.step == LOOK:
             return None
         advance = self._driver.in_progress if self._driver else None
@@ -334,7 +334,7 @@ class CrewReplica(Replica):
         return request._replace(step=asked.step if asked else _OF_THE_FAST_PATH.get(type(request), ""))
 
     def _check_patience(self, operation: Operation, seconds: float) -> None:
-        """No wait is longer than the patience or outlasts the deadline. A member that knows of trouble looks soon."""
+        """Check the timeout of a wait: within the patience and the deadline, and short if trouble is known."""
         state, caller = self.state, self.caller
         left = math.inf if self.in_fast_path else max(caller.deadline - caller.process.now, _SHORTEST_WAIT)
         soon = max(_SHORT_WAIT, len(state.members or ()) * _PER_RANK)
@@ -396,7 +396,11 @@ class CrewLockstep(Lockstep):
             raise
 
     def hurries(self, rank: int, k: int, caller: Caller) -> bool:
-        """Whether this step of the training takes no time, so that a winner on the fast path wakes nobody after it."""
+        """Whether `rank` should spend no simulated time on the training step of iteration `k`.
+
+        After so short a step nobody can be waiting, so the fast path's winner skips its `wake` operation. That is how
+        the replay makes the crew follow a trace in which the model skips it.
+        """
         if self._spared is not None:
             return (rank, k) in self._spared
         return bool(caller.scene.shared.budgets.spared_wakes) and caller.chance.random() < 0.5
@@ -436,7 +440,7 @@ class CrewLockstep(Lockstep):
         return [*differences, *(each for replica in self._crews for each in replica.caller.check())]
 
     def _acting(self, before: State, action: Action, after: State) -> CrewReplica | None:
-        """The process that takes the step, told of it; None for a step of the environment."""
+        """Return the replica that takes `action`, with its `Scene` set; None for a step of the environment."""
         if action.rank == ENVIRONMENT or action.name in ("go_stale", "mark_dead", "restart", "second_process"):
             return None
         index, replicas = int("second process" in action.note), self.ranks[action.rank]

@@ -1,4 +1,4 @@
-"""What the manual promises of a crew beyond the steps of the model, written down a second time.
+"""Independent reference implementations of the crew's documented behaviour that the model does not cover.
 
 The model has no clock, and ends at the decision. These are the references for the rest: when a member is suspected, and
 what the caller, the log and the recording are told. None of them calls the code that it checks.
@@ -20,21 +20,21 @@ from coxless_traces import translation
 HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, PATIENCE, STALL_TIMEOUT, TIMEOUT = 1.5, 4.0, 0.25, 3.01, 6.0
 """The times (s) of a replay's crews. They are in the usual order, and closer together, which saves polling."""
 JOIN_TIMEOUT = 86_400.0
-"""So long (s) that it passes only where the trace says so."""
+"""A join timeout (s) that is long enough to expire only where the trace says so."""
 
 
 class Silence:
-    """Who is suspected: a member that is dead or has left, or whose heartbeat is the same for the timeout."""
+    """A reference failure detector. It suspects a member that is dead, has left, or has a stale heartbeat."""
 
     LONGEST_GAP = 2 * PATIENCE + 1.0
-    """So much (s) counts of the time between two reads."""
+    """The most time (s) between two reads that counts as silence."""
 
     def __init__(self) -> None:
         self._last: dict[Member, tuple[str | None, float | None, float]] = {}
         """The value, when it was read (None: on an earlier connection), and for how long it was the same by then."""
 
     def seconds(self, member: Member, value: str | None, now: float) -> float:
-        """For how long the member is silent if this is read now; infinite if it has ended."""
+        """Return how long the member has been silent if `value` is read at `now`; infinite if dead or left."""
         if value in (DEAD, LEFT):
             return float("inf")
         before, at, silent = self._last.get(member, ("", None, 0.0))
@@ -61,7 +61,7 @@ class Silence:
 
 
 def iteration_of(process: Process, previous: Iteration | None) -> Iteration | None:
-    """What the caller gets when the model's process is in this state; None if it takes part in no iteration."""
+    """Return the `Iteration` that the library must give for this model process; None if it is no participant."""
     if not process.member or process.me is None or process.record is None or process.members is None:
         return None
     record, me = translation.record(process.record), translation.member(process.me)
@@ -97,7 +97,7 @@ def cannot_complete(shared: Shared, process: Process, signatures: Iterable[Any])
 
 
 Event = tuple[str, dict[str, object]]
-"""A name and some of the details. What the supervisor is told counts too."""
+"""An expected log event or message to the supervisor: its name, and the details to compare."""
 TOLD = (
     *("epoch_began", "update_failed", "left_behind", "suspected", "superseded", "store_restored"),
     *("loop_stalled", "loop_resumed"),
@@ -105,7 +105,7 @@ TOLD = (
 
 
 def events_of(iteration: Iteration, previous: Iteration | None, *, planned: bool, seconds: float) -> Iterator[Event]:
-    """The events of an advance that took so many seconds. `planned`: the caller expected no update."""
+    """Yield the events that an advance of `seconds` must log. `planned`: the caller expected no update."""
     number = iteration.number
     if not (iteration.committed or iteration.rejoined or planned):
         yield "update_failed", {"iteration": number - 1}
@@ -125,7 +125,7 @@ Entry = tuple[object, ...]
 
 
 def entry_of(operation: Operation, *reply: object) -> Entry:
-    """The entry of an operation. Without a reply, the connection broke in it."""
+    """Return the expected recording entry of an operation. No `reply` means that the connection broke."""
     step, *arguments = operation
     return "op" if reply else "broken", step, *map(str, arguments), *reply
 

@@ -21,13 +21,13 @@ from coxless_traces.conformance.protocol.run import LockstepRun
 from coxless_traces.conformance.targets import Target
 
 _AFTERWARDS = 12
-"""So many steps follow those of a trace, to show what the guard has done."""
+"""The number of fault-free steps that are added after a trace, to show the guard's effect."""
 _LEAVES_AT, _LONG = 16, 36
 """In the long run, rank 0 wins each race until it leaves. Rank 1 goes on alone."""
 
 
 def follow_explicit_examples(target: Target, folder: Folder, watch: Watch) -> int:
-    """Let the library follow each example until the time is over, and return the number of runs.
+    """Run each example in lockstep with the library until the time limit, and return the number of runs.
 
     Raises:
         CounterexampleError: The library differs from the model. The run is shrunk and saved.
@@ -58,7 +58,10 @@ def _examples() -> Iterator[tuple[str, Hardened, Callable[[Run], None]]]:
 
 
 def _follow(actions: Sequence[Mapping[str, Any]], run: Run) -> None:
-    """Take these steps as far as the sound protocol has them. Then the last rank goes on, or another if it cannot."""
+    """Take `actions` for as long as the correct protocol allows them, and then some fault-free steps.
+
+    Those prefer the rank that acted last.
+    """
     rank = 0
     for action in actions:
         wanted = rank, _, _ = action["rank"], action["name"], action["note"]

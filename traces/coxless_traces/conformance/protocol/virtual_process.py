@@ -24,11 +24,11 @@ MODULES = (
 )
 """The modules that get the stand-ins."""
 BOOTED = 1000.0
-"""What the clock says at first."""
+"""The initial time (s) of the virtual clock."""
 LONGEST_CALL = 60.0
-"""For so long (s) a call may sleep without a store operation of the protocol."""
+"""The longest time (s) that a call may sleep without a store operation of the protocol."""
 _MOST_LOOKS = 10_000
-"""A process that reads the clock so often while the replay waits for it is in an endless loop."""
+"""The number of clock reads within one `elapse` that counts as an endless loop."""
 
 
 class StuckError(Exception):
@@ -43,7 +43,7 @@ _running = _Running()
 
 
 class _Either:
-    """The stand-in of the virtual process that runs, else the real object.
+    """A proxy for the running virtual process's stand-in, or for the real object if none is running.
 
     The connections to the real store use the same modules, between the steps and in threads of their own.
     """
@@ -103,13 +103,13 @@ def inside(process: "VirtualProcess | None") -> Iterator[None]:
 
 
 class VirtualProcess(Scheduler):
-    """A scheduler with one process and no chance. Its main thread does one job after the other."""
+    """A deterministic scheduler with one process, whose main thread runs the jobs given to `do`, one at a time."""
 
     def __init__(self, instead: Iterable[tuple[object, object]], urandom: Callable[[int], bytes]) -> None:
         """Start the process.
 
         Args:
-            instead: Objects that the library knows, each with what takes its place. The same ones in each process.
+            instead: Pairs of a real object and its stand-in. All processes must replace the same objects.
             urandom: Takes the place of `os.urandom`.
         """
         super().__init__(0)
@@ -161,7 +161,7 @@ class VirtualProcess(Scheduler):
             raise StuckError(f"a thread has ended with {self._process.error.splitlines()[-1]}")
 
     def skip(self, seconds: float) -> None:
-        """Freeze the process for so long. Its threads catch up at the next `elapse`."""
+        """Advance the clock by `seconds` with the process frozen. Its threads catch up at the next `elapse`."""
         self.freeze(self._process)
         self.run(self.now + seconds)
         self.thaw(self._process)
@@ -180,12 +180,15 @@ class VirtualProcess(Scheduler):
     # --- for its threads
 
     def pause(self) -> None:
-        """Stop the main thread until `proceed`."""
+        """Block the main thread, which calls this, until the replay calls `proceed`."""
         self._waits = True
         self.block()
 
     def abort(self, error: BaseException) -> None:
-        """Stop this thread for good, and let the replay raise the error. The library gets no chance to catch it."""
+        """Freeze the whole process from one of its threads, and make `elapse` raise `error` in the replay.
+
+        Unlike a `raise` here, the library cannot catch it.
+        """
         self._error = error
         self.freeze(self._process)
         self.block()

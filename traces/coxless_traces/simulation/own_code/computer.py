@@ -20,14 +20,14 @@ from coxless_traces.simulation.machine.scheduler import SWITCH, Process, Schedul
 CALL = 0.001
 """How long (s) a store call takes."""
 BUSY = 10
-"""After so many calls without a sleep, a loop that changes nothing is taken for a busy one."""
+"""A loop that makes this many store calls without a sleep or a write counts as busy-waiting."""
 _undying: list[object] = []
-"""Threads that catch every exception. If one was collected, it would go on outside the simulation."""
+"""Keeps alive the threads that swallow every exception: garbage collection would resume them after the run."""
 
 
 @dataclass
 class Polling:
-    """What a thread has done since it last changed the store or entered an iteration."""
+    """Counters that detect a polling loop. They restart when the thread changes the store or enters an iteration."""
 
     since: float
     rounds: int = 0
@@ -36,7 +36,7 @@ class Polling:
 
 
 class Own:
-    """What a real process has for itself."""
+    """The private state of one simulated process: its imported modules and its random generators."""
 
     def __init__(self, process: Process) -> None:
         self.modules: dict[str, ModuleType] = {}
@@ -46,7 +46,10 @@ class Own:
 
 
 class Computer(Scheduler):
-    """A scheduler without chance. After `exact_rounds`, it leaves out most rounds of a loop that polls in vain."""
+    """A deterministic scheduler for the processes and threads of one run.
+
+    After `exact_rounds` rounds of a polling loop that sees no change, it skips most further rounds.
+    """
 
     def __init__(self, seed: int, exact_rounds: int, guarded: Callable[[Callable[[], object]], None]) -> None:
         super().__init__(seed)
@@ -55,7 +58,7 @@ class Computer(Scheduler):
         self.own: dict[Process, Own] = {}
         self.polling: dict[Task | None, Polling] = defaultdict(lambda: Polling(self.now))
         self.has_measured_time = False
-        """Whether the code can have noticed that a rank is slow."""
+        """Whether the user's code has read a clock or hit a timeout, and so may have noticed a slow rank."""
         self.has_dozed, self.longest_sleep = False, 0.0
         self._exact_rounds, self._guarded = exact_rounds, guarded
         self._version = self._clock_reads = self._kills = 0
@@ -70,10 +73,10 @@ class Computer(Scheduler):
         return super().start(process, lambda: self._guarded(target), name)
 
     def preempt(self) -> None:
-        """Threads take turns only where they block."""
+        """Do nothing: threads switch only where they block."""
 
     def clock(self) -> float:
-        """Read the clock. No two readings are equal, and a loop that only reads it lets the time pass."""
+        """Return the simulated time. Each reading advances it, so a loop that only reads the clock ends too."""
         self.has_measured_time = True
         self._clock_reads += 1
         if self._clock_reads > 100:
@@ -92,7 +95,10 @@ class Computer(Scheduler):
         self._doze()
 
     def called(self, *, changed: bool) -> None:
-        """Note a store call of this thread."""
+        """Record a store call of the current thread, to detect polling loops.
+
+        changed: whether the call modified the store. If so, the threads that sleep in a polling loop wake up.
+        """
         if changed:
             self._version += 1
             self.polling.pop(self.current, None)
@@ -102,13 +108,16 @@ class Computer(Scheduler):
             self.polling[self.current].calls += 1
 
     def travel(self) -> None:
-        """Take the time of a store call."""
+        """Block the current thread for the latency of one store call."""
         if self.polling[self.current].calls >= BUSY:
             self._doze()
         self.block(CALL)
 
     def _doze(self, *, spins: bool = False) -> None:
-        """End a round of a loop. The next one waits for a change of the store, or a tenth of the time so far."""
+        """Count one round of a polling loop, and fast-forward a loop that keeps seeing no change.
+
+        The thread then sleeps until the store changes, or for a tenth of its polling time so far (1 s at most).
+        """
         task, polling = self.current, self.polling[self.current]
         polls = polling.calls or spins  # mere sleeps may be a training step
         polling.rounds, polling.calls = polling.rounds + 1, 0
@@ -127,7 +136,7 @@ class Computer(Scheduler):
         return super().block(None if seconds is None else max(seconds, 1e-6))
 
     def park(self, *, everybody: bool = False) -> NoReturn:
-        """Never run this thread again, or any thread. Unlike an exception, this runs no handler and no `finally`."""
+        """Block the current thread for ever, or all threads with `everybody`. No `except` or `finally` runs."""
         if everybody:
             self._queue.clear()
         while True:
@@ -150,7 +159,7 @@ class Computer(Scheduler):
         super()._switch(task, woken)
 
     def _load(self, process: Process | None) -> None:
-        """Put in place the modules, variables and random generators of a process, or the real ones."""
+        """Swap in the modules, environment and random generators of `process`; with None, the real process's."""
         if self._loaded is not None:
             self.own[self._loaded].torch = torch.get_rng_state()
             for name in self.own[self._loaded].modules:

@@ -45,11 +45,11 @@ from coxless_traces.simulation.machine.threads import Lock, Thread
 from coxless_traces.simulation.own_code.computer import Computer
 
 Replacement = Callable[..., Any]
-"""Gets the computer, and then the arguments of the call."""
+"""A simulated version of a function. It takes the `Computer`, and then the arguments of the call."""
 
 
 class Present:
-    """Stands for the computer of the latest run. To redirect anew for each run would take as long as the run."""
+    """A proxy for the `Computer` of the latest run. It saves patching for each run, which is as slow as a run."""
 
     def __init__(self) -> None:
         self.computer: Computer | None = None
@@ -67,7 +67,7 @@ PRESENT: Any = Present()
 
 
 class Redirected:
-    """A function that stays the real one outside the simulation, also for whoever keeps it."""
+    """A wrapper that calls `instead` in a simulated thread, and the real function in any other."""
 
     def __init__(self, real: Any, instead: Replacement) -> None:
         self.__wrapped__, self._instead, self.__name__ = real, instead, getattr(real, "__name__", "")
@@ -84,7 +84,7 @@ class Redirected:
 
 @contextlib.contextmanager
 def outside(computer: Computer) -> Iterator[None]:
-    """Let a simulated thread call the real functions."""
+    """Suspend the redirection during the block, so that a simulated thread calls the real functions."""
     task, computer.current = computer.current, None
     try:
         yield
@@ -141,7 +141,7 @@ def _hash(thing: object) -> int:
 
 
 def _import(owns: Callable[[str], bool], real: Any, computer: Computer, name: str, *more: Any) -> Any:
-    """A library is imported once, into the real process. A module of the user's belongs to the simulated one."""
+    """Import a user's module into the simulated process, and any other module once into the real process."""
     with outside(computer):
         if not owns(name):
             return real(name, *more)
@@ -151,7 +151,10 @@ def _import(owns: Callable[[str], bool], real: Any, computer: Computer, name: st
 
 @contextlib.contextmanager
 def _datetime_redirected() -> Iterator[None]:
-    """`datetime` is immutable, and a subclass in its place would break `pickle`. So its dictionary is edited."""
+    """Make `datetime.now` and `datetime.utcnow` read the simulated clock during the block.
+
+    The type is immutable, and a subclass in its place would break `pickle`. So its dictionary is edited.
+    """
     names, now, utcnow = gc.get_referents(vars(datetime))[0], datetime.now, datetime.utcnow
     before = {name: names[name] for name in ("now", "utcnow")}
     names["now"] = Redirected(now, lambda c, tz=None: datetime.fromtimestamp(EPOCH + c.clock(), tz))
@@ -166,7 +169,12 @@ def _datetime_redirected() -> Iterator[None]:
 
 @contextlib.contextmanager
 def intercepted(owns: Callable[[str], bool], refuse: Callable[[str], NoReturn]) -> Iterator[None]:
-    """Redirect during the block. `owns` tells the user's modules, and `refuse` ends the search."""
+    """Redirect clocks, threads, locks and random numbers to the simulation during the block.
+
+    Args:
+        owns: Returns whether a module name is one of the user's.
+        refuse: Ends the search with a reason, when the code does something that cannot be simulated.
+    """
 
     def refused(what: str) -> Replacement:
         return lambda *_, **__: refuse(what)

@@ -1,4 +1,4 @@
-"""The user's code. Each simulated process imports it anew, so that no two share a global variable."""
+"""Loads the user's code anew for each simulated process, so that no two share a global variable."""
 
 import contextlib
 import importlib.util
@@ -19,7 +19,10 @@ class UncheckableCodeError(Exception):
 
 
 class Program:
-    """A function, its file, and the modules beside that file. Raises UncheckableCodeError."""
+    """The user's training function, with its file and the modules beside it.
+
+    The constructor raises UncheckableCodeError if `code` is no function, or its file cannot be compiled.
+    """
 
     def __init__(self, code: str | Train) -> None:
         self._given: Train | None = None
@@ -48,7 +51,7 @@ class Program:
             self._module += "_checked"  # the file is named like a library
 
     def owns(self, module: str) -> bool:
-        """Whether each process has its own copy of this module."""
+        """Whether `module` is one of the user's, of which each simulated process imports its own copy."""
         return self._given is None and self._is_beside(module.partition(".")[0])
 
     def _is_beside(self, top: str) -> bool:
@@ -72,7 +75,10 @@ class Program:
                 sys.modules.update(hidden)
 
     def load(self, modules: dict[str, ModuleType]) -> Any:
-        """The function for a new process, whose modules these are. None if the file lacks it."""
+        """Execute the user's file for a new simulated process, and return its function; None if it is not defined.
+
+        modules: that process's private modules, to which the file's module is added.
+        """
         if self._code is None:
             return self._given
         module = modules[self._module] = sys.modules[self._module] = ModuleType(self._module)
@@ -81,7 +87,10 @@ class Program:
         return getattr(module, self.function, None)
 
     def where(self, frames: Iterable[tuple[FrameType, int]], modules: Container[str], *, own_only: bool = False) -> str:
-        """The innermost line of the user's, or else of a library, among these frames from the inside out."""
+        """Return `file:line in function` for the innermost frame of the user's code, or "" if there is none.
+
+        `frames` go from the inside out. Unless `own_only` is set, a library's frame is the fallback.
+        """
         found = None
         for frame, line in frames:
             name = frame.f_globals.get("__name__", "")

@@ -1,4 +1,4 @@
-"""The model's properties, as far as the yields of the user's code show them."""
+"""Checks the model's properties on the iterations that the user's code yields."""
 
 import operator
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -20,7 +20,7 @@ class Entry(NamedTuple):
 
 
 class History(NamedTuple):
-    """What a property of your own gets, after each yield and each change of the store."""
+    """The argument of a custom property, which is called after each yield and each change of the store."""
 
     entries: Sequence[Entry]
     """All yields so far, in order. Each has `rank`, its `restarts` until then, `number` and `participants` or None."""
@@ -37,7 +37,7 @@ class Violation(NamedTuple):
 
 
 def entry_of(rank: int, restarts: int, value: Any) -> Entry:
-    """Read what the code has yielded. Raises TypeError or ValueError."""
+    """Parse a value that the user's code has yielded. Raises TypeError or ValueError if it is malformed."""
     if hasattr(value, "participants"):  # a coxless.Iteration
         value = value.number, value.participants
     number, members = value if isinstance(value, tuple | list) else (value, None)
@@ -46,13 +46,13 @@ def entry_of(rank: int, restarts: int, value: Any) -> Entry:
 
 
 def violation(earlier: Sequence[Entry], new: Entry, expected: Collection[int], witnessed: bool) -> Violation | None:
-    """What the newest yield violates.
+    """Return the built-in property that the yield `new` violates, or None.
 
     Args:
         earlier: The yields before it.
         new: The yield.
-        expected: The ranks that nobody can have had a reason to leave behind.
-        witnessed: Whether some rank has been spared by all faults. Else a number may have been lost with its rank.
+        expected: The ranks that the others must wait for: alive, and not delayed enough to be suspected.
+        witnessed: Whether some rank has had no fault. Only then does a gap in the numbers prove a skipped iteration.
     """
     rank, restarts, number, participants = new
     enters, last = f"rank {rank} enters iteration {number}", {each.rank: each for each in earlier}

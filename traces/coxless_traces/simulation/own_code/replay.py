@@ -11,7 +11,11 @@ _OTHERS = ("add", "delete_key", "check", "num_keys", "list_keys", "get", "multi_
 
 
 def first_difference(trace: CodeTrace, store: Store) -> str | None:
-    """Say where the store, which has to be empty, answers otherwise. Raises ValueError for a call that is none."""
+    """Replay the trace's store calls on an empty store, and describe the first reply that differs; None if none does.
+
+    Raises:
+        ValueError: The trace has a malformed or unknown store call.
+    """
     for each in (Event(*plain(each)) for each in trace.events):
         if each.kind in CALLS:
             try:
@@ -26,7 +30,10 @@ def first_difference(trace: CodeTrace, store: Store) -> str | None:
 
 
 def _perform(event: Event, store: Store) -> Any:
-    """The reply as a trace has it. A call that would block is only seen to: the trace says when its wait ends."""
+    """Perform one event on the store, and return the reply in the trace's format.
+
+    A blocking call only checks whether it would block: a later event of the trace ends the wait.
+    """
     name, arguments = event.what, list(event.arguments)
     if name == "barrier":
         waits = event.kind in ("call", "blocks") and store.add(arguments[0], 1) < arguments[1]

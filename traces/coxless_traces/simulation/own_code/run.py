@@ -20,30 +20,30 @@ from coxless_traces.simulation.own_code.properties import Entry, History, Proper
 from coxless_traces.simulation.own_code.store import Client
 
 NOTICEABLE = 0.1
-"""Delays of so many seconds in all may make a timeout expire."""
+"""The total delay (s) from which a timeout in the user's code may expire."""
 STANDS_STILL = 900.0
 """How long (s) a rank may enter no iteration after the last fault: three of torch's default timeouts."""
 AFTERWARDS = 2
-"""So many iterations each rank has to enter after the last fault."""
+"""The number of iterations that each rank has to enter after the last fault."""
 LEAD = 5
-"""A rank that is held up or down comes back early, once another one has entered so many iterations without it."""
+"""A delay or a downtime ends early once another rank has entered this many iterations during it."""
 MISTAKES = (AssertionError, ArithmeticError, AttributeError, LookupError, NameError, TypeError, ValueError)
-"""No program gives up on purpose with one of these."""
+"""The exception types that always count as bugs, never as giving up on purpose after a fault."""
 
 
 class Patience(NamedTuple):
-    """How closely a run follows loops that wait."""
+    """The limits on how long a run simulates polling loops."""
 
     exact_rounds: int
     turns: int
-    """A rank that enters no iteration during so many turns of threads, for each rank, hangs."""
+    """A rank hangs if it enters no iteration in this many thread switches, times the number of ranks."""
 
 
 QUICK, THOROUGH = Patience(10, 1_000), Patience(4_000, 20_000)
 
 
 class Job(NamedTuple):
-    """What all runs of a search have in common."""
+    """The program, bounds and properties that all runs of a search share."""
 
     program: Program
     ranks: int
@@ -62,7 +62,7 @@ class Rank:
     entered: int = 0
     goal: int = 0
     entered_anew: int = 0
-    """The iterations of its present process."""
+    """The number of iterations that the rank has entered since its last start."""
     held: float = 0.0
     crashed: bool = False
     since: tuple[float, int] = (0.0, 0)
@@ -70,7 +70,7 @@ class Rank:
 
 
 class Run:
-    """A run. The same faults give the same events."""
+    """One simulated run of the user's code under given faults. The same faults give the same events."""
 
     def __init__(self, job: Job, faults: Sequence[Fault], patience: Patience) -> None:
         self.job, self._patience = job, patience
@@ -82,14 +82,14 @@ class Run:
         self.violation: Violation | None = None
         self.hangs = self._ended = self._returned = False
         self.gave_up = ""
-        """The first error that a fault explains."""
+        """The first error with which a rank gave up after a fault. It is no violation."""
         self.ranks = [Rank(number, goal=job.iterations + (1 if faults else 20)) for number in range(job.ranks)]
         self.calls = [0] * job.ranks
         """How many calls of each rank come before the end of its first `job.iterations` iterations."""
         self._faults = {(each.rank, each.call): each for each in faults}
         self._rank_of: dict[Process, Rank] = {}
         self._pending: dict[Callable[[], None], Counter[int]] = {}
-        """What ends each fault that lasts, with the iterations that the ranks have entered meanwhile."""
+        """The faults in progress: the callback that ends each, and the iterations that each rank entered in it."""
         self._calm = self._lost = 0.0
         self._error: BaseException | None = None
 
@@ -140,7 +140,7 @@ class Run:
         self.computer.kill(rank.process, 0)
 
     def _guarded(self, target: Callable[[], object]) -> None:
-        """Run a thread, and judge the exception that ends it."""
+        """Run the body of a simulated thread, and classify any exception that it raises."""
         try:
             target()
         except Killed:
@@ -176,7 +176,7 @@ class Run:
             self._stop(error=failed)
 
     def refuse(self, what: str) -> NoReturn:
-        """End the search, because the thread that runs does something that cannot be simulated."""
+        """End the search with an UncheckableCodeError. `what` completes the sentence "the code ..."."""
         where = self._where(traceback.walk_stack(sys._getframe()), own_only=True) or self.job.program.name
         self._stop(error=UncheckableCodeError(f"{where}: the code {what}"))
 
@@ -195,7 +195,7 @@ class Run:
     # --- the steps of the code
 
     def before_call(self, name: str, arguments: Sequence[Any]) -> str:
-        """Let others run, and a fault strike. Returns the line that calls."""
+        """Let other threads run before a store call, inject any fault that is due, and return the caller's line."""
         self.computer.travel()
         rank, where = self._rank_of[self.computer.running()], self._where(traceback.walk_stack(sys._getframe()))
         call = where, name, str(arguments[:1])
@@ -321,7 +321,7 @@ class Run:
         return rank.crashed or self._noticed(rank.held)
 
     def _is_late(self, rank: Rank) -> bool:
-        """Whether a fault has made the rank miss the end of the job. Nobody is left to let it in."""
+        """Whether a fault has hit this rank and another has already finished, so that it may be unable to rejoin."""
         return self._returned and self._is_disturbed(rank)
 
     def _awaited(self) -> list[Rank]:

@@ -1,4 +1,4 @@
-"""Hypothesis chooses the faults of each run. A run that fails is shrunk, and saved."""
+"""Searches with Hypothesis for faults that make the user's code fail, and shrinks and saves the failing run."""
 
 import contextlib
 import gc
@@ -28,7 +28,7 @@ from coxless_traces.simulation.own_code.run import NOTICEABLE, QUICK, THOROUGH, 
 from coxless_traces.simulation.own_code.store import prefixes_in_python
 
 SPINS = 3.0
-"""After so much CPU time (s) in one step, the code spins."""
+"""The CPU time (s) without a store call or a sleep after which the code counts as an endless loop."""
 DOWN = 60_000
 """The longest time (ms) until a restart."""
 
@@ -60,7 +60,7 @@ class _Over(BaseException):
 
 
 class Runner:
-    """Makes the runs of a job, within `installed`."""
+    """Runs a job under different faults. Use it inside `with runner.installed()`."""
 
     def __init__(self, job: Job) -> None:
         self.job, self.patience = job, QUICK
@@ -69,7 +69,7 @@ class Runner:
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
-        """Prepare the real process, and restore it afterwards."""
+        """Patch the real process for the simulation during the block."""
 
         def report(unraisable: "sys.UnraisableHookArgs") -> None:
             if not isinstance(unraisable.exc_value, Killed):
@@ -106,7 +106,10 @@ class Runner:
             return self._latest.go()
 
     def confirmed(self, run: Run) -> Run:
-        """The run, once it has been repeated. A failure stands only if it also comes with more patience."""
+        """Repeat a run to check that it is deterministic, and return the run to report.
+
+        A violation that may come from skipped polling rounds is checked again with the `THOROUGH` limits.
+        """
         again = self.run(run.struck)
         if again.events != run.events:
             pairs = zip([*run.events, None], [*again.events, None], strict=False)
@@ -208,13 +211,13 @@ def check_code(
             enters: the number, or the number and the participants.
         ranks: How many ranks run it.
         crashes: The most crashes in a run.
-        restarts: So many of the crashes are followed by a restart. After any other, the survivors have to go on.
-        iterations: Faults strike within so many iterations.
+        restarts: How many of the crashes are followed by a restart. After any other, the survivors have to go on.
+        iterations: Faults are injected during this many iterations from the start.
         max_delay: The most seconds by which the ranks of a run are held up, in all.
         properties: Functions that get a `History`, and fail an assertion or return False if it is wrong.
         max_examples: The most runs.
         max_seconds: Ends the search early. Shrinking may take as long again.
-        seed: Another one gives other runs.
+        seed: The random seed of the search.
         output: Where a failure is saved: a folder, or a file that ends in .json.
 
     Raises:
@@ -241,7 +244,7 @@ def check_code(
 
 
 def _search(runner: Runner, crashes: int, longest: int, most: int, seconds: float, seed: int) -> Run | str:
-    """The shrunk run that fails, or else what was tried."""
+    """Search for a failing run and return it shrunk. If none fails, return a summary of what was tried."""
     first, began = runner.confirmed(runner.run(())), time.monotonic()
     if first.violation:
         return first
@@ -288,7 +291,7 @@ def _search(runner: Runner, crashes: int, longest: int, most: int, seconds: floa
 
 
 def under_the_faults_of(trace: CodeTrace, code: str) -> CodeTrace:
-    """The run of this code under the faults of a trace. Raises UncheckableCodeError."""
+    """Run `code` under the faults of `trace`, and return the new trace. Raises UncheckableCodeError."""
     runner = Runner(Job(Program(code), trace.ranks, trace.restarts, trace.iterations))
     with runner.installed():
         return runner.trace(runner.confirmed(runner.run(trace.faults)))

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 @dataclass(eq=False)
 class Connection:
-    """What the server takes for a link. As in torch, a call that waits keeps all other threads from using it."""
+    """One client connection to the simulated server. As in torch, a blocking call locks out all other threads."""
 
     run: "Run"
     lock: Lock
@@ -48,7 +48,7 @@ class Connection:
 
 
 class Client(Store):  # type: ignore[misc]  # torch's types are not followed
-    """A `TCPStore`, or a `PrefixStore` over one."""
+    """A simulated `TCPStore` client. With `prefix`, it acts as a `PrefixStore` over one."""
 
     host, port = "localhost", 29400
 
