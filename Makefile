@@ -141,6 +141,7 @@ bench-model: $(STAMP)
 	$(BIN)/python -m bench.model
 	$(BIN)/python -m bench.model.strength
 	$(BIN)/python -m bench.model.machines
+	$(BIN)/python -m bench.lockstep
 	$(BIN)/python -m bench.recorded
 
 install: $(STAMP)
