@@ -66,8 +66,7 @@ def view(tree: Tree, number: int) -> Json:
         "store": _compared(dict(_store(before)), dict(_store(state)), "deleted"),
         "processes": _processes(before, state),
         "properties": [
-            _named(each, INVARIANTS) | {"wrong": sentence(each.check(state) or "")}
-            for each in system.invariants
+            _named(each, INVARIANTS) | {"wrong": sentence(each.check(state) or "")} for each in system.invariants
         ],
         "goals": [_named(each, GOALS) | {"reached": each.reached(state)} for each in system.goals],
         "targets": targets(system),

@@ -120,7 +120,7 @@ def test_replicas_copy_equal_shares():
 
 
 def test_a_late_rank_leaves_nothing_to_ranks_that_have_not_waited_for_it():
-    survey = {name: ("equal", 100, False) for name in "abc"}
+    survey = dict.fromkeys("abc", ("equal", 100, False))
     early = sharing.planned(sharing.Plan(0, ({},) * 3), dict.fromkeys((1, 2), survey))
     late = sharing.planned(early, dict.fromkeys(range(3), survey))
     assert late.owners == (dict.fromkeys("abc", PRIVATE), *early.owners[1:])

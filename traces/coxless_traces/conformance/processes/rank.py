@@ -81,6 +81,8 @@ def take_part(folder: Path, min_ranks: int, heartbeat_timeout: timedelta) -> Non
             reports.put(PASSED)
 
     def advance(crew: Crew, order: Order) -> None:
+        held, observers = False, driver_of(crew).observers
+
         def hold(state: RankState, operation: Operation, _: object) -> None:
             nonlocal held
             signed = operation.step == "sign" and (state.record.attention or state.flag == "o")
@@ -90,7 +92,6 @@ def take_part(folder: Path, min_ranks: int, heartbeat_timeout: timedelta) -> Non
                 reports.put(HELD)
                 await_advance()
 
-        held, observers = False, driver_of(crew).observers
         with ExitStack() as stack:
             if order.hold:  # only then, since an observer turns the fast path off
                 observers.append(hold)
