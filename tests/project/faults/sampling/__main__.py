@@ -81,7 +81,7 @@ def main():
         drawn = islice(shuffled([Mutant(*each) for each in every], sources, given.seed), given.count)
         verdicts = {mutant: verdict_on(mutant, trials, given.cap, folder) for mutant in drawn}
         killers = sorted({killer for killer, _ in verdicts.values() if killer})
-        if killers and (failure := trials.failure(killers)):
+        if killers and (failure := trials.control(killers)):
             raise SystemExit(f"no score, since {failure[0]} fails without a mutant too: {failure[1]}")
     reasons = tomllib.loads(Path(__file__).with_name("equivalent.toml").read_text(encoding="utf-8")).get(commit, {})
     results = [Result(it, bool(killer), capped, reasons.get(it.name, "")) for it, (killer, capped) in verdicts.items()]

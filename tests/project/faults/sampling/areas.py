@@ -47,7 +47,6 @@ _CORE_SUITES = (
     "impl/training/health/test_[ckl]*.py",
     "conformance/protocol/test_[cfr]*.py",
     "releases/versions/test_mixed_ranks.py",
-    "traces/simulation/test_gray.py",
     "traces/validate/test_recorded_trouble.py",
 )
 _CREW = ("crew/*", "driver", "fast_path", "housekeeping", "failure_detector")

@@ -136,7 +136,9 @@ class _Swapper:
         return (file, line) not in self._called
 
     def swap(self, file, line):
-        """Give the function that begins at this line the code that the file has now."""
+        """Give the function that begins at this line the code that the file has now. Line 0 changes nothing."""
+        if not line:
+            return
         codes = _codes_in(compile(Path(file).read_bytes(), file, "exec", dont_inherit=True))
         new = next(code for code in codes if code.co_firstlineno == line and not code.co_name.startswith("<"))
         for function in self._functions:

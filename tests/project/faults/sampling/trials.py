@@ -128,13 +128,22 @@ class Trials:
             return names[0], self._output()
         return next(((name, event["error"]) for name, event in events.items() if event["error"]), None)
 
-    def killer(self, mutant, names):
-        """The same with the mutant in the library."""
-        line = function_around(self.sources[mutant.path], mutant.line, mutant.column)
-        swap = line and (str(self._library / mutant.path), line)
-        if swap and not self._collected:
+    def _collect(self):
+        if not self._collected:
             self._collected = self._ask(collect=_files_of(self.tests))
             assert self._collected, "the tests could not be collected"
+
+    def control(self, names):
+        """The same in both ways to run a mutant: a test may fail only in a fork of the collected ones."""
+        self._collect()
+        return self.failure(names, ("", 0)) or self.failure(names)
+
+    def killer(self, mutant, names):
+        """`failure` with the mutant in the library."""
+        line = function_around(self.sources[mutant.path], mutant.line, mutant.column)
+        swap = line and (str(self._library / mutant.path), line)
+        if swap:
+            self._collect()
         first = names if swap else self.within(names, _FIRST_BATCH)
         with self._changed({mutant.path: mutant.applied(self.sources[mutant.path])}):
             for batch in (first, names[len(first) :]):
