@@ -134,7 +134,7 @@ def test_a_store_that_dies_is_no_counterexample(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("call", "error", "message"),
     [
-        (lambda _: Library("redis"), ValueError, "unknown store 'redis'"),
+        (lambda _: Library("redis"), ValueError, "unknown store 'redis'.*Store, or a function that returns one"),
         (lambda _: Library("memory", address="127.0.0.1:1"), ValueError, "has no address"),
         (lambda _: Library().replay(Scenario(1)), RuntimeError, "is not open"),
         (lambda library: library.replay(Model()), TypeError, "replay takes a Scenario"),

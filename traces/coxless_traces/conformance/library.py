@@ -50,7 +50,8 @@ class Library:
 
     def __init__(self, store: "str | Store | Callable[[], Store]" = "tcp", *, address: str | None = None) -> None:
         if isinstance(store, str):
-            self._store = names.named(store, NAMES, "store")
+            others = f"give one of {', '.join(NAMES)}, a torch.distributed.Store, or a function that returns one"
+            self._store = names.named(store, NAMES, "store", others)
             self._open = partial(target, self._store, address)
         else:
             self._store = type(store).__name__
