@@ -71,6 +71,13 @@ def test_each_kind_of_fault_has_the_result_that_the_model_gives(coxless_processe
     assert story(coxless_processes, scenario)[-1].startswith(f"iteration {scenario.state.iteration}:")
 
 
+@pytest.mark.long
+@pytest.mark.processes
+def test_a_replay_that_passes_prints_nothing_of_its_kills(library, capsys):
+    library.replay(Scenario(2).advance().crash(1).advance(), processes=True)
+    assert capsys.readouterr().out == ""
+
+
 @pytest.mark.processes
 def test_other_participants_than_the_model_s_are_a_difference(library, monkeypatch, tmp_path):
     def without_the_kill(system, trace):

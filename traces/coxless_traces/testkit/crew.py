@@ -51,7 +51,7 @@ class Launch(NamedTuple):
     """Variables beside those of this process."""
     cwd: Path | None = None
     say: Callable[[str], object] = print
-    """Gets each line that a rank prints."""
+    """Gets each line that a rank prints, and one for each fault that strikes."""
     plain: bool = False
     """Whether the ranks get torchrun's variables only, and none of coxless."""
     replica_size: int | None = None
@@ -405,7 +405,7 @@ class Ranks:
 
     def _help(self, fault: Fault, rank: _Rank, done: Path) -> None:
         """Do what the rank cannot bring about by itself. It waits until the file is there."""
-        print(f"[coxless] {fault} strikes rank {rank.rank}")
+        self._launch.say(f"[coxless] {fault} strikes rank {rank.rank}")
         if fault.kind == "lose_store_at":
             self._store.kill()
             done.touch()
