@@ -12,7 +12,7 @@ _OF_PROTOCOLS = {
     "S7": "model-state",
     "S8": "commit",
     "S9": "last-holder",
-    "L1": "no-lost-arrival",
+    "L1": "progress",
     "L2": "admission",
     "L3": "clean-up",
     "L4": "cut-link",
