@@ -2,8 +2,12 @@
 
 from coxless_model.narration.step import Step, around_hub
 from coxless_model.pictures.scene import Broken, Scene
+from coxless_model.pictures.svg import width
 from coxless_model.runs.code_trace import CALLS, CodeTrace, Event
 from coxless_model.runs.files import printable
+
+LONGEST_LINE = 320
+"""The width (px) from which a call is wrapped."""
 
 
 def code_scene(trace: CodeTrace) -> Scene:
@@ -16,7 +20,8 @@ def code_scene(trace: CodeTrace) -> Scene:
         printable(f"{trace.code.rpartition('/')[2]} violates '{name}'"),
         f"{wrong[:1].upper()}{wrong[1:]}. {trace.story()}",
     )
-    return Scene(title, story, "", lanes, store, steps, broken, None)
+    room = min(round(max((width(each.said) for each in steps if not each.ends), default=0)), LONGEST_LINE)
+    return Scene(title, story, "", lanes, store, steps, broken, None, room=room)
 
 
 def _step(lane: int, event: Event, remark: str) -> Step:

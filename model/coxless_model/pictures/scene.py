@@ -53,6 +53,8 @@ class Scene(NamedTuple):
     """Which guard a mutant lacks."""
     cause: Cause | None = None
     folds: tuple[Fold, ...] = ()
+    room: int = 0
+    """The width (px) that the text of a step should get on one line, if the lanes can be that far apart."""
 
     def fold_of(self, number: int) -> Fold | None:
         return fold_of(number, self.folds)

@@ -164,7 +164,7 @@ def _name_width(name: str) -> float:
 class _Frame:
     def __init__(self, scene: Scene) -> None:
         self.scene = scene
-        gap = GAP * ROOMY // max(ROOMY, len(scene.lanes) - 1)
+        self.gap = gap = min(max(GAP, scene.room + 32), GAP * ROOMY // max(1, len(scene.lanes) - 1))
         self.crowded = gap < GAP
         self.x = [EDGE + gap * number for number in range(len(scene.lanes))]
         self.width = self.x[-1] + EDGE
@@ -180,7 +180,7 @@ class _Frame:
         """The texts of the operation above its arrow, and those of the reply below."""
         x, sign = self.x[step.lane], self.inwards(step.lane)
         half = _half(number)
-        middle, room, anchor, over = x + sign * (GAP + half) / 2, GAP - half - 14, "middle", ""
+        middle, room, anchor, over = x + sign * (self.gap + half) / 2, self.gap - half - 14, "middle", ""
         if self.crowded:
             middle, room, anchor, over = x + sign * (half + 8), 2 * GAP, "start" if sign > 0 else "end", " over"
         parts: list[str] = []
