@@ -92,9 +92,8 @@ class CodeTrace(NamedTuple):
             alike[call if each.kind in (*CALLS, "busy") else (index,)].append(index)
         remarks: dict[int, str] = {}
         for same in alike.values():
-            remarks |= (
-                dict.fromkeys(same, "") if len(same) <= 3 else {same[0]: "", same[-1]: f"call {len(same)} of these"}
-            )
+            folded = {same[0]: "", same[-1]: f"{len(same) - 2} earlier repeats of this call are not shown"}
+            remarks |= dict.fromkeys(same, "") if len(same) <= 3 else folded
         quiet = takewhile(lambda index: self.events[index].kind not in FAULTS, range(len(self.events)))
         entries = [index for index in quiet if self.events[index].kind == "enters"]
         first = entries[-2 * self.ranks - 1] if len(entries) > 2 * self.ranks else 0

@@ -47,7 +47,7 @@ def gives_up_after_five_seconds(store, rank, size):
 
 
 def counts_its_sleeps(store, rank, size):
-    """Its timeout is a number of rounds, which a quick run stretches."""
+    """It polls for longer than the first patience of a search."""
     for number in range(100):
         store.set(f"{number}/{rank}", "1")
         for _ in range(1500 if number == 1 else 0):
@@ -58,13 +58,27 @@ def counts_its_sleeps(store, rank, size):
 
 
 def polls_in_its_step(store, rank, size):
-    """Its step takes 0.7 s, and a quick run stretches that beyond the timeout."""
+    """Its step takes 0.7 s, well within the timeout."""
     for number in range(4):
         meet(store, number, rank, size, timedelta(seconds=2))
         yield number
         for _ in range(60 * rank):
             store.check(["stop"])
             sleep(0.01)
+
+
+def times_its_sleeps(store, rank, size):
+    """Rank 1 polls while rank 0 works for 30 s."""
+    for number in range(3):
+        meet(store, number, rank, size)
+        if rank == 0:
+            sleep(30)
+            store.set(f"done {number}", "1")
+        while not store.check([f"done {number}"]):
+            before = time.monotonic()
+            sleep(0.5)
+            assert abs(time.monotonic() - before - 0.5) < 1e-5
+        yield number
 
 
 def catches_everything(store, rank, size):
@@ -159,6 +173,28 @@ def drops_the_slow(store, rank, size):
             yield number, [rank]
         else:
             yield number, range(size)
+
+
+def takes_over_after_200_polls(store, rank, size):
+    """The follower's `add` races with that of a leader that is ten seconds late."""
+    number = 0
+    while True:
+        meet(store, number, rank, size)
+        if rank == 0 and store.add("number", 0) == number:
+            store.add("number", 1)
+        polls = 0
+        while store.add("number", 0) == number:
+            if (polls := polls + 1) > 200:
+                store.add("number", 1)
+            sleep(0.05)
+        number = store.add("number", 0)
+        yield number
+
+
+def polls_for_ever(store, rank, size):
+    while not store.check(["never"]):
+        sleep(0.01)
+    yield 1
 
 
 def starts_from_zero(store, rank, size):

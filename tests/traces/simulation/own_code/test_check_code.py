@@ -14,10 +14,13 @@ from pathlib import Path
 import pytest
 from torch.distributed import PrefixStore, TCPStore
 
+from coxless_model.runs.code_trace import Fault
 from coxless_traces import CodeFailure, UncheckableCodeError, check_code
 from coxless_traces.simulation.own_code import search
+from coxless_traces.simulation.own_code.program import Program
 from coxless_traces.simulation.own_code.properties import AGREEMENT, FORWARD, NO_ERROR, NO_SKIP, PROGRESS
 from coxless_traces.simulation.own_code.replay import first_difference
+from coxless_traces.simulation.own_code.run import Job
 from tests.traces.simulation.own_code import programs
 
 EXAMPLES = Path(__file__).parents[4] / "examples" / "own_code"
@@ -60,8 +63,9 @@ def test_a_flaw_is_found_and_shrunk_to_the_faults_that_it_takes(code, bounds, br
 @pytest.mark.parametrize(
     ("code", "bounds"),
     [
-        (programs.restartable, {**RESTART, "max_examples": 30}),
+        (programs.restartable, {**RESTART, "max_examples": 20}),
         (programs.polls_in_its_step, {"max_examples": 2}),
+        (programs.times_its_sleeps, {"max_delay": 0, "max_examples": 1}),
         (programs.uses_the_standard_library, {"max_examples": 5}),
         (f"{EXAMPLES}/with_coxless.py:train", {**RESTART, "max_examples": 15}),
         pytest.param(programs.counts_its_sleeps, {"max_examples": 2}, marks=pytest.mark.long),
@@ -75,6 +79,31 @@ def test_a_timeout_fails_only_beyond_its_bound_and_the_failure_names_the_delay()
     check_code(programs.drops_the_slow, max_delay=4.9, max_examples=30)
     with pytest.raises(CodeFailure, match=r"It takes delays of 5\.\d+ s in all"):
         check_code(programs.drops_the_slow, max_examples=30)
+
+
+def test_a_timeout_that_counts_polls_expires_after_the_sum_of_its_sleeps():
+    trace = failure(programs.takes_over_after_200_polls, iterations=1, max_examples=200)
+    [delay] = trace.faults
+    assert 200 * 50 < delay.milliseconds < 11_000
+    assert any(re.search(r"\(2\d\d earlier repeats of this call are not shown\)", line) for line in trace.lines())
+
+
+def test_a_delay_that_is_cut_short_is_the_run_of_a_shorter_delay():
+    runner = search.Runner(Job(Program(programs.restartable), ranks=2, restarts=0, iterations=3))
+    with runner.installed():
+        cut = runner.run([Fault(0, 1, "delay", 60_000)], budget=300)
+        assert cut.struck == [Fault(0, 1, "delay", 500)] and runner.run(cut.struck).events == cut.events
+
+
+def test_a_search_says_that_it_has_cut_delays_short(monkeypatch):
+    monkeypatch.setattr(search, "BUDGET", 100)
+    assert "a delay or a downtime was cut short" in check_code(programs.restartable, **RESTART, max_examples=15)
+
+
+def test_a_rank_that_polls_for_ever_is_stuck_and_the_failure_says_where_the_run_was_cut(monkeypatch):
+    monkeypatch.setattr(search, "THOROUGH", 2_000)
+    with pytest.raises(CodeFailure, match=r"enters no iteration in 11 s\. The run is cut short there"):
+        check_code(programs.polls_for_ever)
 
 
 def test_a_rank_that_gives_up_on_a_long_delay_is_no_failure_but_is_reported():

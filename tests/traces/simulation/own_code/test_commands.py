@@ -50,7 +50,8 @@ def test_a_failure_is_printed_with_its_lines_and_drawn_by_the_printed_command(fo
     assert coxless(found.output.partition("To draw:")[2].splitlines()[0].replace("coxless", "")).exit_code == 0
     assert coxless(f"picture {TRACE} -o failure.svg").exit_code == 0
     drawn = " ".join(" ".join(ElementTree.parse("failure.svg").getroot().itertext()).split())
-    assert "beside.py:3: set(" in drawn and "iteration 7 a second time" in drawn
+    assert ">beside.py:3: set('1/0', 'here')<" in Path("failure.svg").read_text()  # on one line
+    assert "iteration 7 a second time" in drawn
     assert not Path("has run").exists()
 
 
@@ -76,6 +77,7 @@ def test_a_replay_compares_each_reply_and_runs_only_the_code_that_it_is_given(fo
         ("hypothesis --code absent.py:train", "absent.py cannot be loaded"),
         ("hypothesis naive --code mine.py:train", "naive does not apply to your own code"),
         ("hypothesis --code mine.py:train --hangs 1", "--hangs does not apply to your own code"),
+        ("hypothesis --code mine.py:train --crashes 0 --restarts 1", "only a crashed rank restarts"),
         ("hypothesis --max-delay 1", "--max-delay is for --code"),
         ("replay two_winners --code mine.py:train", "--code is for a trace of"),
         ("picture damaged.json -o x.svg", "damaged.json is a damaged trace"),

@@ -5,9 +5,8 @@ import os
 import random
 import sys
 import threading
-from collections import defaultdict
+from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
 from types import ModuleType
 from typing import NoReturn
 
@@ -19,20 +18,8 @@ from coxless_traces.simulation.machine.scheduler import SWITCH, Process, Schedul
 
 CALL = 0.001
 """How long (s) a store call takes."""
-BUSY = 10
-"""A loop that makes this many store calls without a sleep or a write counts as busy-waiting."""
 _undying: list[object] = []
 """Keeps alive the threads that swallow every exception: garbage collection would resume them after the run."""
-
-
-@dataclass
-class Polling:
-    """Counters that detect a polling loop. They restart when the thread changes the store or enters an iteration."""
-
-    since: float
-    rounds: int = 0
-    calls: int = 0
-    version: int = -1
 
 
 class Own:
@@ -46,23 +33,19 @@ class Own:
 
 
 class Computer(Scheduler):
-    """A deterministic scheduler for the processes and threads of one run.
+    """A deterministic scheduler for the processes and threads of one run."""
 
-    After `exact_rounds` rounds of a polling loop that sees no change, it skips most further rounds.
-    """
-
-    def __init__(self, seed: int, exact_rounds: int, guarded: Callable[[Callable[[], object]], None]) -> None:
-        super().__init__(seed)
+    def __init__(self, guarded: Callable[[Callable[[], object]], None]) -> None:
+        super().__init__(seed=0)
         self.real_thread = threading.get_ident()
         self.threads: dict[Task, threading.Thread] = {}
         self.own: dict[Process, Own] = {}
-        self.polling: dict[Task | None, Polling] = defaultdict(lambda: Polling(self.now))
+        self.sleeps: Counter[Task | None] = Counter()
+        """How often each thread has slept since it last changed the store or entered an iteration."""
         self.has_measured_time = False
         """Whether the user's code has read a clock or hit a timeout, and so may have noticed a slow rank."""
-        self.has_dozed, self.longest_sleep = False, 0.0
-        self._exact_rounds, self._guarded = exact_rounds, guarded
-        self._version = self._clock_reads = self._kills = 0
-        self._dozing: list[Task] = []
+        self.longest_sleep, self._guarded = 0.0, guarded
+        self._clock_reads = self._kills = 0
         self._loaded: Process | None = None
         self.real_environment = dict(os.environ)
         self._real = os.environ, get_bit_generator(), torch.get_rng_state()
@@ -81,7 +64,6 @@ class Computer(Scheduler):
         self._clock_reads += 1
         if self._clock_reads > 100:
             self.block(CALL)
-            self._doze(spins=True)
             self._clock_reads = 95
         self.now += 1e-6
         return self.now
@@ -90,43 +72,9 @@ class Computer(Scheduler):
         if seconds < 0:
             raise ValueError("sleep length must be non-negative")
         self.longest_sleep = max(self.longest_sleep, seconds)
-        self.block(0.0) if self.over else super().sleep(max(seconds, CALL / 10))
-        self.has_measured_time |= self.polling[self.current].rounds > 1  # it may count its sleeps
-        self._doze()
-
-    def called(self, *, changed: bool) -> None:
-        """Record a store call of the current thread, to detect polling loops.
-
-        changed: whether the call modified the store. If so, the threads that sleep in a polling loop wake up.
-        """
-        if changed:
-            self._version += 1
-            self.polling.pop(self.current, None)
-            while self._dozing:
-                self.wake(self._dozing.pop())
-        else:
-            self.polling[self.current].calls += 1
-
-    def travel(self) -> None:
-        """Block the current thread for the latency of one store call."""
-        if self.polling[self.current].calls >= BUSY:
-            self._doze()
-        self.block(CALL)
-
-    def _doze(self, *, spins: bool = False) -> None:
-        """Count one round of a polling loop, and fast-forward a loop that keeps seeing no change.
-
-        The thread then sleeps until the store changes, or for a tenth of its polling time so far (1 s at most).
-        """
-        task, polling = self.current, self.polling[self.current]
-        polls = polling.calls or spins  # mere sleeps may be a training step
-        polling.rounds, polling.calls = polling.rounds + 1, 0
-        if task and polls and polling.rounds > self._exact_rounds and polling.version == self._version:
-            self.has_dozed = True
-            self._dozing.append(task)
-            if not self.block(min((self.now - polling.since) / 10, 1.0)) and task in self._dozing:
-                self._dozing.remove(task)
-        polling.version = self._version
+        self.block(0.0) if self.over else super().sleep(seconds or CALL / 10)  # a loop on sleep(0) must let time pass
+        self.sleeps[self.current] += 1
+        self.has_measured_time |= self.sleeps[self.current] > 2  # it may count its sleeps
 
     def block(self, seconds: float | None = None) -> bool:
         self._kills += self.over

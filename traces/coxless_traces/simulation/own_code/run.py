@@ -2,6 +2,7 @@
 
 import contextlib
 import gc
+import math
 import sys
 import traceback
 from collections import Counter
@@ -27,19 +28,10 @@ AFTERWARDS = 2
 """The number of iterations that each rank has to enter after the last fault."""
 LEAD = 5
 """A delay or a downtime ends early once another rank has entered this many iterations during it."""
+TICK = 250
+"""The simulated time (ms) between two checks of a run's limits."""
 MISTAKES = (AssertionError, ArithmeticError, AttributeError, LookupError, NameError, TypeError, ValueError)
 """The exception types that always count as bugs, never as giving up on purpose after a fault."""
-
-
-class Patience(NamedTuple):
-    """The limits on how long a run simulates polling loops."""
-
-    exact_rounds: int
-    turns: int
-    """A rank hangs if it enters no iteration in this many thread switches, times the number of ranks."""
-
-
-QUICK, THOROUGH = Patience(10, 1_000), Patience(4_000, 20_000)
 
 
 class Job(NamedTuple):
@@ -70,17 +62,24 @@ class Rank:
 
 
 class Run:
-    """One simulated run of the user's code under given faults. The same faults give the same events."""
+    """One simulated run of the user's code under given faults. The same faults give the same events.
 
-    def __init__(self, job: Job, faults: Sequence[Fault], patience: Patience) -> None:
-        self.job, self._patience = job, patience
-        self.computer, self.server = Computer(0, patience.exact_rounds, self._guarded), Server()
+    Every round of a polling loop is simulated. Two limits, both in thread switches, bound what that costs.
+
+    Args:
+        patience: A rank hangs if it enters no iteration in so many switches for each rank of the job.
+        budget: A delay or a downtime ends early after so many switches. `struck` then has its shorter length.
+    """
+
+    def __init__(self, job: Job, faults: Sequence[Fault], patience: int, budget: float = math.inf) -> None:
+        self.job, self._patience, self._budget = job, patience, budget
+        self.computer, self.server = Computer(self._guarded), Server()
         self.events: list[Event] = []
         self.entries: list[Entry] = []
         self.struck: list[Fault] = []
         self.woken: list[tuple[Task, str, str, Sequence[Any]]] = []
         self.violation: Violation | None = None
-        self.hangs = self._ended = self._returned = False
+        self.out_of_patience = self.over_budget = self._ended = self._returned = False
         self.gave_up = ""
         """The first error with which a rank gave up after a fault. It is no violation."""
         self.ranks = [Rank(number, goal=job.iterations + (1 if faults else 20)) for number in range(job.ranks)]
@@ -102,7 +101,7 @@ class Run:
             for rank in self.ranks:
                 self._start(rank)
             while not self._ended and (self._pending or self._awaited()):
-                computer.run(computer.now + 0.25)
+                computer.run(computer.now + TICK / 1000)
                 self._check_progress()
         finally:
             computer.close()
@@ -196,7 +195,7 @@ class Run:
 
     def before_call(self, name: str, arguments: Sequence[Any]) -> str:
         """Let other threads run before a store call, inject any fault that is due, and return the caller's line."""
-        self.computer.travel()
+        self.computer.block(CALL)
         rank, where = self._rank_of[self.computer.running()], self._where(traceback.walk_stack(sys._getframe()))
         call = where, name, str(arguments[:1])
         rank.repeats[call] += 1
@@ -218,13 +217,13 @@ class Run:
         self, kind: str, name: str, where: str, arguments: Sequence[Any], reply: object = None, *, changed: bool = False
     ) -> None:
         self._note(self._rank_of[self.computer.running()], kind, name, where, arguments, reply)
-        self.computer.called(changed=changed)
         woken, self.woken = self.woken, []
         for task, *call in woken:
             if task.process.code is None:
                 self._note(self._rank_of[task.process], "wakes", *call)  # type: ignore[arg-type]
                 self.computer.wake(task)
         if changed:
+            self.computer.sleeps.pop(self.computer.current, None)
             self._check_own()
 
     def _enter(self, rank: Rank, value: object, frame: Any) -> None:
@@ -250,7 +249,7 @@ class Run:
         rank.entered, rank.entered_anew = rank.entered + 1, rank.entered_anew + 1
         rank.since = self.computer.now, self.computer.turns
         rank.repeats.clear()
-        self.computer.polling.pop(self.computer.current, None)
+        self.computer.sleeps.pop(self.computer.current, None)
         for end, meanwhile in list(self._pending.items()):
             meanwhile[rank.number] += 1
             if meanwhile[rank.number] >= LEAD:
@@ -274,6 +273,7 @@ class Run:
     def _strike(self, rank: Rank, fault: Fault, where: str, name: str) -> None:
         computer, process, task, began = self.computer, rank.process, self.computer.current, self.computer.now
         index, seconds, crashes = len(self.events), fault.milliseconds / 1000, fault.kind == "crash"
+        number, turns = len(self.struck), computer.turns
         self.struck.append(fault)
 
         def end() -> None:
@@ -290,6 +290,16 @@ class Run:
                 computer.wake(task)  # type: ignore[arg-type]
             self._calms()
 
+        def tick(passed: int) -> None:
+            if passed == fault.milliseconds or end not in self._pending:
+                end()
+            elif computer.turns - turns > self._budget:
+                self.over_budget, self.struck[number] = True, fault._replace(milliseconds=passed)
+                end()
+            else:
+                then = min(passed + TICK, fault.milliseconds)
+                computer.call_at(began + then / 1000, partial(tick, then))
+
         def held(seconds: float) -> str:
             return f"is {'paused, with all threads,' if fault.kind == 'pause' else 'delayed'} for {seconds:.3f} s"
 
@@ -298,7 +308,8 @@ class Run:
         self._note(rank, fault.kind, crash if crashes else held(seconds), where)
         if not for_good:
             self._pending[end], self._lost = Counter(), self._lost + seconds
-            computer.call_at(began + seconds, end)
+            first = min(TICK, fault.milliseconds)
+            computer.call_at(began + first / 1000, partial(tick, first))
         if crashes:
             rank.crashed = True
             self._calms()
@@ -332,7 +343,8 @@ class Run:
         computer = self.computer
         for rank in [] if self._pending or self._ended else self._awaited():
             waited, turns = computer.now - rank.since[0], computer.turns - rank.since[1]
-            if waited > STANDS_STILL + 10 * computer.longest_sleep or turns > self._patience.turns * self.job.ranks:
+            cut = turns > self._patience * self.job.ranks and waited > min(2 * computer.longest_sleep, STANDS_STILL)
+            if cut or waited > STANDS_STILL + 10 * computer.longest_sleep:
                 self._ended = True
                 if not self.gave_up and not self._is_late(rank):
                     main = rank.process.tasks[0].greenlet
@@ -340,5 +352,6 @@ class Run:
                     at = self.job.program.where(traceback.walk_stack(main.gr_frame), computer.own[rank.process].modules)
                     after = " after the last fault" if self.struck else ""
                     wrong = f"rank {rank.number} is stuck at {at}: it enters no iteration in {waited:.0f} s{after}"
-                    self.hangs, self.violation = True, Violation(properties.PROGRESS, wrong)
+                    wrong += ". The run is cut short there, so a longer timeout could still end this wait" * cut
+                    self.out_of_patience, self.violation = cut, Violation(properties.PROGRESS, wrong)
                     return

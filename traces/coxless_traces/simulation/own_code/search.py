@@ -24,13 +24,17 @@ from coxless_traces.simulation.machine.scheduler import Killed
 from coxless_traces.simulation.own_code.interception import intercepted
 from coxless_traces.simulation.own_code.program import Program, Train, UncheckableCodeError
 from coxless_traces.simulation.own_code.properties import Property
-from coxless_traces.simulation.own_code.run import NOTICEABLE, QUICK, THOROUGH, Job, Patience, Run
+from coxless_traces.simulation.own_code.run import NOTICEABLE, Job, Run
 from coxless_traces.simulation.own_code.store import prefixes_in_python
 
 SPINS = 3.0
 """The CPU time (s) without a store call or a sleep after which the code counts as an endless loop."""
 DOWN = 60_000
 """The longest time (ms) until a restart."""
+QUICK, THOROUGH = 1_000, 50_000
+"""The `patience` of a `Run`: at first, and to confirm that a rank hangs."""
+BUDGET, UNLIMITED = 2_000, 20
+"""The `budget` of a `Run` in the search, and after how many runs one has none."""
 
 
 class CodeFailure(AssertionError):
@@ -100,15 +104,15 @@ class Runner:
         if run and self._seen and before == self._seen:
             run.refuse(f"has computed for {SPINS:g} s without a store call or a sleep. Put a sleep into this loop")
 
-    def run(self, faults: Sequence[Fault], patience: Patience | None = None) -> Run:
-        self._latest = Run(self.job, faults, patience or self.patience)
+    def run(self, faults: Sequence[Fault], patience: int = 0, budget: float = math.inf) -> Run:
+        self._latest = Run(self.job, faults, patience or self.patience, budget)
         with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
             return self._latest.go()
 
     def confirmed(self, run: Run) -> Run:
         """Repeat a run to check that it is deterministic, and return the run to report.
 
-        A violation that may come from skipped polling rounds is checked again with the `THOROUGH` limits.
+        A rank that seems to hang gets the `THOROUGH` patience first.
         """
         again = self.run(run.struck)
         if again.events != run.events:
@@ -120,13 +124,12 @@ class Runner:
                 f"{where}: the code is not deterministic. With the same schedule it did {first}, and then {then}. "
                 "Let it depend on no file, address of an object, or state that outlasts a run"
             )
-        if run.violation and (run.hangs or run.computer.has_dozed) and self.patience is QUICK:
+        if run.violation and run.out_of_patience and self.patience < THOROUGH:
             exact = self.run(run.struck, THOROUGH)
             if exact.violation is None or exact.violation.broken != run.violation.broken:
-                self.patience = THOROUGH
+                self.patience = min(exact.computer.turns, THOROUGH)
                 return exact
-            if run.hangs:
-                run.violation = exact.violation
+            run.violation = exact.violation
         return run
 
     def shrunk(self, run: Run, until: float) -> Run:
@@ -230,6 +233,10 @@ def check_code(
     for name, value in (counts | {"crashes": crashes, "restarts": restarts}).items():
         if type(value) is not int or value < (name in counts):
             raise ValueError(f"{name} is {value!r:.60}: give an integer of at least {int(name in counts)}")
+    if restarts > crashes:
+        raise ValueError(
+            f"restarts is {restarts} and crashes {crashes}: only a crashed rank restarts, so raise crashes"
+        )
     if ranks > 16 or not 0 <= max_delay <= 3600:
         raise ValueError(f"ranks is {ranks} and max_delay {max_delay}: give at most 16 ranks, and 0 to 3600 seconds")
     runner = Runner(Job(Program(train), ranks, restarts, iterations, tuple(properties)))
@@ -252,14 +259,15 @@ def _search(runner: Runner, crashes: int, longest: int, most: int, seconds: floa
         lacks = "makes no call of the store that it is given" if first.entries else "yields no iteration"
         raise UncheckableCodeError(f"{runner.job.program.name} {lacks}, so there is nothing to check")
     failing: list[Run] = []
-    gave_up = [first.gave_up]  # for each run
+    gave_up, shortened = [first.gave_up], [False]  # for each run
 
     def example(faults: list[Fault]) -> None:
         if len(gave_up) >= most * share or time.monotonic() - began > seconds * share:
             raise _Over
-        run = runner.run(faults)
+        run = runner.run(faults, budget=BUDGET if len(gave_up) % UNLIMITED else math.inf)
         gave_up.append(run.gave_up)
-        if run.hangs:
+        shortened.append(run.over_budget)
+        if run.out_of_patience:
             run = runner.confirmed(run)  # to shrink a long wait that ends well would take minutes
         if run.violation:
             small = runner.confirmed(runner.shrunk(run, time.monotonic() + seconds))
@@ -285,6 +293,11 @@ def _search(runner: Runner, crashes: int, longest: int, most: int, seconds: floa
         if failing:
             return failing[0]
     verdict = f"None of {len(gave_up)} runs failed, which is no proof."
+    if any(shortened):
+        verdict += (
+            f"\nIn {sum(shortened)} of them the code polled so often that a delay or a downtime was cut short. "
+            "Those say nothing about longer ones."
+        )
     if errors := [each for each in gave_up if each]:
         verdict += f"\nIn {len(errors)} of them a long delay or a crash made a rank give up, as with {errors[0]}."
     return verdict
