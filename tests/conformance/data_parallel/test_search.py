@@ -135,7 +135,9 @@ def test_the_intact_machine_exits_0():
 
 
 def test_the_faults_that_happen_by_default_are_named():
-    faults = "faults: at most 1 crash, 2 restarts, 1 suspicion, 1 failed vote, 1 in all besides restarts; no other kind"
+    faults = (
+        "at most 1 crash, 2 restarts, 1 wrong suspicion, 1 failed training step, 1 in all besides restarts; no other"
+    )
     assert faults in check("training", "--max-states", "1").stdout
 
 

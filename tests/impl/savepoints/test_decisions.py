@@ -119,10 +119,11 @@ def test_replicas_copy_equal_shares():
     assert [sum(survey[name][1] for name in survey if owners[name] == rank) for rank in range(3)] == [1200] * 3
 
 
-def test_a_late_rank_leaves_nothing_to_ranks_that_have_not_waited_for_it():
+def test_a_late_rank_shares_with_the_others_except_in_the_final_savepoint():
     survey = dict.fromkeys("abc", ("equal", 100, False))
     early = sharing.planned(sharing.Plan(0, ({},) * 3), dict.fromkeys((1, 2), survey))
-    late = sharing.planned(early, dict.fromkeys(range(3), survey))
+    assert sharing.planned(early, dict.fromkeys(range(3), survey)).owners == ({"a": 2, "b": 1, "c": 0},) * 3
+    late = sharing.planned(early, dict.fromkeys(range(3), survey), final=True)
     assert late.owners == (dict.fromkeys("abc", PRIVATE), *early.owners[1:])
 
 

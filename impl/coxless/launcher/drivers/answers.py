@@ -173,7 +173,7 @@ class Answers:
         while survey.tensors and time.monotonic() < began + PATIENCE and not self.wait(start, all_have_told, 0.01):
             pass  # the page wakes nobody
         if survey.tensors:
-            self._owners = sharing.planned(self._owners, surveys)
+            self._owners = sharing.planned(self._owners, surveys, final=self._driver.state.rounds.facts.final)
         return calls.Surveyed(self._owners_of(rank), time.monotonic() - began)
 
     def _reserve(self, rank: int, call: calls.Reserve) -> Reply:

@@ -17,15 +17,18 @@ class Plan(NamedTuple):
     owners: tuple[Mapping[str, int], ...]
 
 
-def planned(plan: Plan, surveys: Mapping[int, Survey]) -> Plan:
+def planned(plan: Plan, surveys: Mapping[int, Survey], *, final: bool = False) -> Plan:
     """Spread the tensors that are equal at one boundary over the ranks that have them, the largest first.
 
     The frozen ones are spread by themselves, so each launch and each machine makes the same bases of them.
+
+    A rank that has not waited for a late one may have written its slot already, so new owners can cost this savepoint.
+    That is better than a second copy in all later ones. If it is the `final` one, the late rank copies for itself.
     """
     holders: dict[tuple[int, str, str, bool], list[int]] = defaultdict(list)
     for rank, survey in sorted(surveys.items()):
         for name, (digest, size, frozen) in survey.items():
-            if name not in plan.owners[rank]:  # else it has not waited for a late rank, and may have written already
+            if not (final and name in plan.owners[rank]):
                 holders[size, name, digest, frozen].append(rank)
     owners, loads = [dict(each) for each in plan.owners], (Counter[int](), Counter[int]())
     for (size, name, _, frozen), ranks in sorted(holders.items(), reverse=True):

@@ -275,7 +275,7 @@ def test_the_end_of_a_launcher_names_the_steps_that_are_not_saved(driver, keeper
         "its part of step 500. If another has not, a job goes on from step 400" in warning(n) for n in (401, 500)
     )
     assert "that of step 400: a job that goes on repeats" in warning(501)
-    assert "without resuming" in warning(0, finished=True) and "400: only a state.range()" in warning(
+    assert "without resuming" in warning(0, finished=True) and "400: no checkpoint has the last weights" in warning(
         501, finished=True
     )
     driver.history.failed(501, "why")
