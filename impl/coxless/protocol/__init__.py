@@ -1,4 +1,9 @@
-"""The protocol as generators, one for each phase. They yield one store operation at a time and receive its reply.
+"""The protocol by which ranks agree on each iteration and its members, as one generator for each phase.
+
+A generator yields one store operation at a time and receives its reply. The *register* is the store key that holds the
+latest decision, a `Record`. An *incarnation* is one process of a rank. An *epoch* is a run of iterations with one
+membership list. A rank *signs* by appending its name and vote to the barrier's `arrived` key. *Attention* is a bit in
+the register that forces the slow path, which reads those signatures. *Founding* decides the first iteration.
 
 There is no socket, thread, clock or randomness here. A driver runs the generators on a real store. The replay harness
 runs the same ones in any order that a trace asks for, and a crash is dropping the generator.
@@ -40,12 +45,12 @@ PHASES: dict[Phase, Callable[[RankState], Steps[Phase]]] = {
 
 
 def enter(state: RankState) -> Steps[Decision]:
-    """Go from nothing to the first iteration that this rank takes part in."""
+    """Return the steps that take a new process to the first iteration that it takes part in."""
     return _run(state, Phase.TAKE_INCARNATION)
 
 
 def advance(state: RankState, flag: Flag) -> Steps[Decision]:
-    """Go from the iteration that this rank takes part in to the next one, with its vote on the present iteration.
+    """Return the steps that vote `flag` on the present iteration and reach this rank's next one.
 
     Usually that is the following iteration. A rank that was left out comes back at a later one, as a joiner.
     """
@@ -54,7 +59,7 @@ def advance(state: RankState, flag: Flag) -> Steps[Decision]:
 
 
 def recover(state: RankState) -> Steps[Decision]:
-    """Do what `enter` and `advance` do after a ConnectionBroken.
+    """Return the steps that resume an interrupted `enter` or `advance`, as after a ConnectionBroken.
 
     This is for a driver whose generator was itself interrupted: its state is between two steps, and its last operation
     may have taken effect.

@@ -1,4 +1,4 @@
-"""The barrier of iteration k: arriving, the fast path's proposal, the way into the slow path (steps 7 to 13)."""
+"""The barrier that ends iteration k: arrival, the fast path's proposal, and entry to the slow path (steps 7 to 13)."""
 
 from coxless.protocol import keys
 from coxless.protocol.joining import parse_register, raise_attention
@@ -8,10 +8,10 @@ from coxless.protocol.values import Record, Signature, parse_record
 
 
 def arrive(state: RankState) -> Steps[Phase]:
-    """Be counted at the barrier.
+    """Arrive at the iteration's barrier and wait for the other members, for at most the patience.
 
-    A rank that has something to say signs and raises attention before it is counted. So a member that closes the fast
-    way either sees attention, or loses its compare_set and reads `arrived` before it proposes again.
+    A rank whose step failed signs and raises attention before it is counted. So a member on the fast path either sees
+    attention, or loses its compare_set and reads `arrived` before it proposes again.
     """
     k = state.record.iteration
     if state.flag != "o":
@@ -27,7 +27,10 @@ def arrive(state: RankState) -> Steps[Phase]:
 
 
 def propose_same_epoch(state: RankState) -> Steps[Phase]:
-    """Compete with every other member: one compare_set decides, and its reply tells the others who won."""
+    """Propose the next iteration with unchanged members (the fast path).
+
+    All members race: one compare_set on the register wins, and the replies tell the others who won.
+    """
     current = state.record
     if current.attention:
         return Phase.CLOSE
@@ -48,15 +51,18 @@ def propose_same_epoch(state: RankState) -> Steps[Phase]:
 
 
 def await_full(state: RankState) -> Steps[Phase]:
-    """Wait to be woken by whoever decides, but not longer than the patience. Joiners wait here, too."""
+    """Wait, for at most the patience, for the key that says that the next iteration is decided.
+
+    The winner of the decision sets that key. Joiners wait here, too.
+    """
     woken = yield from wait("await_full", keys.full(state.record.iteration))
     return Phase.READ_REGISTER if woken else Phase.SIGN
 
 
 def sign(state: RankState) -> Steps[Phase]:
-    """Enter the slow path, because someone is missing.
+    """Append this rank's name and vote to the barrier's `arrived` key, unless it has done so already.
 
-    The count did not say who has arrived. The signature does.
+    This begins the slow path when a member is missing: the barrier's count does not say who has arrived.
     """
     if not state.signed:
         state.signed = True
@@ -65,9 +71,9 @@ def sign(state: RankState) -> Steps[Phase]:
 
 
 def read_register(state: RankState) -> Steps[Phase]:
-    """Read the register before `arrived`.
+    """Read the register to find out whether another rank has decided the next iteration meanwhile.
 
-    If somebody signs and raises attention after this read, our proposal fails.
+    This comes before reading `arrived`, so our proposal fails if a rank signs and raises attention after this read.
     """
     text = yield from read("read_register", keys.REGISTER)
     if text is None:

@@ -1,4 +1,4 @@
-"""Closing the barrier of k with a new membership list (steps 14 to 18)."""
+"""The slow path: closes the barrier of iteration k by proposing k+1 with a new membership list (steps 14 to 18)."""
 
 from coxless.protocol import keys
 from coxless.protocol.joining import parse_register, renew, superseded
@@ -10,7 +10,7 @@ _WORST = "ofj"  # of a member that signed twice (after a reconnection) the worse
 
 
 def close(state: RankState) -> Steps[Phase]:
-    """Read who has arrived. If they are enough, propose the next iteration with them (steps 14 to 18)."""
+    """Read who has arrived and, if they are enough, propose the next iteration with them (steps 14 to 18)."""
     current, k = state.record, state.record.iteration
     text = yield from read("read_arrived", keys.arrived(k))
     signatures = state.signatures_in(text or "")
@@ -51,7 +51,7 @@ def close(state: RankState) -> Steps[Phase]:
 
 
 def signers_of(signatures: tuple[Signature, ...]) -> dict[int, list[Member]]:
-    """For each rank the members that have signed."""
+    """Group the members that have signed by their rank."""
     signers: dict[int, list[Member]] = {}
     for member, _ in signatures:
         signers.setdefault(member.rank, []).append(member)
@@ -59,12 +59,12 @@ def signers_of(signatures: tuple[Signature, ...]) -> dict[int, list[Member]]:
 
 
 def members_of(signatures: tuple[Signature, ...]) -> tuple[Member, ...]:
-    """Who has signed, in that order."""
+    """Return the members that made these signatures, in the same order."""
     return tuple(member for member, _ in signatures)
 
 
 def list_of(candidates: tuple[Signature, ...]) -> tuple[Listed, ...]:
-    """The membership list of these candidates."""
+    """Build a membership list from the candidates. Each holds the model state unless its flag is "j"."""
     return tuple(Listed(member, flag != "j") for member, flag in candidates)
 
 
@@ -76,7 +76,7 @@ def absent_of(members: tuple[Listed, ...], candidates: tuple[Signature, ...]) ->
 
 
 def candidates_of(signatures: tuple[Signature, ...], counted: tuple[Listed, ...]) -> tuple[Signature, ...]:
-    """Who may take part in the next iteration, by rank (property S6).
+    """Return the candidates for the next iteration with their flags, sorted by rank (property S6).
 
     Args:
         signatures: Who has signed at this barrier.
@@ -99,7 +99,7 @@ def candidates_of(signatures: tuple[Signature, ...], counted: tuple[Listed, ...]
 
 
 def committed_by(members: tuple[Listed, ...], candidates: tuple[Signature, ...]) -> bool:
-    """Whether the update of k counts: some member of k goes on, and all that do voted ok (property S8)."""
+    """Whether the step's update counts: at least one old member goes on, and all that do voted ok (property S8)."""
     old = {member for member, _ in members}
     votes = [flag for member, flag in candidates if member in old]
     return bool(votes) and all(flag == "o" for flag in votes)
@@ -120,7 +120,7 @@ def _enough(state: RankState, signatures: tuple[Signature, ...]) -> Steps[tuple[
 
 
 def unsuspected(absent: tuple[Member, ...]) -> Steps[tuple[Member, ...]]:
-    """Those of the absent members that this rank still has to wait for."""
+    """Read the heartbeats of the absent members, and return those that are not suspected and must be waited for."""
     alive = []
     for member in absent:
         suspected = yield from read_heartbeat("read_heartbeat", member)
@@ -130,8 +130,8 @@ def unsuspected(absent: tuple[Member, ...]) -> Steps[tuple[Member, ...]]:
 
 
 def _founders(state: RankState, signatures: tuple[Signature, ...]) -> Steps[tuple[Signature, ...]]:
-    """Everybody. Once the join timeout has passed, whoever is here."""
-    # While hundreds of ranks found, each of them comes here again and again. So nothing is computed as long as there
+    """Return the first iteration's candidates: all ranks, or after the join timeout at least min_ranks; else ()."""
+    # While hundreds of ranks start up, each of them calls this again and again. So nothing is computed as long as there
     # are too few signatures.
     candidates = candidates_of(signatures, ()) if len(signatures) >= state.world_size else ()
     if len(candidates) >= state.world_size:

@@ -1,4 +1,4 @@
-"""Which keys are garbage: nobody will read them again.
+"""Finds the store keys that no rank will read again.
 
 There is no I/O here. The housekeeper lists the keys, and deletes what is named here.
 """
@@ -10,7 +10,7 @@ from coxless.protocol.values import Member, parse_member
 
 
 def garbage(listed_keys: Iterable[str], before: int, participants: Sequence[Member]) -> list[str]:
-    """The keys that dead ranks have left behind. A rank that dies never makes the deletions that it had planned.
+    """Return the keys that dead ranks have left behind. A rank that dies never makes the deletions it had planned.
 
     Garbage are the keys of every barrier before that of iteration `before`: nobody stands there any more, even if some
     rank does not know yet. So is the heartbeat of every incarnation that does not take part while its rank has a newer

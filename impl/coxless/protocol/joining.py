@@ -13,14 +13,14 @@ from coxless.protocol.values import Member, Signature, genesis, parse_counter, p
 
 
 def take_incarnation(state: RankState) -> Steps[Phase]:
-    """This process becomes the newest of its rank."""
+    """Increment the rank's incarnation counter, which makes this process the newest of its rank."""
     number = yield from add("take_incarnation", keys.incarnation(state.rank), 1)
     state.me = Member(state.rank, number, state.nonce)
     return Phase.CREATE_REGISTER
 
 
 def create_register(state: RankState) -> Steps[Phase]:
-    """Create the register, if nobody has. The reply says what is there."""
+    """Create the register if it does not exist yet, and continue from the record that it holds."""
     text = yield from compare_set("create_register", keys.REGISTER, "", str(genesis(state.generation)))
     record = parse_record(text)
     if state.record.iteration == 0 and record.iteration > 0:  # after a reconnection: the record may list us
@@ -31,9 +31,9 @@ def create_register(state: RankState) -> Steps[Phase]:
 
 
 def join(state: RankState) -> Steps[Phase]:
-    """Read the list of the register's epoch, unless it is known.
+    """Prepare to join: read the present membership list, unless it is known already.
 
-    Then check that this rank's incarnation is still the newest.
+    If the list has a newer incarnation of this rank, `renew` takes a higher one or raises SupersededError.
     """
     if state.record.iteration == 0:
         state.members = ()
@@ -50,7 +50,7 @@ def join(state: RankState) -> Steps[Phase]:
 
 
 def _start_again(state: RankState, epoch: str) -> Steps[Phase]:
-    """Read the register again. The list is gone, so the register has moved on since it was read."""
+    """Read the register again when the epoch's membership list is missing: a newer epoch has replaced it."""
     text = yield from read("read_register", keys.REGISTER)
     if text is None:
         return Phase.CREATE_REGISTER
@@ -64,7 +64,7 @@ def _start_again(state: RankState, epoch: str) -> Steps[Phase]:
 
 
 def renew(state: RankState, rival: Member) -> Steps[None]:
-    """Take a newer incarnation, or end if another process of this rank has one.
+    """Take an incarnation number above `rival`'s, or raise if a newer process of this rank has started.
 
     A newer incarnation than ours is listed, or has signed. Either it belongs to another process. Or it comes from
     before the store lost its counters, with a higher number, or with an equal number and a higher nonce. The counter
@@ -83,7 +83,7 @@ def renew(state: RankState, rival: Member) -> Steps[None]:
 
 
 def superseded(me: Member, newer: Member) -> SupersededError:
-    """The error of a process whose rank has a newer one."""
+    """Build the error for the process `me`, which a newer process of the same rank has replaced."""
     return SupersededError(
         f"rank {me.rank}: incarnation {me.incarnation} (this process) was replaced by {newer.incarnation}, "
         "a newer process of the same rank: end this one"
@@ -91,9 +91,9 @@ def superseded(me: Member, newer: Member) -> SupersededError:
 
 
 def sign_as_joiner(state: RankState) -> Steps[Phase]:
-    """Sign first, then raise attention.
+    """Ask to take part in the next iteration: sign at the barrier as a joiner, then raise attention.
 
-    Whoever closes the barrier after attention is raised reads `arrived` after the signature.
+    With this order, a rank that sees attention also finds the signature when it reads `arrived`.
     """
     k = state.record.iteration
     state.flag, state.signed = "j", True
@@ -107,7 +107,7 @@ def sign_as_joiner(state: RankState) -> Steps[Phase]:
 
 
 def raise_attention(state: RankState) -> Steps[Phase | None]:
-    """Raise attention on the register's record.
+    """Set the attention bit in the register, so that this barrier can be closed only by the slow path.
 
     Returns:
         None when attention is raised, else the phase to go on with.
@@ -124,7 +124,7 @@ def raise_attention(state: RankState) -> Steps[Phase | None]:
 
 
 def parse_register(state: RankState, text: str) -> Phase:
-    """Where to go on when the register does not hold the record that this rank knows."""
+    """Parse an unexpected register value and return the next phase: LEARN for a later iteration, else RECOVER."""
     record = parse_record(text)
     if record.iteration <= state.record.iteration:
         return Phase.RECOVER

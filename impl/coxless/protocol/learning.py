@@ -1,4 +1,4 @@
-"""Learning a newer record: whether it lists this rank, or has left it out (steps 19 and 20)."""
+"""Handles a decision that another rank has made: it either lists this rank or leaves it out (steps 19 and 20)."""
 
 from coxless.errors import CorruptStoreError
 from coxless.protocol import keys
@@ -8,7 +8,7 @@ from coxless.protocol.values import Listed, Member, parse_members, parse_record
 
 
 def learn(state: RankState) -> Steps[Phase]:
-    """Take over `state.news`: as a decision if it lists this rank, else by joining there."""
+    """Adopt the newer record `state.news`: as this rank's decision if it lists the rank, else as the place to join."""
     record, news = state.record, state.news
     if state.is_member and news.epoch == record.epoch and news.iteration == record.iteration + 1:
         members = state.listed
@@ -28,12 +28,12 @@ def learn(state: RankState) -> Steps[Phase]:
 
 
 def named_in(members: tuple[Listed, ...]) -> frozenset[Member]:
-    """The members of a list."""
+    """Return the members of a membership list as a set."""
     return frozenset(member for member, _ in members)
 
 
 def _newer_still(state: RankState) -> Steps[Phase]:
-    """Read the register again. The list is gone, so the register has moved on."""
+    """Read the register again when the membership list of `state.news` is missing: a newer epoch has replaced it."""
     text = yield from read("read_register", keys.REGISTER)
     if text is None:
         return Phase.RECOVER

@@ -1,4 +1,4 @@
-"""What ranks say of themselves in the store, for people and `coxless.training`. No step of the protocol reads it."""
+"""Status notes that ranks write to the store, for people and `coxless.training`. No protocol step reads them."""
 
 import json
 from typing import Any, NamedTuple, TypeVar
@@ -6,17 +6,17 @@ from typing import Any, NamedTuple, TypeVar
 from coxless.protocol.values import LONGEST_PUBLISHED, parse_member
 
 FINISHED = "training_finished"
-"""`coxless.training` publishes under this name at which position a crew ended its training."""
+"""The name under which `coxless.training` publishes the position at which a crew ended its training."""
 LOOP_ENDED = "training_loop_ended"
-"""The same with the ranks that were there."""
+"""The name for the final position together with the ranks that reached it."""
 ENDED = "training_ended"
-"""That their scripts have come to their end, too."""
+"""The name under which those ranks publish that their scripts have ended, too."""
 ENDED_IN = "training_ended_in"
 """The iteration in which `ENDED` was published."""
 RESUMED = "training_resumed"
 """The last iteration in which a rank found no state holder and no ending. It voids an earlier `ENDED`."""
 REACHED = "training_position"
-"""Now and then, the position of a crew that trains."""
+"""The name under which a training crew publishes its position now and then."""
 SLOW = "training_slow"
 """The last rank whose loop body took longer than the timeout of a collective."""
 TRANSFER = "training_transfer"
@@ -28,7 +28,7 @@ RAISED = "training_error"
 
 
 class ProcessNote(NamedTuple):
-    """Where a process runs, how it was set up, and what its training loop does.
+    """A process's status note: where it runs, how it was set up, and what its training loop is doing.
 
     Later versions may add fields. A reader ignores those that it does not know, and takes the default of those that are
     missing.
@@ -39,30 +39,30 @@ class ProcessNote(NamedTuple):
     host: str = ""
     pid: int = 0
     world_size: int = 0
-    """How many ranks founding waits for; 0: not known."""
+    """How many ranks the first iteration waits for; 0: not known."""
     min_ranks: int = 1
     heartbeat_interval: float = 5.0
-    """Seconds, as the other durations."""
+    """In seconds, like the other durations."""
     heartbeat_timeout: float = 30.0
     join_timeout: float = 300.0
     first: int = 0
     """The iteration from which on this process takes part without a gap; 0: it waits for its first one."""
     failed: int = 0
-    """How many updates have failed since then."""
+    """How many updates have failed since iteration `first`."""
     waits: bool = False
     """Whether its training loop is in a call of the crew, and so waits for the others."""
     quiet: int = 0
-    """For how long (s) its training loop has done the same, without another call of the crew."""
+    """For how long (s) its training loop has made no new call of the crew."""
     step: float = 0.0
     """How long (s) an iteration takes this rank, as a mean over the last seconds; 0: not known."""
     waited: float = 0.0
-    """How much of it (s) the rank waits for the others."""
+    """How much of `step` (s) the rank spends waiting for the others."""
     place: str = ""
-    """The line at which the training loop was then, if it does not wait for the others: "train.py:42 in load"."""
+    """The source line of the training loop, unless it waits for the others: "train.py:42 in load"."""
     timeout: float = 600.0
     """How long (s) one advance may take."""
     loop_timeout: float = 0.0
-    """After how long (s) the others take its loop for hung; 0: never."""
+    """After how long (s) the other ranks treat its training loop as hung; 0: never."""
     stalled: bool = False
     """Its heartbeats have ended because of the `stall_timeout`."""
 
@@ -72,7 +72,7 @@ HUNG, CUT_OFF, FAILING = "hung", "cut_off", "failing"
 
 
 class Eviction(NamedTuple):
-    """That the crew goes on without a member that is alive. Fields may be added, as to `ProcessNote`.
+    """A note that the crew goes on without a member that is still alive. Fields may be added, as to `ProcessNote`.
 
     A rank that holds the state writes it for one that hangs. For the other causes the member writes it itself, and is
     in quarantine then. It is void when the member has taken part in a later iteration (`ProcessNote.first`).
@@ -81,16 +81,16 @@ class Eviction(NamedTuple):
     member: str = ""
     """The rank and its incarnation, as `str(member)`."""
     iteration: int = 0
-    """At whose barrier nobody waits for it."""
+    """The iteration at whose barrier the others do not wait for the member."""
     cause: str = ""
     reason: str = ""
-    """For people. It comes from another host: show it with `printable`."""
+    """An explanation for people. It comes from another host: show it with `printable`."""
     position: int = -1
-    """Of the training, where the member has written it."""
+    """The training position, if the member has written this note itself."""
 
 
 class HealthReport(NamedTuple):
-    """What a participant knows of why attempts fail. It publishes that under `health_of(rank)`."""
+    """A participant's report on why training steps keep failing. It is published under `health_of(rank)`."""
 
     member: str = ""
     host: str = ""
@@ -108,7 +108,7 @@ class HealthReport(NamedTuple):
     reason: str = ""
     """The last of these errors, or why a probe failed. For people: show it with `printable`."""
     stake: int = 0
-    """What is lost without it: the position of the state that it brings, and 1 more if the end of the job needs it."""
+    """How much is lost without this rank: the training position of its state, plus 1 if the end of the job needs it."""
 
 
 def health_of(rank: int) -> str:
@@ -125,12 +125,12 @@ def encode_note(note: ProcessNote | Eviction | HealthReport) -> str:
 
 
 def parse_note(text: str) -> ProcessNote | None:
-    """Parse a note. None for anything else: a note that cannot be read is no reason to show nothing."""
+    """Parse a `ProcessNote`. Returns None for invalid text, so that one bad note does not hide the other notes."""
     return parse_as(ProcessNote, text)
 
 
 def parse_as(kind: type[_Note], text: str | None) -> _Note | None:
-    """As `parse_note`, for any kind of note, and for a key that is missing."""
+    """Parse JSON text as a note of type `kind`. Returns None if the text is None (a missing key) or invalid."""
     try:
         found = json.loads(text) if text is not None and len(text) <= LONGEST_PUBLISHED else None
     except (ValueError, RecursionError):

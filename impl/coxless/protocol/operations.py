@@ -19,7 +19,7 @@ class Add(NamedTuple):
 
 
 class Barrier(NamedTuple):
-    """Count this caller in, and wait until `size` callers are.
+    """Add this caller to the barrier's count, and wait until `size` callers have arrived.
 
     Reply: True when they were, False when the patience ran out. The caller stays counted either way, and so must never
     ask twice. This is one command of TCPStore (Store.barrier).
@@ -67,7 +67,7 @@ class Read(NamedTuple):
 
 
 class Wait(NamedTuple):
-    """Wait for a key. Reply: True when it is there, False when the patience ran out."""
+    """Wait for a key. Reply: True when it exists, False when the patience (the limit of one wait) ran out."""
 
     step: str
     key: str
@@ -88,7 +88,7 @@ class ReadHeartbeat(NamedTuple):
 
 
 class JoinTimedOut(NamedTuple):
-    """No store operation. Reply: whether founding has waited long enough for ranks that were never seen."""
+    """Ask whether the first iteration has waited long enough for ranks that never joined. No store is involved."""
 
     step: str
 
@@ -97,7 +97,10 @@ Operation = Add | Barrier | Set | Append | CompareSet | Read | Wait | Delete | R
 
 
 class ConnectionBroken(Exception):  # not a RuntimeError, as a store's own timeouts are
-    """Thrown into a generator: the operation may or may not have taken effect, and the store may have lost its data."""
+    """The connection to the store broke: the operation may or may not have taken effect, and data may be lost.
+
+    The driver throws this into the generator that asked for the operation.
+    """
 
 
 T = TypeVar("T")

@@ -13,7 +13,7 @@ from coxless.protocol.values import Signature, encode_members, parse_record
 
 
 def recover(state: RankState) -> Steps[Phase]:
-    """Restore what the store has lost, and find the way back to the barrier."""
+    """Resume after a broken connection: restore the register and the list if lost, and pick the next phase."""
     if state.me is NOBODY:
         return Phase.TAKE_INCARNATION
     if state.record is NOTHING:

@@ -1,4 +1,4 @@
-"""What one rank knows while it takes part in the protocol, and what it knows once an iteration is decided."""
+"""One rank's protocol state (`RankState`), its phases, and the result of an advance (`Decision`)."""
 
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -10,7 +10,7 @@ from coxless_deprecated.signatures import FormerNamespace, with_renamed_field
 
 
 class Phase(Enum, metaclass=FormerNamespace):
-    """Where a rank is between two steps.
+    """The part of the protocol that a rank runs next.
 
     Each phase but DECIDED has one generator, in the module that its comment names.
     """
@@ -35,7 +35,7 @@ NOTHING = Record("", -1, NO_EPOCH, committed=False, attention=False, winner=None
 
 
 class Decision(NamedTuple):
-    """One decided iteration, as the rank `me` accepted it."""
+    """A decided iteration: the register's record and its membership list, as accepted by the member `me`."""
 
     record: Record
     members: tuple[Listed, ...]
@@ -44,7 +44,7 @@ class Decision(NamedTuple):
 
 
 class EpochText(NamedTuple):
-    """The parts of the register's text that stay the same during an epoch.
+    """A cache of the parts of the register's text that stay the same during an epoch.
 
     With them the fast path formats little and parses nothing.
     """
@@ -61,7 +61,7 @@ class EpochText(NamedTuple):
 @with_renamed_field("looked_at", "arrived")
 @dataclass(slots=True)
 class RankState:
-    """What one rank knows. It is mutable, and one generator at a time owns it.
+    """One rank's protocol state. It is mutable, and one generator at a time owns it.
 
     The caller chooses `rank`, `world_size` and `min_ranks`.
     """
@@ -91,7 +91,7 @@ class RankState:
     """The lists that this rank has proposed at this barrier, by epoch."""
 
     arrived: tuple[str, tuple[Signature, ...]] = ("", ())
-    """`arrived` as last read, and its signatures."""
+    """The text of the barrier's `arrived` key as last read, and the signatures parsed from it."""
 
     news: Record = NOTHING
     """A newer record than `record`, which this rank is learning."""
@@ -103,8 +103,8 @@ class RankState:
     missing: tuple[Member, ...] = ()
     """Members that were missing when this rank last read who is at the barrier. Only error messages use it."""
     seen: tuple[Member, ...] = ()
-    """Who was at the barrier then. It decides which ranks monitor the missing ones, whether founding still misses
-    somebody, and whether a rank is deserted by the others."""
+    """The members that were at the barrier at that read. They decide which ranks monitor the missing ones, whether
+    founding still misses a rank, and whether all others have left this rank alone."""
 
     @property
     def listed(self) -> tuple[Listed, ...]:
@@ -114,12 +114,12 @@ class RankState:
         return self.members
 
     def record_text(self) -> str:
-        """The register's value, if it still is `record`."""
+        """Return `record` as the text that the register holds, from the cache if possible."""
         record, text = self.known_text
         return text if record is self.record else str(self.record)
 
     def epoch_text(self) -> EpochText:
-        """The texts for the epoch of `record`. They are made once in an epoch."""
+        """Return the `EpochText` for the epoch of `record`. It is built once in each epoch."""
         epoch = self.known_epoch
         if epoch is None or epoch.epoch != self.record.epoch:
             generation, name = self.record.generation, self.record.epoch
@@ -128,10 +128,10 @@ class RankState:
         return epoch
 
     def signatures_in(self, text: str) -> tuple[Signature, ...]:
-        """Parse who has signed at this barrier. Raises CorruptStoreError.
+        """Parse the text of this barrier's `arrived` key into signatures. Raises CorruptStoreError.
 
-        The key is only appended to, so only what is new is parsed. While hundreds of ranks found, each reads the key
-        again and again. If each parsed all of it every time, founding would never end.
+        The key is only appended to, so only the new part is parsed. While hundreds of ranks start up, each reads the
+        key again and again. If each parsed all of it every time, founding would never end.
         """
         known, signatures = self.arrived
         if not text.startswith(known):  # a late deletion removed it, or the store lost its data
@@ -142,7 +142,7 @@ class RankState:
         return signatures
 
     def start_barrier(self, record: Record, members: tuple[Listed, ...] | None, *, member: bool) -> None:
-        """Begin at the barrier of `record`, with nothing done there yet."""
+        """Make `record` the present one, and reset the fields that track this rank's progress at the barrier."""
         self.record, self.members, self.is_member = record, members, member
         self.flag = "j"
         self.signed = self.full = False
@@ -153,7 +153,7 @@ class RankState:
         self.missing = self.seen = ()
 
     def decide(self, record: Record, members: tuple[Listed, ...], text: str | None = None) -> Phase:
-        """Accept `record`, in whose list this rank is, and name the keys that this rank has to delete.
+        """Accept a decision that lists this rank, and queue the old keys that this rank has to delete.
 
         Args:
             record: The decision.
@@ -175,9 +175,9 @@ class RankState:
         return Phase.DECIDED
 
     def leave_behind(self, record: Record, members: tuple[Listed, ...] | None) -> Phase:
-        """Join at `record`, which leaves this rank out (a member) or is ahead of it (a joiner).
+        """Become a joiner at `record`, which has dropped this member or has moved past this joiner.
 
-        What this rank may have written too late is deleted.
+        Keys that this rank may have written too late are queued for deletion.
         """
         k = self.record.iteration
         if record.iteration > k:
@@ -193,5 +193,6 @@ class RankState:
         return Phase.JOIN
 
     def _delete_vain_lists(self, record: Record) -> None:
-        # Only now, when the register has passed k. Before that, another rank may be about to propose the same list.
+        # Delete losing proposals' lists only after the register has passed k. Before that, another rank may be about to
+        # propose the same list.
         self.deletions += [keys.members(epoch) for epoch in self.written if epoch != record.epoch]

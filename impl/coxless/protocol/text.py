@@ -1,4 +1,4 @@
-"""Text of users, such as the message of an error: in the store, which holds only ASCII, and on a terminal."""
+"""Encodes user text, such as an error message, for the store (which holds only ASCII) and for a terminal."""
 
 import contextlib
 import json
@@ -17,12 +17,12 @@ def printable(text: str, *, lines: bool = False) -> str:
 
 
 def encode_text(text: str) -> str:
-    """Any text as ASCII: itself where it can be, else as a string of JSON."""
+    """Encode text as ASCII: unchanged if that is unambiguous, else as a JSON string."""
     return text if text.isascii() and not text.startswith('"') else json.dumps(text)
 
 
 def decode_text(stored: str) -> str:
-    """The text that `encode_text` got. Anything else, such as what an earlier release wrote, is returned as it is."""
+    """Undo `encode_text`. Any other text, such as what an earlier release wrote, is returned as it is."""
     if stored.startswith('"'):
         with contextlib.suppress(ValueError):
             return str(json.loads(stored))

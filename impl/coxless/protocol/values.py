@@ -1,4 +1,4 @@
-"""What the store holds, as values: members, the register's record, membership lists, signatures, heartbeats.
+"""The types of the store's values, and their parsers: members, records, membership lists, signatures, heartbeats.
 
 Everything from the store is parsed here, strictly and with bounds. Anything else is a `CorruptStoreError` that names
 the key and the value. Each encoding is canonical: `encode(parse(text)) == text`, so that compare_set can compare text.
@@ -12,8 +12,8 @@ from coxless.errors import CorruptStoreError
 from coxless.protocol import keys
 
 Flag = Literal["o", "f", "j"]
-"""What a rank says of itself at a barrier. o: its step worked. f: its step failed, but it holds the model state. j: it
-does not hold the model state."""
+"""A rank's vote at a barrier. o: its step worked. f: its step failed, but it holds the model state. j: it does not hold
+the model state."""
 
 MOST_RANKS = 1_000_000
 LONGEST_PUBLISHED = 64 * 1024
@@ -35,7 +35,7 @@ def flag_of(ok: bool, *, holds: bool) -> Flag:
 
 
 class Member(NamedTuple):
-    """A rank together with its incarnation.
+    """One process of a rank: the rank together with its incarnation, which tells restarts apart.
 
     The incarnation is a number, from a counter in the store, and a nonce. The nonce keeps it unique even when the store
     has lost the counter. Members of one rank are ordered by age, the newest last (property S6).
@@ -66,7 +66,7 @@ class Listed(NamedTuple):
 
 
 class Signature(NamedTuple):
-    """What a rank appended to the barrier's `arrived` key."""
+    """A member's name and vote, as appended to the barrier's `arrived` key."""
 
     member: Member
     flag: Flag
@@ -76,7 +76,7 @@ class Signature(NamedTuple):
 
 
 class Record(NamedTuple):
-    """The register's value.
+    """The register's value: the latest decided iteration, its epoch, and the member whose proposal won.
 
     `committed` is about the iteration before: whether its update counts (property S8).
     """
@@ -115,7 +115,7 @@ class Beat(NamedTuple):
 
 
 NO_EPOCH = "0"
-"""The epoch of genesis, which has no members."""
+"""The epoch of the register's first record (`genesis`), which has no members."""
 
 DEAD = "dead"
 LEFT = "left"
@@ -130,7 +130,7 @@ def genesis(generation: str) -> Record:
 
 
 def corrupt(key: str, value: str | bytes, wanted: str) -> CorruptStoreError:
-    """The error about a value that no member of the crew wrote. It shows the beginning, escaped."""
+    """Build the error for a store value that no member of the crew wrote. It shows the value's beginning, escaped."""
     shown = repr(value) if len(value) <= 120 else f"{value[:100]!r}... ({len(value)} in all)"
     return CorruptStoreError(
         f"the store's key {key!r} holds {shown}, which is not {wanted}: is another program using this store?"
@@ -167,12 +167,12 @@ def parse_member(text: str) -> Member:
 
 
 def encode_members(members: tuple[Listed, ...]) -> str:
-    """A membership list as text."""
+    """Encode a membership list as the text that the store holds."""
     return "".join(f"{member}.{'h' if holds else 'j'}," for member, holds in members)
 
 
 def epoch_of(iteration: int, encoded_members: str) -> str:
-    """The name of a membership list that takes effect at `iteration`.
+    """Return the epoch name for a membership list that takes effect at `iteration`.
 
     It contains a digest of the list. So whoever writes under this name writes the same bytes, and two ranks that
     propose the same list do not disturb each other. A proposal whose reply was lost can never point to another list
@@ -227,7 +227,7 @@ def parse_counter(key: str, text: str) -> int:
 
 
 def published_text(name: str, value: str) -> tuple[str, str]:
-    """The key and the text to publish. Raises ValueError if the store or its readers would not take it."""
+    """Return the store key and the value for publishing under `name`. Raises ValueError if either is not allowed."""
     if not name.isascii() or not name.isprintable() or not 0 < len(name) <= 200:
         raise ValueError(f"{name[:60]!r} is not a name to publish under: it has 1 to 200 printable ASCII characters")
     if not value.isascii() or len(value) > LONGEST_PUBLISHED:
@@ -238,14 +238,14 @@ def published_text(name: str, value: str) -> tuple[str, str]:
 
 
 def parse_published(key: str, text: str) -> str:
-    """Parse what was published."""
+    """Return a published text as read from the store. Raises CorruptStoreError if it is too long."""
     if len(text) > LONGEST_PUBLISHED:
         raise corrupt(key, text, f"a text of at most {LONGEST_PUBLISHED} characters")
     return text
 
 
 def parse_heartbeat(key: str, text: str) -> Beat | Literal["dead", "left"]:
-    """Parse what a member, or its supervisor, has written last."""
+    """Parse a heartbeat key's value: a `Beat`, "left" (written by the member) or "dead" (by its supervisor)."""
     if text in (DEAD, LEFT):
         return text  # type: ignore[return-value]  # mypy does not narrow str to the literals
     match = _beat.fullmatch(text)

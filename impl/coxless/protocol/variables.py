@@ -1,4 +1,4 @@
-"""Parses what a launcher says in the environment. Every variable of the library is read here, by the same rules.
+"""Parses environment variables. Every variable of the library is read here, by the same rules.
 
 An empty or blank variable is not set: that is what `NAME=$UNSET` in a job script or a template leaves. Space around a
 value, such as the carriage return of a file from Windows, is not part of it. Only a path is taken as it is.
@@ -15,17 +15,17 @@ AUTH_TOKEN, AUTH_TOKEN_PATH = "COXLESS_AUTH_TOKEN", "COXLESS_AUTH_TOKEN_PATH"
 
 
 def variable(name: str, environ: Mapping[str, str]) -> str | None:
-    """The value without the space around it, or None if it is not set."""
+    """Return an environment variable's value without surrounding space, or None if it is unset or blank."""
     return environ.get(name, "").strip() or None
 
 
 def path_variable(name: str, environ: Mapping[str, str]) -> str | None:
-    """The value as it is, since the name of a file may end with a space, or None if it is not set."""
+    """Return an environment variable's value unstripped (a file name may end with a space); None if unset or blank."""
     return environ[name] if variable(name, environ) else None
 
 
 def size_variable(name: str, default: int, environ: Mapping[str, str]) -> int:
-    """A number of bytes, such as 4096, 64M, 64MB, 64MiB or 1.5g. Every unit is a power of 1024.
+    """Parse an environment variable as bytes, such as 4096, 64M, 64MB, 64MiB or 1.5g. Units are powers of 1024.
 
     Raises:
         ValueError: The value is no size, or less than a byte.
@@ -41,12 +41,15 @@ def size_variable(name: str, default: int, environ: Mapping[str, str]) -> int:
 
 
 def without_token(environ: Mapping[str, str]) -> dict[str, str]:
-    """The variables for a child of the launcher. It needs no token, and a script may log or save its environment."""
+    """Return a copy of the environment without the auth token, for a child process of the launcher.
+
+    The child needs no token, and a script may log or save its environment.
+    """
     return {name: value for name, value in environ.items() if name not in (AUTH_TOKEN, AUTH_TOKEN_PATH)}
 
 
 def set_default(environ: MutableMapping[str, str], name: str, value: str) -> None:
-    """Set the variable, unless it is set."""
+    """Set an environment variable, unless it already has a value that is not blank."""
     if variable(name, environ) is None:
         environ[name] = value
 

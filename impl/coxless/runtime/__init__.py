@@ -1,6 +1,6 @@
-"""What runs below a training loop: the crew, the driver of the protocol, heartbeats, and the failure detector.
+"""The runtime below a training loop: the crew (the job's live ranks), protocol driver, heartbeats, failure detector.
 
-Start with `crew.py`, which training code uses. `driver.py` runs the protocol's generators on a real store, and
+Start with `crew/crew.py`, which training code uses. `driver.py` runs the protocol's generators on a real store, and
 `fast_path.py` does almost every iteration. `housekeeping.py` is the thread that sends heartbeats.
 
 This package may import `coxless.protocol`, `coxless.stores` and `coxless.errors`.

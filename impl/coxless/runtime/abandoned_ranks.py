@@ -45,7 +45,7 @@ def unmark_abandoned(store: _Deletes, prefix: str, ranks: Iterable[int]) -> None
 
 
 def nobody_will_come(connection: Connection, state: RankState) -> bool:
-    """While founding: whether every rank that is missing is abandoned. In a large crew only the monitors ask.
+    """Whether every rank that the first iteration still waits for is abandoned. In a large crew only monitors check.
 
     Raises:
         CrewEndedError: Nobody else will come, and those who are here are fewer than min_ranks.
@@ -70,7 +70,7 @@ def nobody_will_come(connection: Connection, state: RankState) -> bool:
 
 
 def still_away(connection: Connection, iteration: int, ranks: frozenset[int]) -> tuple[frozenset[int], bool]:
-    """Which of these ranks have not signed at this iteration's barrier, and whether one of them may still come.
+    """Return the ranks that have not signed at this iteration's barrier, and whether any of them may still come.
 
     None is away once the crew is beyond the iteration, or the store has lost it: only an advance restores that.
 

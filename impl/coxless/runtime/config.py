@@ -1,6 +1,6 @@
-"""What a caller may choose, checked once.
+"""The settings of a rank, from arguments and environment variables, and their validation.
 
-So a bad value is one clear sentence before anything uses the store.
+A bad value raises one clear error before anything uses the store.
 """
 
 import logging
@@ -55,7 +55,7 @@ _MOST_SECONDS = 1e9  # a wait of ten times as long overflows the clocks of Pytho
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """Every duration of the protocol. Only the driver uses them: the protocol itself knows no time.
+    """The protocol's intervals and timeouts. Only the driver uses them: the protocol itself has no clock.
 
     heartbeat_interval must be shorter than heartbeat_timeout, and patience shorter than timeout.
 
@@ -76,7 +76,7 @@ class Timing:
     patience: timedelta
     """The longest time that a rank waits at a barrier before it checks who is missing."""
     join_timeout: timedelta
-    """How long founding waits for ranks that were never seen."""
+    """How long the first iteration waits for ranks that have never joined."""
     timeout: timedelta
     """How long one advance may take in all before it raises IterationTimeoutError or StoreUnreachableError."""
     stall_timeout: timedelta | None = None
@@ -120,7 +120,7 @@ def _ordered(timing: Timing, shorter: str, longer: str, why: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class World:
-    """Who this rank is, and how many ranks make a crew."""
+    """This process's rank, the job's world size, and the fewest ranks with which the job may go on."""
 
     rank: int
     world_size: int
@@ -147,7 +147,7 @@ class World:
 def world_from(
     rank: int | None, world_size: int | None, min_ranks: int, environ: Mapping[str, str] | None = None
 ) -> World:
-    """Take what is None from RANK and WORLD_SIZE, as torchrun and `coxless run` set them.
+    """Build a `World`. A rank or world size of None is read from RANK or WORLD_SIZE, as launchers set them.
 
     Raises:
         ValueError: A value is missing or not a number.
@@ -199,7 +199,7 @@ def duration_from_env(name: str, default: timedelta, *, zero: bool = False) -> t
 
 
 class Settings:
-    """The variables that win over the arguments of a script. Each method raises ValueError for a bad value."""
+    """Reads the COXLESS_* variables that override a script's arguments. Methods raise ValueError for a bad value."""
 
     def __init__(self, environ: Mapping[str, str] | None = None, *, flags: Collection[str] = ()) -> None:
         """`flags` are the variables that came from flags of `coxless run`: an error then names the flag."""
@@ -259,7 +259,7 @@ class Settings:
         return self._count(SAVEPOINT_EVERY, "steps")
 
     def checkpoint_policy(self) -> tuple[float | None, int | None, int | None]:
-        """The seconds between two checkpoints, how many stay, and the period in steps of the permanent ones."""
+        """Return the seconds between checkpoints, how many are kept, and the steps between those kept permanently."""
         interval = self.duration(CHECKPOINT_INTERVAL, zero=True)
         counts = self._count(CHECKPOINT_KEEP, "checkpoints"), self._count(CHECKPOINT_KEEP_EVERY, "steps")
         for variable in (CHECKPOINT_INTERVAL, CHECKPOINT_KEEP, CHECKPOINT_KEEP_EVERY):
@@ -295,11 +295,11 @@ class Settings:
         return [name for each in (self._text(RESET) or "").split(";") if (name := each.strip(" `"))]
 
     def exact(self) -> bool:
-        """Whether a resume that differs from the first run ends the job."""
+        """Whether the job must end if a resumed run differs from the first run."""
         return self._switch(EXACT)
 
     def drill(self) -> bool:
-        """Whether a rank is killed soon after the first savepoint."""
+        """Whether to test recovery by killing a rank soon after the first savepoint."""
         return self._switch(DRILL)
 
     def allow_delayed_writes(self) -> bool:
@@ -376,7 +376,7 @@ class Settings:
     def _text(
         self, variable: str, read: Callable[[str, Mapping[str, str]], str | None] = variables.variable
     ) -> str | None:
-        """The value. An empty flag is "", which is an error: unlike a variable, nobody inherits a flag."""
+        """Return the variable's value, or None. An empty flag gives "", an error: unlike a variable it is explicit."""
         return read(variable, self._environ) or ("" if variable in self._flags else None)
 
     def _said(self, variable: str) -> str:
@@ -389,7 +389,7 @@ def _flag(variable: str) -> str:
 
 
 def _file_in_the_way(folder: Path) -> Path | None:
-    """The folder or a parent of it, if that is a file. A mount that hangs must not keep a rank from joining."""
+    """Return the folder or its parent if that is a file. Gives up after 1 s, so a hung mount cannot block joining."""
     found: list[Path] = []
 
     def look() -> None:

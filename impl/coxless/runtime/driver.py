@@ -54,7 +54,7 @@ Observer = Callable[[RankState, Operation, object], None]
 
 @dataclass(slots=True)
 class FastCalls:
-    """What the fast path (fast_path.py) asks of the store in one advance. Kept only while a recording is written."""
+    """The store calls of one advance on the fast path (fast_path.py). Kept only while a recording is written."""
 
     began: int
     k: int
@@ -66,7 +66,7 @@ class FastCalls:
 
 @dataclass(slots=True)
 class Advance:
-    """An advance in progress: it has begun, and its decision is not fetched yet."""
+    """The state of an advance (the move to the next iteration) that has begun and has not returned its decision yet."""
 
     since: int = 0
     """The iteration that this rank leaves; 0 when it is not a member of one."""
@@ -77,14 +77,14 @@ class Advance:
     asked_at: int = 0
     """When `operation` began, on the recording's clock."""
     in_doubt: bool = True
-    """The generator does not wait for the reply to `operation`. Either the reply was lost, or the generator itself was
+    """Whether the advance needs recovery: the reply to `operation` was lost, or the generator itself was
     interrupted."""
     fast_calls: FastCalls | None = None
 
 
 @dataclass(slots=True)
 class Driver:
-    """Owns the training thread's connection and runs one generator at a time.
+    """Runs the protocol's generators, one at a time, on the training thread's connection to the store.
 
     An advance may stop before its decision: at the deadline, when the store is gone, or by an exception from a signal
     handler. It can be continued. If it is not known then what took effect, the generator is told that its connection
@@ -157,7 +157,7 @@ class Driver:
         return self.unfinished or self._has_decided(number)
 
     def decided(self, number: int) -> Decision | None:
-        """The decision after iteration `number`, if there is one.
+        """Finish the advance from iteration `number` and return its decision; None if it has not decided yet.
 
         An advance may have reached it and been interrupted before it could return it.
         """
@@ -168,7 +168,7 @@ class Driver:
         return self.state.is_member and self.state.record.iteration > number
 
     def run(self, generator: Steps[Decision] | None, *, deadline: float) -> Decision:
-        """Run to the next decision.
+        """Perform a generator's store operations until the next iteration is decided, and return the decision.
 
         Args:
             generator: The steps of a new advance. None continues the one that was stopped.
@@ -233,7 +233,7 @@ class Driver:
             raise
 
     def _observe(self, operation: Operation, reply: object) -> None:
-        """Check a reply that shows whose register this is, and tell the observers."""
+        """Log a restored register, check the reply for signs of another run or release, and call the observers."""
         state = self.state
         if operation.step == "restore_register" and reply == str(state.record._replace(attention=False)):
             k = state.record.iteration
@@ -272,9 +272,9 @@ class Driver:
     # --- after a broken connection
 
     def _recover(self, interrupted: Advance, deadline: float) -> None:
-        """Continue with a generator that starts from a broken connection.
+        """Reconnect if necessary, and replace the interrupted generator with one that runs the protocol's recovery.
 
-        The interrupted one cannot be told any more.
+        The interrupted generator cannot be resumed.
         """
         if self.connection.broken:
             self._reconnect(deadline)
@@ -297,14 +297,14 @@ class Driver:
         self.failure_detector.pause()
 
     def _refuse_other_run(self) -> None:
-        """Another run may have taken the store over while this process was frozen, or after the store lost its data."""
+        """Raise if another run or release has taken the store while this process was frozen or the data was lost."""
         if self._run_id:
             refuse_other(self.connection.claim("", self._run_id), self._run_id, address(self.connection.store))
             if self._reconnected:  # else what `join` wrote is still there
                 agree_on_release(self.connection)
 
     def _refuse_foreign_count(self) -> None:
-        """Name a count that is not a number.
+        """Raise CorruptStoreError if the barrier's count in the store is not a number.
 
         A TCPStore server closes the connection of a client that arrives at such a count, so it may be why this one
         broke.
@@ -321,7 +321,7 @@ class Driver:
     # --- for the fast path
 
     def fall_back(self, *replies: object) -> None:
-        """Continue with the generator where the fast path does not handle a reply.
+        """Hand an advance over from the fast path to the protocol's generator, after a reply that it cannot handle.
 
         Args:
             replies: What the store has answered so far in this advance. The generator gets them as if it had asked.
@@ -377,7 +377,7 @@ class Driver:
     # --- between two advances
 
     def ask(self, question: Callable[[Connection], T]) -> T:
-        """Ask the store something between two advances, or while one is stopped.
+        """Return `question(connection)`, for a store query between two advances or while one is interrupted.
 
         Connects again if necessary. Then the next advance recovers first, since the store may have lost its data.
 
@@ -400,7 +400,7 @@ class Driver:
     # --- operations that need more than one call
 
     def _add(self, operation: Add) -> int:
-        """Take an incarnation, after a look at the counter.
+        """Add to an incarnation counter, after checking that it holds a number.
 
         A server adds to "12abc" as to 12, and closes the connection for a text that does not begin with a number.
         """
@@ -422,10 +422,10 @@ class Driver:
         return full
 
     def _await(self, operation: Wait) -> bool:
-        """Wait for the key that is set when the register has moved on.
+        """Wait for the key that is set when the next iteration is decided. Returns whether it was set in time.
 
-        So no key wakes a rank twice, unless another program has set it. Then this rank pauses. Otherwise it would ask
-        the store without end.
+        The same key wakes a rank twice only if another program has set it. Then this rank sleeps, so that it does not
+        poll the store in a busy loop.
         """
         key, state = operation.key, self.state
         # A joiner may have to wait for long, and whoever decides always wakes it.

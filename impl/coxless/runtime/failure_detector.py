@@ -37,7 +37,7 @@ def is_monitor(member: Member, present: Sequence[Member]) -> bool:
 
 
 def no_monitors(present: Sequence[Member]) -> set[Member]:
-    """The members at the barrier that leave the heartbeats to others."""
+    """Return the members at the barrier that are not monitors, and so read no heartbeats."""
     return set(present).difference(present[:: max(1, len(present) // _MONITORS)])
 
 

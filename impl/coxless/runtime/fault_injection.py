@@ -39,13 +39,13 @@ VOTE = "vote"
 _NTH_COLLECTIVE = re.compile(rf"{COLLECTIVE}(?:\.(\w+))?#([1-9][0-9]{{0,17}})")
 
 planned: list[tuple[str, Strike]] = []
-"""The points of a test, and what happens there: beside COXLESS_FAULT, which has room for one."""
+"""Faults that a test plans, as (point, action). They add to COXLESS_FAULT, which holds only one."""
 watching: list[EventObserver] = []
-"""The observers of a test that does not know its points before."""
+"""Observers that get every event, for a test that does not know its fault points in advance."""
 
 
 def observers_of_crew(environment: Mapping[str, str] = os.environ) -> list[Observer]:
-    """Those that let the planned faults strike at a step of the protocol. The log says if COXLESS_FAULT is set.
+    """Return observers that trigger the faults planned at protocol steps. Logs a warning if COXLESS_FAULT is set.
 
     Raises:
         ValueError: COXLESS_FAULT has no fault that can strike.
@@ -60,9 +60,10 @@ def observers_of_crew(environment: Mapping[str, str] = os.environ) -> list[Obser
 def observers_of_training(
     environment: Mapping[str, str] = os.environ, *, with_steps: bool = False
 ) -> list[EventObserver]:
-    """Those that let the planned faults strike at an event or a collective. Raises as `observers_of_crew`.
+    """Return observers that trigger the faults planned at training events or collectives.
 
-    with_steps: the steps of the protocol count as events, for a rank whose launcher is in the crew for it.
+    With `with_steps` the protocol's steps count as events, for a rank whose launcher takes part in the crew on its
+    behalf. Raises ValueError as `observers_of_crew` does.
     """
     plans, events = _all(environment), EVENTS + STEPS * with_steps
     observers = [
@@ -74,7 +75,7 @@ def observers_of_training(
 
 
 def _tell_each(observers: list[EventObserver], name: str, at: Any, details: object) -> None:
-    """The others count a collective also when one of them fails it."""
+    """Call every observer, even after one raises CollectiveError, so that all of them count the collective."""
     for observer in (rest := iter(observers)):
         try:
             observer(name, at, details)
@@ -104,7 +105,7 @@ def _plan_from(text: str) -> tuple[str, Strike]:
 
 
 def check(point: str) -> None:
-    """Raise ValueError if there is no such point."""
+    """Raise ValueError unless `point` is a valid fault point, such as `arrive@40` or `collective#17`."""
     _, _, number = point.partition("@")
     if not is_collective(point) and (_named(point) not in STEPS + EVENTS or not re.fullmatch("[0-9]{1,18}", number)):
         raise ValueError(
@@ -115,7 +116,7 @@ def check(point: str) -> None:
 
 
 def is_collective(point: str) -> bool:
-    """Whether it is `collective#n`, before the n-th collective of this process, or `collective.NAME#n`."""
+    """Whether the fault point is `collective#n` (before this process's n-th collective) or `collective.NAME#n`."""
     return _NTH_COLLECTIVE.fullmatch(point) is not None
 
 

@@ -1,4 +1,4 @@
-"""What a rank does besides training: heartbeats, deletions, published words, and the clean leave.
+"""A rank's background work on the store: heartbeats, deleting old keys, publishing texts, and leaving cleanly.
 
 This runs in a thread with a connection of its own: a client that is blocked in `wait` blocks all its threads, so
 heartbeats cannot share the training thread's connection.
@@ -32,16 +32,16 @@ from coxless.stores.connection import Connection
 logger = logging.getLogger(__name__)
 
 _BATCH = 32
-"""This many deletions wake the thread at once. Fewer wait for its next round: waking it in every iteration would cost
-the training thread more than the deletions do."""
+"""This many queued deletions wake the thread at once. Fewer wait for its next round: waking it in every iteration would
+cost the training thread more than the deletions do."""
 _LIST_KEYS_FROM = 512
 """With this many rare keys to delete, the store is asked which keys it holds: in a run without trouble it has none of
 them. This happens seldom, because TCPStore's client stops the whole process until the reply is there
 (`reply_within`)."""
 _LIST_KEYS_FROM_AT_THE_END = 24
-"""The same when the rank leaves, and nobody trains any more."""
+"""Replaces `_LIST_KEYS_FROM` when the rank leaves, since no training is held up then."""
 _MOST_NAMED = 8
-"""So many hosts with stragglers are named at once."""
+"""The most hosts with stragglers that are logged at once."""
 _ROUND = 1.0
 """How long (s) the thread sleeps when nothing is due."""
 _POLL_INTERVAL = 0.05
@@ -49,7 +49,7 @@ _POLL_INTERVAL = 0.05
 
 
 class Housekeeper:
-    """Runs a daemon thread. Its failures are logged once and never reach the training thread.
+    """Sends heartbeats and deletes old keys in a daemon thread. Its errors are logged once and never propagate.
 
     A heartbeat that is not sent can only make others suspect this rank. A key that is not deleted stays as garbage.
     """
@@ -71,7 +71,7 @@ class Housekeeper:
         self._member: Member | None = None
         self._beats = 0
         self._beats_sent = [""]
-        """The last one that is known to have arrived, and all after it."""
+        """The last heartbeat that is known to have reached the store, and all that were sent after it."""
         self._deletions: deque[str] = deque()
         self._rare: deque[str] = deque()
         """Keys to delete of which most do not exist."""
@@ -100,7 +100,7 @@ class Housekeeper:
         self.first, self.failed = 0, 0
         """As in `ProcessNote`. The training thread writes them."""
         self.participants: Sequence[Member] = ()
-        """Those of the present epoch. The training thread writes them."""
+        """The members of the present epoch. The training thread writes them."""
         self.loop_timeout = 0.0
         """As in `ProcessNote`."""
         self.pace = Pace()
@@ -113,13 +113,13 @@ class Housekeeper:
         self._told = ""
         """The note as the store has it."""
         self._loop: tuple[int, bool] = (0, False)
-        """What the training loop did at the last look: its iteration, and whether it waited for the others."""
+        """The training loop's state at the last check: its iteration, and whether it was waiting for the others."""
         self._loop_since = 0.0
         self._thread_of_loop = 0
         self._thread = threading.Thread(target=self._run, name="coxless-heartbeat", daemon=True)
 
     def beat_as(self, member: Member) -> None:
-        """Send heartbeats for this member from now on, the first one at once."""
+        """Send heartbeats for this member from now on, the first one at once. The first call starts the thread."""
         started = self._member is not None
         self._member, self._beat_due = member, 0.0
         if started:
@@ -128,7 +128,7 @@ class Housekeeper:
             self._thread.start()
 
     def describe(self, note: ProcessNote, waits: Callable[[], bool]) -> None:
-        """Write this note about the process with the heartbeats, whenever it has changed.
+        """Set the process's status note, which is written with a heartbeat whenever it has changed.
 
         Args:
             note: What stays the same; the rest is filled in here.
@@ -166,7 +166,7 @@ class Housekeeper:
             self._wake.set()
 
     def sweep(self, before: int, participants: Sequence[Member]) -> None:
-        """Delete soon what `garbage` names."""
+        """Schedule the deletion of the keys that dead ranks have left behind (see `garbage`)."""
         self._sweep = (before, participants)
 
     def publish(self, key: str, value: str) -> None:
@@ -176,12 +176,12 @@ class Housekeeper:
         self._wake.set()
 
     def soon(self, errand: Callable[[Connection], None]) -> None:
-        """Call this with the thread's connection soon, and again if the connection breaks in it."""
+        """Schedule `errand(connection)` on the background thread. It is repeated if the connection breaks during it."""
         self._errands.append(errand)
         self._wake.set()
 
     def withdraw(self, key: str) -> None:
-        """Do not set this key again. Its value stays."""
+        """Stop publishing this key again after a data loss. Its value stays in the store."""
         self._published = {each: value for each, value in self._published.items() if each != key}
 
     def leave(self, *, patience: float) -> None:
@@ -268,11 +268,11 @@ class Housekeeper:
             COUNTS.share()
 
     def _renew_connection(self, deadline: float) -> None:
-        """Connect again if the connection is broken.
+        """Reconnect if the connection is broken, and drop the queued deletions if the store has lost its data.
 
-        The store may have lost its data. Then the deletions name keys that may be in use again, and what was published
-        is lost. If the store still has this rank's last heartbeat, it has kept its data, and the deletions stand. Else
-        the garbage of a quiet run would stay for ever: only a new epoch sweeps it.
+        After a data loss the queued keys may be in use again, and what was published is lost. If the store still has
+        this rank's last heartbeat, it has kept its data, and the deletions are kept. Without that check the garbage of
+        a run without faults would stay for ever: only a new epoch sweeps it.
         """
         if not self._connection.broken:
             return
@@ -287,7 +287,7 @@ class Housekeeper:
         self._told = ""
 
     def _forget_the_interrupted_deletion(self) -> None:
-        """It may have been done. It is done again, and a recording has it as another one."""
+        """Record the interrupted deletion as uncertain. It is repeated, and the recording counts that as a new one."""
         if self._recorder is not None and self._began and _is_of_the_protocol(self._deletions[0]):
             self._recorder.forgot([self._deletions[0]], self._began)
         self._began = 0
@@ -334,7 +334,7 @@ class Housekeeper:
             self._told = text
 
     def _write_last_note(self) -> None:
-        """So that the last failures are in it. The note of a newer process stays, and this one is put beside it."""
+        """Write the final status note, with the latest failures; under another key if a newer process has the rank."""
         if self._note is None or self._member is None:
             return
         there = self._note_of(self._member.rank)
@@ -434,7 +434,7 @@ class Housekeeper:
             self._began = 0
 
     def _skip_absent_keys(self) -> None:
-        """Count the rare keys that the store does not hold as deleted when it was asked."""
+        """List the store's keys once, and queue only the rare keys that exist. The rest count as deleted."""
         pending = len(self._rare)  # before asking: the training thread may add keys that are written after the answer
         began = now() if self._recorder is not None else 0
         held = set(self._connection.list_keys())
@@ -460,7 +460,7 @@ def replaced_of(rank: int) -> str:
 
 
 def _tell_of_stragglers(me: Member, named: Sequence[Straggler]) -> None:
-    """One event for each host, about its slowest rank: a slow host may have eight."""
+    """Log one straggler event for each host, about its slowest rank: a slow host may have eight slow ranks."""
     by_host: dict[str, list[Straggler]] = {}
     for each in named:
         by_host.setdefault(each.host, []).append(each)

@@ -31,7 +31,7 @@ class Iteration(NamedTuple):
     committed: bool
     """Whether the update of iteration number - 1 counts: all its members that go on voted ok (property S8)."""
     winner: Member | None
-    """Who won the race for this decision."""
+    """The member whose proposal decided this iteration."""
     rejoined: bool
     """This rank did not take part in iteration number - 1: at founding, after a restart, or because it was left behind.
     Its model state is outdated, and it has to receive a new one."""
@@ -53,7 +53,7 @@ class Iteration(NamedTuple):
 
     @property
     def source(self) -> int | None:
-        """The place of the first participant that holds the model state.
+        """The index in `participants` of the first one that holds the model state.
 
         None when nobody holds it: at founding, or when all holders were lost.
         """
@@ -61,7 +61,7 @@ class Iteration(NamedTuple):
 
 
 def iteration_from(decision: Decision, previous: Iteration | None) -> Iteration:
-    """Describe a decision to the training code.
+    """Build the `Iteration` that training code sees from the protocol's decision.
 
     Args:
         decision: What the protocol has decided.

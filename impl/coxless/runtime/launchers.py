@@ -29,35 +29,36 @@ logger = logging.getLogger("coxless.runtime.crew")
 MEMBER_FILE = "COXLESS_MEMBER_FILE"
 END_FILE = "COXLESS_END_FILE"
 JOB_STORE, JOB_RUN_ID = "COXLESS_JOB_STORE", "COXLESS_JOB_RUN_ID"
-"""`coxless run --sharded` names the crew of hosts by these. COXLESS_STORE and COXLESS_RUN_ID are of the host then."""
+"""Under `coxless run --sharded` these variables name the store and the run that all hosts share. COXLESS_STORE and
+COXLESS_RUN_ID then refer to this host only."""
 
 OWN, OTHERS, REPLACED, REFUSED = "own", "others", "replaced", "refused"
-"""The causes of an end: the process itself, as far as is known; other ranks or the store; a newer process; a
+"""Why a process ended: its own fault, as far as is known; other ranks or the store; a newer process of its rank; a
 `RefusalError`."""
 _CAUSED_BY_OTHERS = (IterationTimeoutError, StoreUnreachableError, IncompleteSumError, CollectiveError)
 _LONGEST_CHAIN = 10
 
 
 class RefusalError(Exception):
-    """The base of errors that a restart would only repeat. The supervisor gives a rank up that ends with one."""
+    """The base class of errors that a restart would only repeat. The supervisor does not restart a rank after one."""
 
 
 class Ending(NamedTuple):
-    """What a process has last said about why it may end."""
+    """A process's latest report to its supervisor about why it may exit."""
 
     cause: str = OWN
     error: str = ""
     """The class and the message of the error."""
     left: bool = False
-    """It is no member any more, so its silence means nothing."""
+    """Whether the process has left the crew, so that missing heartbeats mean nothing."""
     progressed: bool = False
-    """It has taken part in an update that counts."""
+    """Whether the process has taken part in a committed update."""
     timeout: float = 0.0
     """How long (s) one advance may take."""
 
 
 def cause_of(error: BaseException | None) -> tuple[str, str]:
-    """`cause` and `error` of an Ending. It looks through `raise … from` and through `sys.exit` in a handler."""
+    """Return `Ending.cause` and `Ending.error` for an exception. Follows `raise … from`, and `sys.exit` in handlers."""
     for _ in range(_LONGEST_CHAIN):
         if error is None:
             break
@@ -71,7 +72,7 @@ def cause_of(error: BaseException | None) -> tuple[str, str]:
 
 
 def read_ending(path: Path) -> Ending:
-    """What the process has written. Nothing, or anything else, says that the cause is its own."""
+    """Read a process's `Ending` from its file. A missing or invalid file gives the default, with the cause OWN."""
     try:
         ending = Ending(**json.loads(path.read_bytes()))
     except (OSError, ValueError, TypeError, RecursionError):
@@ -80,7 +81,7 @@ def read_ending(path: Path) -> Ending:
 
 
 def tell_ending(ending: Ending) -> None:
-    """Replace what the supervisor was told before, if there is a supervisor."""
+    """Write the `Ending` to the supervisor's file, replacing the last one. Does nothing without a supervisor."""
     if path := path_variable(END_FILE, os.environ):
         with contextlib.suppress(OSError):  # then the failure counts as this rank's own
             partial = Path(f"{path}.{os.getpid()}")
@@ -89,7 +90,7 @@ def tell_ending(ending: Ending) -> None:
 
 
 def tell_member(prefix: str, member: Member) -> None:
-    """Tell the supervisor which member this process is, if there is a supervisor. prefix: that of its run."""
+    """Tell the supervisor, if there is one, which member this process is. `prefix` is its run's key prefix."""
     if path := path_variable(MEMBER_FILE, os.environ):
         try:
             with open(path, "a", encoding="ascii") as file:
@@ -122,13 +123,13 @@ def refuse_member() -> None:
 
 
 def be_represented() -> None:
-    """The launcher keeps this process's savepoints, and votes for it. It may ask for the stacks."""
+    """Note that the launcher keeps this process's savepoints and votes for it, and let it request stack dumps."""
     _represented[:] = [True]
     print_stacks_on_request()
 
 
 def meet_launcher() -> None:
-    """Prepare this process for its launcher. Only the first call under each launcher does anything."""
+    """Set up exit reports and stack dumps under `coxless run`, or warn under torchrun. Each is done only once."""
     if _represented:
         raise RuntimeError(_TWO_CREWS)
     if path_variable(END_FILE, os.environ):

@@ -14,11 +14,11 @@ FIRST_PAUSE = 0.01
 SHORTEST = 0.025
 """No rank whose step worked waits for less at a barrier (s). Ranks that share a core may not run for that long."""
 PER_RANK = 0.001
-"""All are at least so long for each rank of the crew (s). So a crew of 250 ranks always waits for 0.25 s: if all of
-them asked a busy store, it would be busier yet."""
+"""The least length of every wait (s) for each rank of the crew. So a crew of 250 ranks always waits for 0.25 s: if all
+of them polled a busy store, it would be busier yet."""
 FIRST_WINDOW, LONGEST_WINDOW = 32, 256
-"""The time between two iterations is a mean over a window of so many. In each epoch the windows double, so that a long
-epoch spends no time on this."""
+"""The first and the largest number of iterations over which the time per iteration is averaged. In each epoch the
+windows double, so that a long epoch spends no time on this."""
 PERIODS = 4
 """A wait at the barrier is unusual when it takes as long as this many iterations."""
 RELAX_AFTER = 60.0
@@ -47,7 +47,8 @@ class Patience:
         self.at_barrier = longest
         """How long a rank whose step worked waits at the present barrier."""
         self.unwoken = longest.total_seconds()
-        """The winner wakes nobody if every wait at the barrier began less than this (s) before."""
+        """The winner of an iteration skips the wake-up key if every wait at the barrier began less than this (s)
+        ago."""
         self.next_window = 0
         """The iteration at which the present window ends."""
         self._window = FIRST_WINDOW
@@ -60,7 +61,7 @@ class Patience:
         self._pause = 0.0
 
     def begin_epoch(self, epoch: str, size: int, iteration: int) -> None:
-        """Forget what was measured, unless this epoch has begun already."""
+        """Reset the measurements and the patience for a new epoch. Does nothing if the epoch is the same."""
         if epoch == self._epoch:
             return
         self._epoch = epoch
@@ -71,7 +72,7 @@ class Patience:
         self.next_window = iteration + FIRST_WINDOW
 
     def end_window(self, iteration: int, now: float) -> None:
-        """Follow the time between two iterations.
+        """End a measuring window, and adapt the patience to the mean time per iteration in it.
 
         Args:
             iteration: The one that this rank has reached.
@@ -86,11 +87,11 @@ class Patience:
         if now >= self._relax_at:
             self._least, self._relax_at = max(self._floor, self._least / 2), now + RELAX_AFTER
         self.at_barrier = timedelta(seconds=min(longest, max(usual, self._least)))
-        # Not by `_least`, which differs between the ranks, and a little less, as do their clocks.
+        # Use `_floor`, since `_least` differs between the ranks, and a margin, since their clocks differ too.
         self.unwoken = min(longest, 0.8 * max(usual, self._floor))
 
     def ran_out(self) -> None:
-        """The patience at the barrier ran out. If that was for nothing, the epoch goes on, with a longer one."""
+        """Double the patience, up to the longest, after a barrier wait timed out: the others may only be slow."""
         if self.at_barrier < self.longest:
             longest = self.longest.total_seconds()
             self._least = min(longest, 2 * self.at_barrier.total_seconds())
@@ -98,7 +99,7 @@ class Patience:
             self.at_barrier = timedelta(seconds=self._least)
 
     def begin_pauses(self) -> None:
-        """An advance begins: its first pause is short again."""
+        """Reset the exponential backoff of `next_pause`, at the start of an advance."""
         self._pause = 0.0
 
     def after_no(self, size: int) -> timedelta:

@@ -13,7 +13,7 @@ crew."""
 
 
 class ProgressCheck:
-    """Asks the store over the training thread's connection, between two advances."""
+    """Checks the store for reasons why an iteration cannot complete. Uses the training thread's connection."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
@@ -41,7 +41,7 @@ class ProgressCheck:
 
 
 def moved_on(connection: Connection, iteration: Iteration) -> str | None:
-    """Why the iteration cannot complete, by the register and the votes; or None."""
+    """Return why the iteration cannot complete, judging by the register and the ranks' votes; else None."""
     text = connection.read(keys.REGISTER)
     if text is None:  # the store has lost its data, and nobody has restored it yet: each rank does so when it advances
         return None

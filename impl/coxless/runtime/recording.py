@@ -1,4 +1,4 @@
-"""Recordings: what a process does on the store, as JSON lines. The model then says whether that is allowed.
+"""Records a process's store operations as JSON lines, so that they can be checked against the protocol's model.
 
 With COXLESS_TRACE=DIR each process writes a file of its own there. A line is written with one write() and O_APPEND,
 after the operation has its reply. So a killed process loses at most the line of the operation (or of the fast path) in
@@ -45,7 +45,7 @@ now = time.monotonic_ns
 
 
 def clock_name() -> str:
-    """The same for all processes whose CLOCK_MONOTONIC is the same: of one boot and one time namespace."""
+    """Return an ID of this process's CLOCK_MONOTONIC, equal for all processes of one boot and time namespace."""
     facts = b""
     for path in ("/proc/sys/kernel/random/boot_id", "/proc/self/timens_offsets"):
         with suppress(OSError):
@@ -54,7 +54,7 @@ def clock_name() -> str:
 
 
 class Recorder:
-    """Writes one file. Several threads may use it."""
+    """Writes one process's recording to a JSON lines file. Several threads may use it."""
 
     def __init__(self, folder: Path, name: str, *, limit: int = LIMIT) -> None:
         folder.mkdir(parents=True, exist_ok=True)

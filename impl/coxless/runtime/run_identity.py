@@ -43,7 +43,7 @@ _SOON = 1.0
 
 
 class Wanted(NamedTuple):
-    """What a rank knows about its run."""
+    """The run (one launch of a job) that a rank asks to join, and whether the process is a restart."""
 
     run: str | None
     """None: any run that the ranks on this store agree on."""
@@ -52,7 +52,7 @@ class Wanted(NamedTuple):
 
     @property
     def in_empty_store(self) -> str | None:
-        """The name that the run gets there. None: a random one."""
+        """The name that the run gets in a store that has no run yet. None means a random one."""
         return self.run
 
 
@@ -107,17 +107,17 @@ def _given(argument: str | None, environ: Mapping[str, str]) -> str | None:
 
 
 def prefix_of(run: str) -> str:
-    """What each key of this run begins with."""
+    """Return the prefix of all store keys of this run."""
     return f"r{digest_of(run)}/"
 
 
 def digest_of(run: str) -> str:
-    """Eight hexadecimal digits. The generation of every genesis of this run begins with them."""
+    """Return a hash of the run's name, in eight hexadecimal digits. Each generation of the run begins with it."""
     return hashlib.sha256(run.encode()).hexdigest()[:8]
 
 
 def generation_of(run: str) -> str:
-    """A new generation, for a genesis of this run. "" stands for no run."""
+    """Return a new random ID for a register that this run creates. `run` is "" for no run."""
     return (digest_of(run) if run else "") + os.urandom(4).hex()
 
 
@@ -145,7 +145,7 @@ def refuse_other(text: str, mine: str, where: str) -> None:
 
 
 def refuse_foreign_generation(generation: str, mine: str) -> None:
-    """Check that a record under this run's keys began with a genesis of this run.
+    """Check that the generation (the register's random ID) was made by the run `mine`.
 
     Raises:
         CorruptStoreError: It did not.
@@ -158,7 +158,7 @@ def refuse_foreign_generation(generation: str, mine: str) -> None:
 
 
 class Claim:
-    """Settles which run uses the store, as a rank joins."""
+    """Claims the store for a joining rank's run, or finds out that another live run uses it."""
 
     def __init__(
         self, connection: Connection, wanted: Wanted, where: str, *, timeout: float, longest_gap: float
@@ -231,9 +231,9 @@ class Claim:
                 )
 
     def _silent(self, theirs: str, values: dict[Member, str | None]) -> bool:
-        """Whether no rank of the other run has given a sign of life for the timeout.
+        """Whether no rank of the other run has sent a heartbeat for the timeout.
 
-        Of a run without ranks: whether none has come.
+        For a run without ranks: whether no rank has appeared in that time.
         """
         now = time.monotonic()
         suspected = [self._failure_detector.observe(member, value, now) for member, value in values.items()]
@@ -289,6 +289,6 @@ _run = re.compile(r"r[0-9a-f]{8}/")
 
 
 def without_run(key: str) -> str:
-    """A key as the protocol names it, without the run."""
+    """Return the key without its run prefix."""
     match = _run.match(key)
     return key[match.end() :] if match else key

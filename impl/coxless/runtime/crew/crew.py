@@ -1,4 +1,4 @@
-"""A rank's place in the crew: what training code holds and calls."""
+"""`Crew`, the object through which training code agrees with the other ranks on each iteration."""
 
 import logging
 import math
@@ -63,7 +63,7 @@ logger = logging.getLogger("coxless.runtime.crew")
 LEAVE_PATIENCE = 2.0
 """How long (s) leaving may take when the store does not answer."""
 INTERRUPTED_PATIENCE = 0.25
-"""The same after Ctrl-C or anything else that ends the process."""
+"""Replaces `LEAVE_PATIENCE` after Ctrl-C or anything else that ends the process."""
 LAST_OUT_PATIENCE = 10.0
 """How long (s) a rank that runs the store in its own process waits for the others to leave."""
 RETURN_POLL = 0.05
@@ -71,7 +71,9 @@ RETURN_POLL = 0.05
 
 
 class Crew:
-    """One rank's membership. `join` makes it, one thread uses it, and `leave` or the end of the `with` block ends it.
+    """One rank's handle on the crew: the live ranks of a job, which agree on each iteration and who takes part.
+
+    `join` makes it, one thread uses it, and `leave` or the end of the `with` block ends it.
 
     Do not use it across fork: make it in the process that uses it (TCPStore clients do not survive fork).
     """
@@ -256,13 +258,13 @@ class Crew:
         self._housekeeper.beat_now()
 
     def expect_no_update(self) -> None:
-        """Say that the present iteration is not meant to commit, as after a `break`: it is no failed update then."""
+        """Declare that the present iteration is not meant to commit, as after a `break`, so it counts as no failure."""
         self._without_update = self._iteration
         if self._recorder is not None and self._iteration is not None:
             self._recorder.without_update = self._iteration.number
 
     def waited(self, seconds: float) -> None:
-        """Say that this rank has waited for the others, outside of `advance`.
+        """Report time that this rank has spent waiting for the others outside of `advance`.
 
         `coxless status` and the metrics then can tell which rank is slow. `DataParallel` calls this. Call it yourself
         if your loop waits in collectives of its own.
@@ -275,7 +277,7 @@ class Crew:
     # --- iterations
 
     def iterations(self, *, until: int | None = None) -> Iterator[Iteration]:
-        """Every iteration that this rank takes part in, in order. The advance happens at the end of the loop's body.
+        """Yield every iteration that this rank takes part in, in order. `advance` is called after each loop body.
 
         A rank that was left behind comes back with `iteration.rejoined`. Called again after an error, it continues
         where it stopped: with the iteration that was not voted on yet, or by finishing its advance.
@@ -305,7 +307,7 @@ class Crew:
             logger.warning("rank %d is too late: the others have finished iteration %d and left", self.rank, until)
 
     def vote(self, ok: bool, *, holds: bool | None = None) -> None:
-        """Say whether this iteration's step worked here. Without a call it did. See `advance` for `holds`."""
+        """Vote in an `iterations` loop on whether this rank's step worked (default: yes). `holds`: see `advance`."""
         self._vote = checked_vote(ok, holds)
         self._housekeeper.alive()
 
@@ -363,7 +365,7 @@ class Crew:
         return iteration
 
     def _advance(self, ok: bool, holds: bool | None, began: float, seconds: float) -> Iteration:
-        """Do what `advance` says, from wherever the fast path has stopped."""
+        """Finish an advance with the full protocol, from wherever the fast path has stopped."""
         if self._over is not None:
             raise self._over
         if self._left:
@@ -419,7 +421,7 @@ class Crew:
         self._housekeeper.participants = participants
         self._deaths.update(self.member, participants)
         self._failure_detector.forget_all_but(set(participants))
-        # The first of those who were there before cleans up: it knows who has gone.
+        # The lowest rank that was also in the previous iteration cleans up, since it knows which members have left.
         first = next((member for member in participants if member not in iteration.joined), None)
         self._outage.first = self._of_hosts or iteration.index == 0
         self._absences.decided(iteration, first=first == self.member and not iteration.rejoined)
@@ -457,7 +459,7 @@ class Crew:
             )
 
     def trouble(self) -> str | None:
-        """Why the present iteration cannot complete, or None.
+        """Return the reason why the present iteration cannot complete, such as a dead rank; None if none is known.
 
         Ask now and then while waiting in a collective: not every backend notices that a peer has gone or given up. It
         costs one round trip, and one more for each of a few participants, who are checked in turn. When the store does
@@ -615,7 +617,7 @@ class Crew:
 
 @contextmanager
 def in_call(crew: Crew) -> Iterator[None]:
-    """A wait with a deadline of its own: the stall timeout does not count it."""
+    """Mark the `with` block as a wait that has its own deadline, so that `stall_timeout` does not count it."""
     crew._housekeeper.in_call()
     try:
         yield
@@ -624,12 +626,12 @@ def in_call(crew: Crew) -> Iterator[None]:
 
 
 def limit_loop(crew: Crew, seconds: float) -> None:
-    """Tell the supervisor after how long the others take this rank's loop for hung."""
+    """Publish, for the supervisor, after how many seconds the other ranks treat this rank's loop as hung."""
     crew._housekeeper.loop_timeout = seconds
 
 
 def watch_deaths(crew: Crew) -> DeathWatch:
-    """Have this rank watch the connections of the others from now on, and answer theirs."""
+    """Turn on the detection of dead ranks by closed TCP connections, and return the crew's `DeathWatch`."""
     deaths = crew._deaths
     if not deaths.enabled and not crew._left:
         deaths.enabled = crew._driver.peers.reads_reports = True
@@ -639,18 +641,18 @@ def watch_deaths(crew: Crew) -> DeathWatch:
 
 
 def driver_of(crew: Crew) -> Driver:
-    """The crew's way to the store and to its failure detector, for `coxless.training.health`."""
+    """Return the crew's `Driver`, through which `coxless.training.health` uses the store and the failure detector."""
     return crew._driver
 
 
 def withdraw(crew: Crew, *names: str) -> None:
-    """Leave these published texts to another member: this one does not write them again."""
+    """Stop publishing these names again after a store loss, so that another member can take them over."""
     for name in names:
         crew._housekeeper.withdraw(published_text(name, "")[0])
 
 
 def checked_vote(ok: bool, holds: bool | None) -> tuple[bool, bool | None]:
-    """The vote with plain truth values. Raises ValueError for one that contradicts itself."""
+    """Return the vote as `(bool(ok), holds)`. Raises ValueError for ok=True with holds=False."""
     if ok and holds is False:
         raise ValueError("ok=True with holds=False: a rank whose step worked holds the model state; vote ok=False")
     return bool(ok), holds

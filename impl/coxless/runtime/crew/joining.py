@@ -1,4 +1,4 @@
-"""`join`: from arguments and variables to a store and a `Crew`."""
+"""`join` and its variants, which connect to the store and build a `Crew` from arguments and environment variables."""
 
 import os
 import time
@@ -37,7 +37,9 @@ def join(
     stall_timeout: timedelta | None = None,
     watch_peers: bool = False,
 ) -> Crew:
-    """Take this rank's place in the crew. Does not wait for the others: the first iteration does.
+    """Connect to the store and return this rank's `Crew`, its handle on the job's live ranks.
+
+    This call does not wait for the other ranks: the first iteration does.
 
     These variables, which `coxless run` sets for its flags, win over the arguments: COXLESS_MIN_RANKS, and in seconds
     COXLESS_HEARTBEAT_INTERVAL, COXLESS_HEARTBEAT_TIMEOUT, COXLESS_JOIN_TIMEOUT, COXLESS_ADVANCE_TIMEOUT (for `timeout`)
@@ -125,7 +127,7 @@ def _open(store: Store | str | None, world: World, timing: Timing, run: Wanted) 
 
 
 class Durations(TypedDict, total=False):
-    """The times of the protocol that `join` takes."""
+    """The intervals and timeouts that `join` takes as keyword arguments."""
 
     heartbeat_interval: timedelta
     heartbeat_timeout: timedelta
@@ -135,7 +137,7 @@ class Durations(TypedDict, total=False):
 
 
 class JoinOptions(Durations, total=False):
-    """What `join` takes besides the store."""
+    """The keyword arguments of `join`, apart from the store."""
 
     rank: int | None
     world_size: int | None
@@ -148,7 +150,7 @@ class JoinOptions(Durations, total=False):
 def join_within_host(
     store: Store | str | None, rank: int | None, world_size: int | None, **durations: Unpack[Durations]
 ) -> Crew:
-    """`join` for the ranks of one host. COXLESS_MIN_RANKS does not apply: they have to notice when one is missing."""
+    """Join a crew of one host's ranks only. COXLESS_MIN_RANKS is ignored: they have to notice when one is missing."""
     settings = Settings()
     settings.check()
     defaults = {field.name: (join.__kwdefaults__ or {})[field.name] for field in fields(Timing)}

@@ -12,7 +12,7 @@ from coxless.protocol.variables import variable
 
 
 class LeaveCallbacks:
-    """The callbacks of `before_leave`, and leaving at the end of the interpreter for their sake."""
+    """Holds the callbacks of `Crew.before_leave`, and leaves the crew at interpreter exit so that they still run."""
 
     def __init__(self) -> None:
         self.user = threading.current_thread()
@@ -23,7 +23,7 @@ class LeaveCallbacks:
         self._leaves_at_exit: AbstractContextManager[object] | None = None
 
     def add(self, callback: Callable[[BaseException | None], None], crew: AbstractContextManager[object]) -> None:
-        """Hold the callback until `call`. So long `crew` is held too, if it has to leave at exit."""
+        """Register a callback. For a launched rank on the main thread, also have `crew` leave at interpreter exit."""
         self._callbacks.append(callback)
         if self._leaves_at_exit is None and self._on_main_thread and variable("RANK", os.environ) is not None:
             self._leaves_at_exit = crew

@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 
 class Peers:
-    """Answers the protocol's questions about the other ranks, by this rank's own clock.
+    """Answers the protocol's questions about other ranks: whether one is suspected, and whether joining timed out.
 
     The questions are the operations `ReadHeartbeat` and `JoinTimedOut`.
     """
@@ -54,13 +54,13 @@ class Peers:
         self.absences.is_reported = self._is_reported
         self.evictions = Evictions(connection, state, self.absences)
         self._founding: tuple[str, float] = ("", 0.0)
-        """The genesis that this rank founds on, and when it first saw it (time.monotonic())."""
+        """The generation of the register during founding, and when this rank first saw it (time.monotonic())."""
         self._warned_at = ""  # a genesis
         self._left: set[Member] = set()
         self._silent: set[Member] = set()
-        """Whom this rank suspects because of silence, as the log has told."""
+        """The members whose suspicion for missing heartbeats has been logged."""
         self._closed: dict[int, Member] = {}
-        """By rank, the last member of whose closed connection the log has told."""
+        """By rank, the last member whose closed connection has been logged."""
         self._waiting: tuple[int, float] = (0, 0.0)
         """At which iteration members are missing, and since when (time.monotonic())."""
         self._monitors: tuple[tuple[Member, ...], bool] = ((), True)
@@ -104,12 +104,12 @@ class Peers:
         return self._monitors[1] or time.monotonic() - self._waiting[1] > 3 * self._failure_detector.timeout
 
     def suspects(self, member: Member) -> bool:
-        """Between two advances: whether the member is dead or evicted. Raises ConnectionBroken."""
+        """Whether the member is taken for dead or is evicted. For use between two advances. Raises ConnectionBroken."""
         gone = self.is_dead(member) or self._is_reported(member)
         return gone or self.evictions.mark_of(member, time.monotonic()) is not None
 
     def goes_on_without(self, member: Member) -> bool:
-        """At the barrier: whether this rank waits no longer for the member. Raises ConnectionBroken."""
+        """Whether this rank may close the barrier without the member, as dead or evicted. Raises ConnectionBroken."""
         gone = self.is_dead(member) or (may_evict(self._state) and self._is_reported(member))
         return gone or self.evictions.evicts(member, time.monotonic())
 
@@ -154,7 +154,7 @@ class Peers:
         )
 
     def _end_if_deserted(self) -> None:
-        """End when every member has left and those who are here are too few.
+        """Raise CrewEndedError if this rank is a joiner, every member has left, and fewer than min_ranks are here.
 
         Without this, a rank that comes back after the others have finished would wait for min_ranks until its deadline.
         """
@@ -168,7 +168,7 @@ class Peers:
             )
 
     def missing(self) -> str:
-        """What this rank waits for, with the names of the missing ranks: for the error of a deadline that passed."""
+        """Return the message for an advance that timed out: what this rank waited for, and which ranks are missing."""
         state = self._state
         k = state.record.iteration
         present = {member.rank for member in state.seen} | {state.rank}

@@ -1,4 +1,4 @@
-"""Who has to go when attempts fail and all participants are alive: a pure function of their reports.
+"""Chooses the ranks to drop when steps keep failing although all are alive: a pure function of their reports.
 
 Ranks that read the same reports name the same culprits. Ranks that read different ones lose time, and nothing else: a
 culprit only abstains from the barrier, and a rank that holds the state has to close it.
@@ -10,13 +10,13 @@ from coxless.protocol.notes import HealthReport
 
 
 def unreached(report: HealthReport) -> frozenset[int]:
-    """The ranks that fail the probe of this report's rank."""
+    """Return the ranks that the report's author could not reach with its network probe."""
     words = report.unreachable.split(",")
     return frozenset(int(word) for word in words if word.isascii() and word.isdigit() and len(word) < 10)
 
 
 def cut_links(ranks: Collection[int], reports: Mapping[int, HealthReport]) -> dict[int, set[int]]:
-    """For each rank those that it cannot reach, or that cannot reach it."""
+    """Map each rank to the ranks that it cannot reach, or that cannot reach it."""
     cut: dict[int, set[int]] = {rank: set() for rank in ranks}
     for rank in cut.keys() & reports.keys():
         for other in unreached(reports[rank]) & (cut.keys() - {rank}):
@@ -26,7 +26,7 @@ def cut_links(ranks: Collection[int], reports: Mapping[int, HealthReport]) -> di
 
 
 def culprits(ranks: Collection[int], holders: Collection[int], reports: Mapping[int, HealthReport]) -> frozenset[int]:
-    """The ranks without which the others have nothing to report against each other.
+    """Return the ranks to drop so that no two of the remaining ranks conflict.
 
     Two ranks conflict if their link is cut. Where no link is, they conflict if only one of them has errors of its own:
     an error that all have is the script's. Ranks are kept one by one unless they conflict with one that is kept. First

@@ -1,4 +1,4 @@
-"""Eviction: a member whose heartbeats go on is not waited for, since its loop hangs or it has stepped aside.
+"""Eviction: the crew stops waiting for a member that still sends heartbeats, because it hangs or has withdrawn.
 
 To the protocol that is a suspicion. Only a rank that holds the state evicts another holder, and whoever closes a
 barrier is in the next list. So an eviction never removes the last holder.
@@ -20,11 +20,11 @@ from coxless.stores.outage import WARN_AFTER as WARN_AFTER
 logger = logging.getLogger(__name__)
 
 _LONGEST_GAP = 3.0
-"""So much (s) counts of the time between two questions. In a longer gap this process was stopped, or the store away."""
+"""The most time (s) that counts between two checks. In a longer gap this process was stopped, or the store was away."""
 
 
 class EvictionPolicy(NamedTuple):
-    """When a rank looks at the members that it waits for. By default it only warns. All times are in seconds."""
+    """How often to check a late member, and when to warn of it or evict it, in seconds. By default it only warns."""
 
     look_every: float = WARN_AFTER / 2
     warn_after: float = WARN_AFTER
@@ -32,25 +32,25 @@ class EvictionPolicy(NamedTuple):
 
 
 def may_evict(state: RankState) -> bool:
-    """Whether this rank, at the barrier, holds the state, or takes part in an iteration that began with no holder."""
+    """Whether this rank may evict: it is a member, and holds the model state or the iteration began with no holder."""
     began_now = epoch_start(state.record.epoch) == state.record.iteration
     nobody_holds = began_now and not any(holds for _, holds in state.listed)
     return state.is_member and (state.flag != "j" or nobody_holds)
 
 
 def is_hung(note: ProcessNote, waited: float, limit: float) -> bool:
-    """Whether a loop has kept this rank waiting, and has not called the crew, for `limit` seconds each."""
+    """Whether a member's loop hangs: this rank has waited `limit` seconds, and the loop made no crew call as long."""
     return not note.waits and min(waited, note.quiet) >= limit
 
 
 class Evictions:
-    """Looks at the notes of the members that this rank waits for, in a collective or at the barrier."""
+    """Finds hung or withdrawn members by their status notes, while this rank waits in a collective or barrier."""
 
     def __init__(self, connection: Connection, state: RankState, absences: Absences) -> None:
         self._connection, self._state, self._absences = connection, state, absences
         self.policy = EvictionPolicy()
         self.quiet: dict[Member, int] = {}
-        """For how long (s) the loops have not called the crew that this rank waits for, and may evict."""
+        """For each member that this rank waits for and may evict, how long (s) its loop has not called the crew."""
         self._iteration = -1
         self._waited = self._asked_at = 0.0
         self._looked: dict[Member, float] = {}
@@ -59,7 +59,7 @@ class Evictions:
         self._told: dict[int, tuple[str, int]] = {}
 
     def evicts(self, member: Member, now: float) -> bool:
-        """Whether this rank, at the barrier, takes a beating member for gone. Raises ConnectionBroken."""
+        """Whether this rank, at the barrier, evicts a member that still sends heartbeats. Raises ConnectionBroken."""
         allowed = may_evict(self._state)
         mark = self.mark_of(member, now, may_write=allowed)
         if mark is None or not allowed:
@@ -83,7 +83,10 @@ class Evictions:
             )
 
     def mark_of(self, member: Member, now: float, *, may_write: bool = False) -> Eviction | None:
-        """The member's eviction from the present iteration, if it has one. Raises ConnectionBroken."""
+        """Return the member's eviction from the present iteration, or None. Raises ConnectionBroken.
+
+        With `may_write`, a member whose loop hangs is evicted here.
+        """
         self._count(now)
         if member in self._marks or self._waited - self._looked.get(member, 0.0) < self.policy.look_every:
             return self._marks.get(member)

@@ -1,7 +1,8 @@
-"""TCP connections between ranks on Gloo's interface, apart from any process group: probes, and idle lines.
+"""TCP connections between ranks on Gloo's interface, outside of any process group.
 
-The peer's kernel answers a probe. So a rank that computes, or holds the GIL, is still found reachable. A line stays
-open as long as the peer's process lives.
+A *probe* is a short connection that tests whether a rank is reachable. The peer's kernel answers it, so a rank that
+computes, or holds the GIL, is still found reachable. A *line* is an idle connection that stays open as long as the
+peer's process lives.
 """
 
 import enum
@@ -35,13 +36,14 @@ _TICK = 0.005
 _SIOCGIFADDR = 0x8915
 _ANSWER = b"\x06"
 CONNECT_TIMEOUT = 0.5
-"""Seconds for a line. Where packets to a closed port are dropped, a death is noticed so much later."""
+"""The timeout (s) for connecting a line. Where packets to a closed port are dropped, a death is noticed so much
+later."""
 KEEP_ALIVE = 60
 """Seconds between the packets of an idle line. Without any, a NAT forgets it, and drops the close."""
 
 
 class Address(NamedTuple):
-    """Where a rank answers probes."""
+    """The IP address and port at which a rank accepts connections from other ranks."""
 
     host: str
     """An IP address."""
@@ -54,7 +56,7 @@ class Address(NamedTuple):
 
 
 def address_in(report: HealthReport | None) -> Address | None:
-    """The address that a rank has published, if it is one."""
+    """Return the address in a rank's report, or None if there is no valid one."""
     with suppress(ValueError):
         if report is not None and ipaddress.ip_address(report.address) and 0 < report.port < 1 << 16:
             return Address(report.address, report.port)
@@ -85,7 +87,7 @@ def own_host() -> str | None:
 
 
 def address_of_interface(name: str) -> str | None:
-    """Its IPv4 address, if it has one."""
+    """Return the IPv4 address of a network interface, or None if it has none or this is not Linux."""
     if sys.platform == "linux":
         with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
             return socket.inet_ntoa(fcntl.ioctl(any_socket, _SIOCGIFADDR, struct.pack("256s", name.encode()))[20:24])
@@ -102,7 +104,7 @@ def _address_of_host_name() -> str:
 
 
 class Listener:
-    """Accepts probes and lines on a free port, and discards all else. Raises OSError if it cannot listen."""
+    """A TCP server on a free port for other ranks' probes and idle connections. Raises OSError if it cannot listen."""
 
     def __init__(self, host: str) -> None:
         server = socket.create_server((host, 0), family=_family(host), backlog=4096)
@@ -111,7 +113,7 @@ class Listener:
         """A connection that sends this is a line: it is answered, and stays open."""
         self._server = server
         self._accepted: dict[socket.socket, float] = {}
-        """When (time.monotonic()) each is closed."""
+        """The accepted connections, each with the time (time.monotonic()) at which it will be closed."""
         self._closed = threading.Event()
         _listeners.add(self)
         self._thread = threading.Thread(target=self._drain, name="coxless-probes", daemon=True)
@@ -124,7 +126,7 @@ class Listener:
             self._server.shutdown(socket.SHUT_RDWR)  # wakes the thread
 
     def _drain(self) -> None:
-        """A backlog that nobody empties fills up, and the kernel then drops probes."""
+        """Accept and read connections until closed. Otherwise the backlog would fill, and the kernel drop probes."""
         accepted = self._accepted
         self._server.setblocking(False)
         with self._server, selectors.PollSelector() as selector:
@@ -165,11 +167,14 @@ class Listener:
 
 _listeners: weakref.WeakSet[Listener] = weakref.WeakSet()
 _no_fork = threading.RLock()
-"""Held while a connection is accepted, and not yet where a child finds it."""
+"""Blocks fork between accepting a connection and storing it where `_close_in_child` finds it."""
 
 
 def _close_in_child() -> None:
-    """A loader's worker must not answer for a rank that has died, or keep its lines open."""
+    """Close all listeners' sockets in a forked child.
+
+    A DataLoader worker must not answer for a rank that has died, or keep its connections open.
+    """
     for listener in _listeners:
         for each in (listener._server, *listener._accepted):
             each.close()
@@ -180,18 +185,18 @@ os.register_at_fork(before=_no_fork.acquire, after_in_parent=_no_fork.release, a
 
 
 class End(enum.Enum):
-    """How the connection of a line has ended."""
+    """How an idle connection to another rank (a `Line`) has ended."""
 
     UNANSWERED = enum.auto()
     """It was never established: refused, dropped, or accepted by somebody else."""
     CLOSED = enum.auto()
-    """In order. So the kernel closes it for a process that has ended, since nothing on it is unread."""
+    """It was closed in order (FIN), as the kernel does when a process ends with no unread data on the connection."""
     BROKEN = enum.auto()
-    """By a reset or a timeout, which come from the network."""
+    """It ended by a reset or a timeout, which come from the network."""
 
 
 class Line:
-    """One idle connection after another to a listener."""
+    """An idle TCP connection to another rank's `Listener`, held to notice its death. `hold` may be called again."""
 
     def __init__(self) -> None:
         self._socket: socket.socket | None = None

@@ -49,21 +49,21 @@ def agree_on_release(connection: Connection) -> None:
 
 
 def heed_refusal(connection: Connection, signatures: str) -> None:
-    """Raise ReleaseMismatchError if a rank of another release has left its refusal among these signatures."""
+    """Raise ReleaseMismatchError if a rank of another release has appended its refusal to the signatures' text."""
     if match := _refusal.search(signatures):
         raise _mismatch(connection, match[1])
 
 
 def without_refusals(signatures: str) -> str:
-    """The text of these signatures as the ranks of one release wrote it."""
+    """Return the signatures' text without the refusals that ranks of other releases have appended."""
     return _refusal.sub("", signatures)
 
 
 def _refuse(connection: Connection, theirs: str) -> ReleaseMismatchError:
     """Stop a crew that is still being founded, and return this rank's error. A crew that trains is left alone.
 
-    The founders would wait for this rank, and then start without it. They read the signatures again and again, and in
-    every release they stop at a text that is none.
+    The founding ranks would otherwise wait for this rank, and then start without it. They poll the signatures, and in
+    every release they raise an error at a text that is not a signature, so the refusal is appended there.
     """
     register = connection.read(keys.REGISTER)
     if register is None or _FOUNDING.match(register):

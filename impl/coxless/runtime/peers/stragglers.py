@@ -10,13 +10,14 @@ from coxless.protocol.notes import ProcessNote
 from coxless.protocol.values import Member
 
 MUCH = 0.2
-"""A rank is a straggler when the others wait for it during this part of each step."""
+"""A rank is a straggler when the others wait for it for more than this fraction of each step."""
 SPELL = 18.0
-"""For how long (s) a watcher has to wait much before it reads the notes. A straggler is named after two spells."""
+"""How long (s) a rank has to see long waits (a spell) before it reads all notes. A straggler is logged after two
+spells."""
 SAMPLES = 3
-"""So many measurements a spell has at least, each of other iterations. One long evaluation is in only one of them."""
+"""The fewest measurements in a spell, each over different iterations. One long evaluation is in only one of them."""
 REST = 600.0
-"""For how long (s) a watcher does not read again what it has explained, unless it waits longer than then."""
+"""For how long (s) a rank does not read the notes again for a wait that it has looked into, unless the wait grows."""
 
 
 class Straggler(NamedTuple):
@@ -31,7 +32,10 @@ class Straggler(NamedTuple):
 
 
 def stragglers(members: Sequence[Member], notes: Mapping[int, ProcessNote]) -> list[Straggler]:
-    """The members that wait much less than most others, the slowest first. Nobody, unless all have measured a step."""
+    """Return the members that the others wait for, slowest first; none unless all members have measured a step.
+
+    A straggler is recognized by waiting much less than most others.
+    """
     known = [(note, m) for m in members if (note := notes.get(m.rank)) and note.member == str(m) and note.step > 0]
     if len(known) < max(2, len(members)):
         return []
@@ -44,7 +48,7 @@ def stragglers(members: Sequence[Member], notes: Mapping[int, ProcessNote]) -> l
 
 
 class StragglerWatch:
-    """Decides when one rank reads the notes of all, and whom it names.
+    """Decides when this rank reads all members' status notes to find stragglers, and which of them it logs.
 
     Only the first and the last participant ever read, since one of them may be on the slow host. They do so only while
     they wait much themselves. So a crew without a straggler costs the store nothing, or a read of each note in ten
@@ -59,12 +63,12 @@ class StragglerWatch:
         self._waited_at = -math.inf
         """When this rank last waited much."""
         self._explained = (0.0, -math.inf)
-        """So much waiting (s) is no reason to read, until this time."""
+        """A wait (s) that has been looked into, and the time until which it causes no new read of the notes."""
         self._suspects: set[Member] = set()
         self._named: dict[Member, float] = {}
 
     def wants_notes(self, me: Member, members: Sequence[Member], step: Step, now: float) -> bool:
-        """Take a new measurement of this rank. If True, call `to_name` with the notes of the members."""
+        """Record this rank's latest step time. Returns whether to read the members' notes and call `to_name`."""
         much = step.waited > MUCH * step.taken
         if much:
             if now - self._waited_at > REST + step.taken:
@@ -84,7 +88,7 @@ class StragglerWatch:
     def to_name(
         self, me: Member, members: Sequence[Member], notes: Mapping[int, ProcessNote], now: float
     ) -> list[Straggler]:
-        """Those that were stragglers after two spells in a row. Each is named once, and again when twice as slow."""
+        """Return the stragglers to log: those found twice in a row. Each is logged once, and again if twice as slow."""
         found = stragglers(members, notes)
         persistent = [each for each in found if each.member in self._suspects]
         self._since, self._samples = now, 0
