@@ -18,7 +18,6 @@ from coxless_traces.simulation.own_code import interception, properties
 from coxless_traces.simulation.own_code.computer import CALL, Computer
 from coxless_traces.simulation.own_code.program import Program, UncheckableCodeError
 from coxless_traces.simulation.own_code.properties import Entry, History, Property, Violation
-from coxless_traces.simulation.own_code.store import Client
 
 NOTICEABLE = 0.1
 """The total delay (s) from which a timeout in the user's code may expire."""
@@ -67,12 +66,20 @@ class Run:
     Every round of a polling loop is simulated. Two limits, both in thread switches, bound what that costs.
 
     Args:
+        connect: Opens the store that a rank's code gets.
         patience: A rank hangs if it enters no iteration in so many switches for each rank of the job.
         budget: A delay or a downtime ends early after so many switches. `struck` then has its shorter length.
     """
 
-    def __init__(self, job: Job, faults: Sequence[Fault], patience: int, budget: float = math.inf) -> None:
-        self.job, self._patience, self._budget = job, patience, budget
+    def __init__(
+        self,
+        job: Job,
+        faults: Sequence[Fault],
+        connect: Callable[["Run"], object],
+        patience: int,
+        budget: float = math.inf,
+    ) -> None:
+        self.job, self._connect, self._patience, self._budget = job, connect, patience, budget
         self.computer, self.server = Computer(self._guarded), Server()
         self.events: list[Event] = []
         self.entries: list[Entry] = []
@@ -123,7 +130,7 @@ class Run:
         train = program.load(self.computer.own[rank.process].modules)
         if not callable(train):
             self.refuse(f"has no function {program.function}: name one that it defines at its top level")
-        loop = train(Client(self), rank.number, self.job.ranks)
+        loop = train(self._connect(self), rank.number, self.job.ranks)
         if not hasattr(loop, "__next__"):
             getattr(loop, "close", bool)()  # a coroutine would warn that nobody has awaited it
             self.refuse("is no plain generator: let it `yield` the number of each iteration that it enters")

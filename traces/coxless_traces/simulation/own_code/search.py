@@ -25,7 +25,7 @@ from coxless_traces.simulation.own_code.interception import intercepted
 from coxless_traces.simulation.own_code.program import Program, Train, UncheckableCodeError
 from coxless_traces.simulation.own_code.properties import Property
 from coxless_traces.simulation.own_code.run import NOTICEABLE, Job, Run
-from coxless_traces.simulation.own_code.store import prefixes_in_python
+from coxless_traces.simulation.own_code.store import Client, prefixes_in_python
 
 SPINS = 3.0
 """The CPU time (s) without a store call or a sleep after which the code counts as an endless loop."""
@@ -105,7 +105,7 @@ class Runner:
             run.refuse(f"has computed for {SPINS:g} s without a store call or a sleep. Put a sleep into this loop")
 
     def run(self, faults: Sequence[Fault], patience: int = 0, budget: float = math.inf) -> Run:
-        self._latest = Run(self.job, faults, patience or self.patience, budget)
+        self._latest = Run(self.job, faults, Client, patience or self.patience, budget)
         with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
             return self._latest.go()
 

@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 from unittest.mock import patch
 from weakref import WeakKeyDictionary
 
@@ -13,16 +13,14 @@ from torch.distributed import DistNetworkError, DistStoreError, PrefixStore, Sto
 from coxless.stores.kinds import StoreKind, register
 from coxless_traces.simulation.machine.scheduler import Task
 from coxless_traces.simulation.machine.threads import Lock
-
-if TYPE_CHECKING:
-    from coxless_traces.simulation.own_code.run import Run
+from coxless_traces.simulation.own_code.run import Run
 
 
 @dataclass(eq=False)
 class Connection:
     """One client connection to the simulated server. As in torch, a blocking call locks out all other threads."""
 
-    run: "Run"
+    run: Run
     lock: Lock
     timeout: timedelta = timedelta(seconds=300)
     answer: Any = None
@@ -52,7 +50,7 @@ class Client(Store):  # type: ignore[misc]  # torch's types are not followed
 
     host, port = "localhost", 29400
 
-    def __init__(self, run: "Run", connection: Connection | None = None, prefix: str = "") -> None:
+    def __init__(self, run: Run, connection: Connection | None = None, prefix: str = "") -> None:
         super().__init__()
         self._run, self._prefix = run, prefix
         self._connection = connection or Connection(run, Lock(run.computer))
