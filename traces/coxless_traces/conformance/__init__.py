@@ -1,4 +1,6 @@
-"""Conformance: the library takes the steps of a model in lockstep, and each step is compared.
+"""Conformance tests: the library is run in lockstep with a model, and must behave as the model does.
+
+*Lockstep* means that the library takes each step that the model takes, and the two are compared after every step.
 
 Start with `library.py`, which users' tests call, and then `protocol/`. Each model has a folder:
 

@@ -1,4 +1,4 @@
-"""For each model of the registry, how the library takes its steps beside it.
+"""The lockstep driver of each registered model: the code that makes the library take the model's steps.
 
 Each driver imports the library when it starts: torch takes seconds, and a run of the model alone needs none.
 """
@@ -16,18 +16,18 @@ NewRun = Callable[[], Run]
 
 
 class Driver(NamedTuple):
-    """A lockstep driver: its runs also fail where the library differs from the model."""
+    """Creates runs of one model that also step the library, and fail where it differs from the model."""
 
     runs: Callable[[Any, Any], AbstractContextManager[NewRun]]
-    """Of a system, on an open store."""
+    """Takes a system and an open store, and returns a context manager that yields a factory of runs."""
     about: str = "the library on the store {}"
     needs_torch: bool = True
-    """It cannot run on the target `memory`."""
+    """Whether the driver needs a torch store, and so cannot run on the target `memory`."""
     uses_store: bool = True
     duties: tuple[str, ...] = ()
-    """The guards in code that the driver does not run."""
+    """The model's guards that stand for library code which this driver does not run."""
     takes_variants: bool = False
-    """It can follow a user's changes to the protocol."""
+    """Whether the driver can follow a user's changes to the protocol."""
 
 
 def _of_the_protocol(system: Any, store: Any) -> AbstractContextManager[NewRun]:

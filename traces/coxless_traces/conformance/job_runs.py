@@ -30,12 +30,12 @@ def covering_runs(system: Savepoints | Mirrors | Failover) -> Iterator[list[Step
 
 
 def first_mismatch(ranks: int, run: Iterable[Step], voter: Voter, rules: ModuleType = machine) -> str:
-    """Replay a run. Returns the first step in which the library differs, and how; empty if there is none."""
+    """Replay a run of the savepoints model, and describe the first step in which the library differs; empty if none."""
     return replayed(Lockstep(ranks, voter, rules), run)
 
 
 def replayed(lockstep: AnyLockstep, run: Iterable[Step]) -> str:
-    """The same with any lockstep, which it closes."""
+    """Replay `run` on `lockstep` and close it. Return a description of the first difference; empty if there is none."""
     with closing(lockstep):
         for number, step in enumerate(run, start=1):
             if wrong := _difference(lockstep, step):
@@ -49,7 +49,7 @@ class LockstepRun(Run):
     def __init__(
         self, system: Savepoints | Mirrors | Failover, store: Voter | Torch, rules: ModuleType = machine
     ) -> None:
-        """store: a voter for the model of one machine."""
+        """Begin a run. `store` is a `Voter` for the savepoints model, and a `Torch` target for the others."""
         super().__init__(system)
         self._lockstep: AnyLockstep
         if isinstance(store, Voter):
@@ -70,7 +70,10 @@ class LockstepRun(Run):
 
 
 def _difference(lockstep: AnyLockstep, step: Step) -> str:
-    """Take the step. Raises StoreUnreachableError, which says nothing about the library."""
+    """Let the library take the step, and return how it differs from the model; empty if it does not.
+
+    Raises StoreUnreachableError, which says nothing about the library.
+    """
     try:
         lockstep.step(*step)
     except StoreUnreachableError:

@@ -1,4 +1,4 @@
-"""The library on a store, as a user's test drives it: along a scenario, a trace file or the Hypothesis machine."""
+"""`Library`, with which a user's test checks coxless against the model on a scenario, a trace or Hypothesis runs."""
 
 import os
 from collections.abc import Callable
@@ -40,7 +40,7 @@ class Library:
         store: "tcp" for a TCPStore, "etcd", "hash" for torch's HashStore, or "memory" for a dict. Or an empty
             `torch.distributed.Store` that `coxless.join` takes, which is emptied again at the end. Or a function
             that returns one for each `with`; that one is closed at the end.
-        address: That of a running TCPStore or etcd, which must be empty. Without it, a server is started.
+        address: The address of a running TCPStore or etcd, which must be empty. Without it, a server is started.
 
     Raises:
         ValueError: There is no such store, or it is not empty.
@@ -112,7 +112,7 @@ class Library:
     def run_hypothesis(
         self, model: Model, *, max_examples: int = 25, seed: int | None = None, output: Folder = "."
     ) -> Reach:
-        """`Model.run_hypothesis`, with the library in lockstep: a difference is a counterexample too.
+        """Run `Model.run_hypothesis` with the library taking each step too; a difference is also a counterexample.
 
         The model may be a `JobModel`.
 

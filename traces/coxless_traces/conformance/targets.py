@@ -25,7 +25,7 @@ if TYPE_CHECKING:  # torch takes seconds to import, and the commands need only t
 Perform = Callable[[Operation], object]
 
 PATIENCE = timedelta(minutes=1)
-"""How long a reply may take.
+"""How long a replay waits for a reply of the store.
 
 It is long because a replay must give the same result on a machine so busy that its store gets no processor time for
 seconds.
@@ -105,7 +105,7 @@ class Memory:
 
 
 class Wire:
-    """The implementation's own connection.
+    """A `Line` that performs operations through the library's own `Connection` to a real store.
 
     `set` and `append` have no reply. So each is followed by a read, whose reply proves that the server has performed
     them. Otherwise the replay, which reads the contents over another connection, could be faster.
@@ -149,7 +149,7 @@ class Wire:
 
 
 class Torch:
-    """Any store of torch.distributed. With an address, other processes can use it too.
+    """A replay target that wraps any `torch.distributed.Store`. With an address, other processes can use it too.
 
     `store` is the replay's own client, which reads the contents.
     """
@@ -243,7 +243,9 @@ def checked_store(given: "Store | Callable[[], Store]") -> "Store | Callable[[],
 
 @contextlib.contextmanager
 def own_target(given: "Store | Callable[[], Store]") -> Iterator[Target]:
-    """Use a store of the caller's for the time of a `with` block, and leave it empty. One from a factory is closed.
+    """Open the caller's store, or one from its factory, as a target for a `with` block, and leave it empty.
+
+    A store from a factory is also closed at the end.
 
     Raises:
         TypeError: The factory returns no store.
@@ -310,7 +312,7 @@ def _etcd() -> Iterator[str]:
 
 
 def _patience_with_etcd() -> contextlib.AbstractContextManager[object]:
-    """Let etcd take long to count a rank that does not wait for the others: the machine may be busy."""
+    """Return a patch that gives etcd longer to count a rank that does not wait at a barrier: the host may be busy."""
     from coxless.stores.etcd import cluster
 
     return mock.patch.object(cluster, "GRACE", PATIENCE.total_seconds())

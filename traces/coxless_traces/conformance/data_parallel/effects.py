@@ -1,4 +1,4 @@
-"""What one process does by itself: the effects that need no other rank, and its script."""
+"""The modelled steps that one process takes alone: its script, and the effects that need no other rank."""
 
 import math
 from collections.abc import Iterator
@@ -13,29 +13,32 @@ Outcome = tuple[str, World]
 
 
 class Effects:
-    """The steps of single processes. Each method returns the world after it."""
+    """Applies the steps of single processes to a modelled job (`World`). The methods return the new `World`."""
 
     def __init__(self, machine: Machine, iterations: int) -> None:
         self.machine, self.iterations = machine, iterations
 
     def feed(self, world: World, rank: int, event: Event) -> World:
-        """Let a rank's machine take an event."""
+        """Pass an event to the rank's state machine. An exception from it is recorded as a violation of T1."""
         try:
             return world.but(rank, machine=self.machine.transition(world.of(rank).machine, event))
         except Exception as error:  # noqa: BLE001  (a mutant may raise anything)
             return world.require(False, "T1", f"the machine of rank {rank} raises {error!r}")
 
     def load(self, world: World, rank: int, copy: Copy) -> World:
-        """Overwrite a replica."""
+        """Overwrite the rank's model replica with `copy`, and tell its state machine."""
         world = self.feed(world, rank, events.Loading()).but(rank, copy=copy, untorn=None)
         return self.feed(world, rank, events.Loaded(copy.updates))
 
     def state_of(self, process: Process) -> Copy:
-        """As `state_dict`."""
+        """Return the replica that `state_dict` would give: the snapshot if an attempt has changed the live one."""
         return process.snapshot if process.machine.dirty and process.snapshot else process.copy
 
     def checked(self, world: World, rank: int, copy: Copy, what: str) -> World:
-        """T1: a state that is used has each update and its forward pass once, and the pass before a `break`."""
+        """Check property T1 on a replica that the rank uses; `what` names the use in the message.
+
+        The replica must have each update and its forward pass exactly once, plus the pass before a `break`.
+        """
         process = world.of(rank)
         assert world.script is not None
         stopped = process.machine.stopped or any(entry.stopped for entry in process.journal)
@@ -46,14 +49,14 @@ class Effects:
     # -- the end of a process
 
     def ends(self, world: World, rank: int, code: int) -> World:
-        """The process ends, and its supervisor starts another one if it has failed."""
+        """End the rank's process with exit `code`. After a failure it is restarted, if the budget allows."""
         assert world.script is not None
         again = code and world.budgets.restarts
         world = self._note_losses(world.put(rank, Process(State(rank, world.script.waiting)) if again else code))
         return world.spend("restarts") if again else world.note(excused=world.ghost.excused or bool(code))
 
     def _note_losses(self, world: World) -> World:
-        """A process has ended, or has left the crew."""
+        """Record whether the training state is lost, after a process has ended or left the crew."""
         held = any(each.machine.holds and each.member for each in world.living().values())
         knows = any(each.veteran or each.journal for each in world.living().values())
         if world.script and world.script.breaks == "variable" and world.reached and not knows:
@@ -73,7 +76,7 @@ class Effects:
         return self.checked(world, rank, copy, "saves")._replace(checkpoint=Saved(copy, process.journal, False))
 
     def rescue(self, world: World, rank: int) -> World:
-        """As the driver's."""
+        """Save the rank's state as a rescue copy, if it may save. This models the rescue in the library's driver."""
         process = world.of(rank)
         if not self.machine.may_save(process.machine):
             return world
@@ -82,12 +85,12 @@ class Effects:
         return self.checked(world, rank, copy, "rescues")._replace(rescued=saved)
 
     def terminated(self, world: World, rank: int) -> World:
-        """SIGTERM ends the process."""
+        """End the rank's process as SIGTERM does: write a checkpoint or a rescue copy, then exit with 143."""
         keep = self.save if self.machine.may_checkpoint(world.of(rank).machine) else self.rescue
         return self.ends(keep(world, rank), rank, 143)
 
     def raises(self, world: World, rank: int, *, caught: bool = False, unreachable: bool = False) -> World:
-        """An exception passes through the driver or the loop. If it is caught, the script makes its call again."""
+        """Raise an exception in the rank's driver or loop. With `caught`, the script then repeats its call."""
         machine = world.of(rank).machine
         if machine.kind is Kind.CLOSE:
             world = self.rescue(world, rank)
@@ -105,7 +108,7 @@ class Effects:
     # -- phases
 
     def steps(self, world: World, rank: int) -> Iterator[Outcome]:
-        """What the process can do without another one; nothing while it waits."""
+        """Yield each step that the rank can take alone, as its name and the next `World`; none while it waits."""
         process = world.of(rank)
         phase = process.machine.phase
         if phase is Phase.VOTE:
@@ -150,7 +153,7 @@ class Effects:
         return self.ends(world, rank, 0)
 
     def trains(self, world: World, rank: int) -> World:
-        """T1: a loop body is about to use the replica."""
+        """Check property T1 as a loop body begins: the rank's replica must be intact, and be the crew's state."""
         process = world.of(rank)
         world = self.checked(world, rank, process.copy, "begins a step with")
         return world.require(process.machine.holds, "T1", f"rank {rank} trains a replica that is not the crew's")
@@ -187,7 +190,7 @@ class Effects:
         return world.but(rank, at="collective" if script.body else "end")
 
     def suspends(self, world: World, rank: int) -> World:
-        """The collective of the loop body has failed."""
+        """Suspend the rank's loop body, because a collective in it has failed."""
         assert world.script is not None
         need = Need.ROSTER if world.script.body == "sum" else Need.ANYBODY
         return self.feed(world.but(rank, doomed=True), rank, events.Suspended(need, 1))
@@ -321,7 +324,7 @@ class Effects:
         return self.raises(self.loud(world, rank, str(machine.failure)), rank)
 
     def loud(self, world: World, rank: int, why: str) -> World:
-        """A rank may fail only if the faults have left it no way."""
+        """Record a violation of T5 unless the faults so far justify that the rank fails with the error `why`."""
         assert world.script is not None
         excused = world.ghost.may_fail or world.script.waiting < Waiting.BETWEEN_CALLS or world.script.uneven
         return world.require(excused, "T5", f"rank {rank} fails needlessly: {why}")

@@ -1,4 +1,7 @@
-"""The training machine without one of its guards. The mutants are made from its source, so none can be forgotten."""
+"""Mutants of the training state machine: copies that each lack one guard (a condition in its source).
+
+The mutants are generated from the source, so no guard can be forgotten.
+"""
 
 import ast
 import inspect
@@ -14,7 +17,7 @@ _MODULES = (rendezvous, steps, overwrite)
 
 
 class Guard(NamedTuple):
-    """A condition in the machine."""
+    """A condition in the source of the training state machine, which a mutant replaces with a constant."""
 
     name: str
     """The function, and the number of the condition in it: "due.3"."""
@@ -23,7 +26,7 @@ class Guard(NamedTuple):
 
 
 def _conditions(tree: ast.Module) -> Iterator[tuple[Guard, ast.expr, bool]]:
-    """Each operand of `and` and `or` and each other test, with the constant that removes it."""
+    """Yield each operand of `and` and `or`, and each other condition, with the constant that disables it."""
     for function in (node for node in tree.body if isinstance(node, ast.FunctionDef)):
         found: list[tuple[ast.expr, bool]] = []
         for node in ast.walk(function):
@@ -41,12 +44,12 @@ def _conditions(tree: ast.Module) -> Iterator[tuple[Guard, ast.expr, bool]]:
 
 
 def guards(modules: Iterable[ModuleType] = _MODULES) -> list[Guard]:
-    """All guards of these modules."""
+    """Return all guards in the source of these modules."""
     return [guard for module in modules for guard, *_ in _conditions(ast.parse(inspect.getsource(module)))]
 
 
 def guard_named(given: str) -> str:
-    """The name of the guard that is meant. Raises ValueError for an unknown one."""
+    """Return the exact name of the guard that the user's `given` means. Raises ValueError for an unknown one."""
     known = [guard.name for guard in guards()]
     found = names.find(given, known)
     if found is None:
@@ -55,7 +58,7 @@ def guard_named(given: str) -> str:
 
 
 def mutated(name: str) -> Machine:
-    """The machine without this guard. Raises ValueError for an unknown name."""
+    """Return the training state machine with the guard `name` disabled. Raises ValueError for an unknown name."""
     name = guard_named(name)
     meeting, stepping, receiving = (without(module, name) for module in _MODULES)
     vars(stepping)["rendezvous"] = meeting

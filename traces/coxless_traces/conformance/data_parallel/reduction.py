@@ -1,4 +1,4 @@
-"""Makes states equal that differ only in what no later step reads, so that the search visits them once."""
+"""State-space reduction: merges states that differ only in what no later step reads, so each is visited once."""
 
 from functools import lru_cache
 from typing import NamedTuple, cast
@@ -10,14 +10,14 @@ _FOLLOWS_THE_PLAN = (Phase.CATCH_UP, Phase.SYNC)
 
 
 class _OldPlan(NamedTuple):
-    """What is read of a plan after its transfers. Reading any other field raises, which the search reports."""
+    """The fields of a plan that are read after its transfers. Reading another raises, which the search reports."""
 
     verdict: Verdict
     first: int
 
 
 def reduced(world: World) -> World:
-    """The world without old plans, and with iteration numbers that tell only the order in which the ranks came."""
+    """Return the canonical form of `world`: old plans are trimmed, and iteration numbers keep only their order."""
     living = world.living().values()
     used = {each.machine.since for each in living} | {each.decision.number for each in living if each.decision}
     numbers = tuple(sorted(used | {0, world.joins}))
@@ -28,7 +28,10 @@ def reduced(world: World) -> World:
 
 @lru_cache(maxsize=1 << 17)
 def _renumbered(process: Process, numbers: tuple[int, ...]) -> Process:
-    """The cache also lets the states share their processes, which are most of their memory."""
+    """Return the canonical form of one process.
+
+    The cache also lets the states share their processes, which are most of their memory.
+    """
     state, plan = process.machine, process.machine.plan
     if plan is not None and state.phase in _FOLLOWS_THE_PLAN:
         plan = plan._replace(source=plan.source._replace(since=0))

@@ -1,4 +1,4 @@
-"""A training job as a system for the checker. The crew is taken for what S1 to S8 promise: one atomic decision.
+"""A training job as a system for the model checker. The protocol is one atomic decision, as S1 to S8 promise.
 
 A step that concerns one process alone commutes with those of the others, so only the lowest such rank moves.
 """
@@ -35,7 +35,7 @@ _FAULT = "fault"
 
 
 class Training:
-    """See `coxless_model.checker.system.System`. The whole job is the shared part."""
+    """A modelled training job, as a `coxless_model.checker.system.System`. All its state is in the shared part."""
 
     def __init__(
         self,
@@ -47,7 +47,7 @@ class Training:
         scripts: Iterable[Script] = SCRIPTS,
     ) -> None:
         self.configuration: Mapping[str, Any] | None = None
-        """What a trace file holds of it. Only the systems of `configured` can be built again."""
+        """The settings that a trace file stores to rebuild this system; None unless `configured` made it."""
         self._ranks, self._budgets, self._scripts = ranks, budgets, tuple(scripts)
         self._machine, self._effects = machine, Effects(machine, iterations)
         self._transfers = Transfers(machine, self._effects)
@@ -186,12 +186,15 @@ class Training:
                 yield from self._aborts(world, members)
 
     def _half_way(self, world: World, rank: int, name: str, note: str = "") -> Iterator[Move]:
-        """A transfer in place fails when it has begun to write."""
+        """Yield the move in which an in-place transfer fails after it has begun to overwrite the rank's replica."""
         if self._transfers.may_tear(world, rank):
             yield _action(rank, f"{name} fails half-way", note), self._fails(self._transfers.tear(world, rank), rank)
 
     def _aborts(self, world: World, members: list[int]) -> Iterator[Move]:
-        """A rank aborts the all-reduce, and any of the others get stale numbers. It votes no, or ends before that."""
+        """Yield the moves in which a rank aborts the all-reduce, and any of the others get stale numbers.
+
+        The aborting rank then votes no, or ends before its vote.
+        """
         for rank in members:
             others = [each for each in members if each != rank]
             for stale in (some for count in range(len(others)) for some in combinations(others, count + 1)):
@@ -269,7 +272,7 @@ class Training:
         return reduced(self._ended(world) if _succeeded(world) else world)
 
     def _given_up(self, world: World) -> World:
-        """Let the loop bodies go on whose collective cannot be had."""
+        """Move on each loop body whose collective has failed for good: it evaluates alone, or its sum raises."""
         for rank, process in world.living().items():
             given_up = process.machine.phase is Phase.COMPUTE and process.at == "collective" and process.doomed
             if given_up and not self._resumed(process):
@@ -321,7 +324,7 @@ def _decided(world: World, voters: Mapping[int, Process]) -> World:
 
 
 def _is_silent(process: Process) -> bool:
-    """Whether its next step is taken at once: a fault just before it is the same as one just after."""
+    """Whether the process takes its next step at once, because a fault just before it equals one just after."""
     phase = process.machine.phase
     votes = phase is Phase.VOTE and (process.vote is None or process.decision is not None)
     return votes or phase in _SILENT or (phase is Phase.SCRIPT and process.at == "call" and process.member)
@@ -351,7 +354,7 @@ def _invariant(name: str, meaning: str) -> Invariant:
 
 
 def configured(variant: str, options: Mapping[str, int]) -> Training:
-    """The system for `coxless check training` and `training:MUTANT`. Raises ValueError for an unknown option."""
+    """Build the system for `coxless check training` or `training:MUTANT`. Raises ValueError for an unknown option."""
     faults = Budgets._fields[:-1]
     if unknown := sorted(options.keys() - {"ranks", "iterations", *faults}):
         known = ", ".join(f"--{name.replace('_', '-')}" for name in ("ranks", "iterations", *faults))

@@ -1,4 +1,4 @@
-"""The rendezvous, and the collectives by which a state travels after it. `done`: the ranks on which one completes."""
+"""Models the rendezvous of the ranks, and the collectives that then send the training state to those that lack it."""
 
 from coxless.training.machine import rendezvous
 from coxless.training.machine import state as events
@@ -8,13 +8,16 @@ from coxless_traces.conformance.data_parallel.world import Copy, Machine, Proces
 
 
 class Transfers:
-    """Each method returns the world after it."""
+    """Applies the rendezvous and the state transfers to a modelled job (`World`), and returns the new `World`.
+
+    `members` are the ranks in the collective, and `done` those of them on which it completes.
+    """
 
     def __init__(self, machine: Machine, effects: Effects) -> None:
         self._machine, self._effects = machine, effects
 
     def rendezvous(self, world: World, members: list[int], done: list[int]) -> World:
-        """Exchange the status."""
+        """Let the members exchange their status, from which each plans the transfers."""
         met = events.Met(tuple(self._machine.status(world.of(rank).machine) for rank in members))
         untorn = [row._replace(replica=world.of(row.rank).untorn or row.replica) for row in met.rows]
         if list(met.rows) != untorn and rendezvous.plan(met.rows).verdict is Verdict.LOST:
@@ -35,7 +38,7 @@ class Transfers:
         return world.of(plan.source.rank)
 
     def catch_up(self, world: World, members: list[int], done: list[int]) -> World:
-        """Send the journal."""
+        """Send the source rank's journal (its list of finished calls) to the ranks that are at an earlier call."""
         source = self._source(world, members)
         sent = Saved(source.final, source.journal, bool(source.final), source.machine.owner, source.machine.roster)
         sent = sent._replace(closing=source.machine.kind is Kind.CLOSE)
@@ -47,7 +50,7 @@ class Transfers:
         return world
 
     def sync(self, world: World, members: list[int], done: list[int]) -> World:
-        """Send the state."""
+        """Send the source rank's training state to the members, and check properties T1 and T4 on it."""
         effects, source = self._effects, self._source(world, members)
         plan, closes = source.machine.plan, source.machine.kind is Kind.CLOSE
         assert plan is not None
@@ -85,7 +88,7 @@ class Transfers:
         return now.phase is Phase.SYNC and now.kind is not Kind.CLOSE and (now.plan.overwrite or not now.holds)
 
     def tear(self, world: World, rank: int) -> World:
-        """Its first pieces are written."""
+        """Leave the rank's replica half overwritten (torn), as a failed in-place transfer does."""
         process = world.of(rank)
         world = world.require(not process.machine.holds, "T4", f"a transfer tears rank {rank}, which holds the state")
         torn, untorn = Copy(torn=True), process.untorn or process.machine.replica or None

@@ -1,4 +1,4 @@
-"""The state of a modelled job. A model is two counters here, so that every lost or doubled change shows."""
+"""The state of a modelled training job. The neural network is two counters, so any lost or doubled change shows."""
 
 import math
 from collections.abc import Callable, Iterator, Sequence
@@ -11,7 +11,7 @@ from coxless.training.machine.state import Decided, Event, Kind, Replica, State,
 
 
 class Machine(NamedTuple):
-    """The functions under test."""
+    """The functions of the training state machine under test: the library's, or those of a mutant."""
 
     transition: Callable[[State, Event], State] = steps.transition
     may_save: Callable[[State], bool] = steps.may_save
@@ -24,14 +24,17 @@ class Machine(NamedTuple):
 
 
 class Script(NamedTuple):
-    """What all ranks run. After its calls the first participant saves the model, inside the crew and outside."""
+    """A modelled training script, which all ranks run.
+
+    After its calls the first participant saves the model, both before and after it leaves the crew.
+    """
 
     name: str
     calls: tuple[tuple[Kind, int], ...]
-    """Each with the number of updates by which its total exceeds the bound on iterations."""
+    """The script's calls: the kind of each, and by how many updates its total exceeds the bound on iterations."""
     waiting: Waiting = Waiting.BETWEEN_CALLS
     folder: bool = True
-    """There is a folder for checkpoints."""
+    """Whether the job has a checkpoint folder."""
     body: str = ""
     """A collective in the loop body: "sum" or "evaluate". The first participant logs its result."""
     breaks: str = ""
@@ -68,7 +71,7 @@ SCRIPTS = (
 
 
 class Copy(NamedTuple):
-    """A replica."""
+    """A rank's replica of the model and optimizer, reduced to counters."""
 
     updates: int = 0
     """Steps of the optimizer."""
@@ -80,45 +83,45 @@ class Copy(NamedTuple):
 
 
 class Saved(NamedTuple):
-    """A state with its journal, on disk or on its way to a rank."""
+    """A training state with its journal (the list of finished calls), on disk or being sent to a rank."""
 
     copy: Copy | None
-    """None: only weights to look at."""
+    """The state; None if only weights for inspection were sent."""
     journal: tuple[Entry, ...]
     final: bool
     owner: int = -1
     roster: frozenset[int] = frozenset()
     closing: bool = False
-    """Its sender is at the end of its script."""
+    """Whether the sender is at the end of its script."""
 
 
 class Process(NamedTuple):
-    """One life of a rank."""
+    """The state of one modelled process of a rank. A restart begins a new one."""
 
     machine: State
     line: int = 0
-    """The next call of its script."""
+    """The index of its script's next call."""
     at: str = "call"
     """Where its script is: before a "call", in the "gap" after one, or in a loop body: "top", "collective", "end"."""
     copy: Copy = Copy()
     snapshot: Copy | None = None
     roster: frozenset[int] = frozenset()
-    """Among whom its attempt divides the batch."""
+    """The ranks among which its current attempt divides the batch."""
     doomed: bool = False
     stale: bool = False
-    """Its gradients are not the sum over the ranks, and it does not know."""
+    """Whether its gradients are, unknown to it, not the sum over the ranks."""
     journal: tuple[Entry, ...] = ()
     final: Copy | None = None
     pending: Saved | None = None
     vote: tuple[bool, bool] | None = None
-    """Yes, and whether it holds the state."""
+    """Its pending vote: whether it votes yes, and whether it holds the state."""
     decision: Decided | None = None
-    """Made, and not read yet."""
+    """A decision that the crew has made and this process has not read yet."""
     member: bool = False
     restored: bool = False
-    """It has found no holder before, and has expected all ranks then."""
+    """Whether it has already found no holder once, and expected all ranks to restart then."""
     veteran: bool = False
-    """Its variables have seen every step."""
+    """Whether its script's own variables have seen every step, which a restart undoes."""
     in_place: bool = False
     """The present rendezvous allows this rank to receive in place."""
     untorn: Replica | None = None
@@ -137,27 +140,27 @@ class Budgets(NamedTuple):
     failed_votes: int = 0
     """A collective, a transfer or a save fails, or the script raises an exception."""
     in_all: int = 100
-    """All of these together, restarts apart."""
+    """The limit on all of these faults together, not counting restarts."""
 
 
 _KINDS = ("crashes", "suspicions", "failed_votes")
 
 
 class Ghost(NamedTuple):
-    """What the properties remember."""
+    """Ghost state: the history that only the property checks read, and the modelled job does not."""
 
     wrong: tuple[str, str] | None = None
     saved: tuple[Copy | None, Copy | None] = (None, None)
     """What the script has saved after its calls: inside the crew, and after leaving it."""
     once: Copy | None = None
     gaps: frozenset[int] = frozenset()
-    """The calls after which a first participant has run the code."""
+    """The calls after which a first participant has run the script's following code."""
     logged: frozenset[int] = frozenset()
     """The positions whose result a first participant has logged."""
     excused: bool = False
     """A rank was waited for in vain or left behind, or a save has failed: the job may fail loudly."""
     holders_lost: bool = False
-    """It may fail loudly then, too. If it exits 0, it still owes the code after each call."""
+    """Whether the state is lost. The job may then fail loudly; to exit 0 it must still run the code after each call."""
 
     @property
     def may_fail(self) -> bool:
@@ -165,14 +168,14 @@ class Ghost(NamedTuple):
 
 
 class World(NamedTuple):
-    """A job."""
+    """The whole state of a modelled training job: its processes, crew, saved states and remaining faults."""
 
     budgets: Budgets
     script: Script | None = None
     processes: tuple[Process | int, ...] = ()
-    """An integer is the exit code of a rank that has ended for good."""
+    """The process of each rank, or the exit code of a rank that has ended for good."""
     members: frozenset[int] = frozenset()
-    """Of the present iteration; some may be dead."""
+    """The ranks of the current iteration; some may be dead."""
     joins: int = 0
     """Stands for the iteration number, of which the machine needs only the order of the ranks' arrivals."""
     reached: float = 0
@@ -189,33 +192,33 @@ class World(NamedTuple):
         return self.reached <= self.script.start_over_until and math.isfinite(self.reached)
 
     def living(self) -> dict[int, Process]:
-        """The processes, by rank."""
+        """Return the running processes, by rank."""
         return {rank: each for rank, each in enumerate(self.processes) if isinstance(each, Process)}
 
     def of(self, rank: int) -> Process:
-        """The process of a rank that has one."""
+        """Return the running process of `rank`, which must have one."""
         process = self.processes[rank]
         assert isinstance(process, Process)
         return process
 
     def put(self, rank: int, process: Process | int) -> "World":
-        """With another process of a rank."""
+        """Return a copy in which `rank` has this process, or this exit code."""
         return self._replace(processes=(*self.processes[:rank], process, *self.processes[rank + 1 :]))
 
     def but(self, rank: int, **fields: Any) -> "World":
-        """With other fields of a rank's process."""
+        """Return a copy with these fields of the rank's process replaced."""
         return self.put(rank, self.of(rank)._replace(**fields))
 
     def note(self, **fields: Any) -> "World":
-        """With other fields of the ghost."""
+        """Return a copy with these fields of the ghost state replaced."""
         return self._replace(ghost=self.ghost._replace(**fields))
 
     def require(self, holds: object, name: str, wrong: str) -> "World":
-        """Note the first violation of a property."""
+        """Record the violation `wrong` of property `name` in a copy, unless `holds` or one is recorded already."""
         return self if holds or self.ghost.wrong else self.note(wrong=(name, wrong))
 
     def changes(self, after: "World") -> Iterator[str]:
-        """What a step has changed, for a counterexample."""
+        """Yield a line for each change from this state to `after`, for printing a counterexample."""
         for rank, now in enumerate(after.processes):
             if _told(now) != (self.processes and _told(self.processes[rank])):
                 yield f"rank {rank}: {_told(now)}"
@@ -224,7 +227,7 @@ class World(NamedTuple):
                 yield f"{name}: {getattr(new, 'copy', new)}"
 
     def spend(self, budget: str) -> "World":
-        """With one fault less to come."""
+        """Return a copy with one fault or restart deducted from the named budget."""
         left = self.budgets._replace(**{budget: getattr(self.budgets, budget) - 1})
         if budget != "restarts":
             left = left._replace(in_all=left.in_all - 1) if left.in_all > 1 else Budgets(restarts=left.restarts)

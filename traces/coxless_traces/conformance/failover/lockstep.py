@@ -1,4 +1,4 @@
-"""Takes the steps of the model of the failover with the library's voters, and a real folder.
+"""Replays the model of store failover on the library's `Voter` objects, with a real folder as the witness.
 
 The trace says who reaches whom, when a timeout has passed and which round a ballot has, so no store and no heartbeat
 runs.
@@ -27,12 +27,12 @@ from coxless_traces.conformance.savepoints.lockstep import Mismatch
 from coxless_traces.conformance.savepoints.scratch import scratch_folder
 
 _RANKS = 2
-"""Of each machine, so that a count of machines does not pass for one of ranks."""
+"""Ranks per machine. More than one, so that a mix-up of machine and rank counts shows."""
 _JOB = "job"
 
 
 class FailoverLockstep:
-    """`step` raises Mismatch where the library differs from the model."""
+    """One replay of the failover model on the library's voters. `step` raises Mismatch where the two differ."""
 
     def __init__(self) -> None:
         self._opened, self._network = ExitStack(), Network()
@@ -170,7 +170,7 @@ class FailoverLockstep:
 
 
 def _requests_in(folder: str) -> dict[str, bytes]:
-    """The files of the witness, by name."""
+    """Return the contents of the JSON files in the witness folder, by file name."""
     found = {}
     with suppress(FileNotFoundError), os.scandir(folder) as entries:
         for entry in (each for each in entries if each.name.endswith(".json")):

@@ -20,7 +20,10 @@ T = TypeVar("T")
 
 
 class SteppedCrew:
-    """Machines are numbered by their place in the job. The caller clears the store."""
+    """Runs the crew protocol for all launchers of a replay, one iteration at a time, in the calling thread.
+
+    Machines are numbered by their place in the job. The caller clears the store.
+    """
 
     def __init__(self, target: Torch, machines: int) -> None:
         self.store, self._size = target.store, machines
@@ -31,7 +34,7 @@ class SteppedCrew:
         self.epoch = self.iteration = ""
 
     def decide(self, votes: Mapping[int, Vote], joiners: Sequence[int]) -> tuple[Decision, list[int]]:
-        """Make one iteration, in which the members without a vote are suspected. Returns it, and its members."""
+        """Decide one iteration, and return the decision and its members. A member without a vote is suspected."""
         self._ranks = {who: self._ranks[who] for who in votes}
         running = []
         for who in joiners:
@@ -51,7 +54,10 @@ class SteppedCrew:
         return decision_of(new), sorted(each.rank for each in new.participants)
 
     def _run(self, steps: Any, decided: list[protocol.Decision], *, first: bool) -> bool:
-        """Run a rank until it would wait, and return whether it has the decision. first: others have yet to sign."""
+        """Run a rank until it would wait, and return whether it has the decision.
+
+        `first` is true in the first turn, when other ranks have yet to sign at the barrier.
+        """
         try:
             operation = steps.send(None if first else False)
             while not isinstance(operation, operations.Wait):
@@ -82,7 +88,7 @@ class SteppedCrew:
 
 
 class SteppedMember:
-    """A `node.Member` whose votes the replay casts."""
+    """A launcher's crew membership in a replay: it stands in for `node.Member`, and `SteppedCrew` casts its votes."""
 
     has_joiner = False
 
@@ -93,7 +99,7 @@ class SteppedMember:
         raise AssertionError("a vote would block: SteppedCrew.decide casts it")
 
     def look(self) -> None:
-        """The model says when a vote is needed."""
+        """Do nothing: in a replay the model says when a vote is needed."""
 
     def put(self, record: NamedTuple) -> None:
         self._store.set(f"{type(record).__name__} {self.view.me.member}", json.dumps(record))
@@ -102,8 +108,8 @@ class SteppedMember:
         return decoded(kind, self._store.get(f"{kind.__name__} {member}").decode())
 
     def progress(self) -> int | None:
-        """None: the model says whether the store knows of a commit."""
+        """Return None: in a replay the model says whether the store knows of a commit."""
         return None
 
     def leave(self, ending: Ending | None) -> None:
-        """The next iteration suspects it."""
+        """Do nothing: the next iteration suspects this member, since it does not vote."""

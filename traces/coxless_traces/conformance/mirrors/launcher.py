@@ -1,4 +1,4 @@
-"""A launcher with the library's state machine, slots, mirrors and checkpoints. The replay is its threads and rank."""
+"""A real launcher (state machine, slots, mirrors, checkpoints) whose threads and rank are played by a replay."""
 
 import math
 import os
@@ -31,9 +31,9 @@ Record = Callable[..., None]
 
 ALIVE, KILLED, EXITED = on.Process(pids=(1,)), on.Process(-signal.SIGKILL), on.Process(0, finished=True)
 _LONGEST_WAIT = 3600.0
-"""Seconds on its clock after which a wait counts as endless."""
+"""Seconds on the launcher's virtual clock after which a wait counts as endless."""
 _FREE_MEMORY = 1 << 40
-"""Bytes. In the model a slot always fits, whatever else runs on this host."""
+"""The free memory (bytes) that a launcher is told of. In the model a slot always fits, whatever else runs here."""
 _SETTINGS = {config.SAVEPOINT_EVERY: "1", config.MIN_RANKS: "1", config.SETUP_TIMEOUT: "900"}
 
 
@@ -44,12 +44,15 @@ def contents(slot: Reader) -> list[int]:
 
 class _SteppedNode(Node):
     def _aside(self, work: Callable[[Progress], T]) -> T:
-        """Read the folder in this thread. The wait for another one would dispatch events by the real clock."""
+        """Read the folder in this thread, since waiting for another thread would dispatch events by the real clock."""
         return work(lambda: None)
 
 
 class SteppedLauncher:
-    """Its methods raise Mismatch if the library does not do what they name."""
+    """One machine's real launcher, which a replay drives step by step on a virtual clock.
+
+    A method raises Mismatch if the library does not take the step that the method asks for.
+    """
 
     def __init__(
         self, who: int, machines: int, name: str, crew: SteppedCrew, folder: Path, record: Record | None
@@ -59,7 +62,7 @@ class SteppedLauncher:
         self.writes: dict[int, Callable[[], None]] = {}
         """The work of each write that has begun and not ended."""
         self.result: Callable[[], object] | None = None
-        """Ends the running task, at a later step."""
+        """A callback that completes the running task; the replay calls it at a later step."""
         settings = config.Settings(_SETTINGS | {config.CHECKPOINT: str(folder / "checkpoints")})
         job = Job(
             range(who, who + 1), machines, "127.0.0.1:1", "replay", "", settings, self.rescue, self._hear, record=record
@@ -76,7 +79,7 @@ class SteppedLauncher:
         self.node.member = self.member
 
     def _hear(self, *_: object, **__: object) -> None:
-        """Its events are not compared."""
+        """Ignore an event that the launcher reports; the replay does not compare them."""
 
     @property
     def state(self) -> Launcher:
@@ -94,7 +97,10 @@ class SteppedLauncher:
     # --- Time
 
     def wait(self, done: Callable[[], object], what: str, *, pulls: bool = True) -> None:
-        """Let time pass until the library has done something. Meanwhile all transfers move that are not stalled."""
+        """Advance the clock until `done()` is true, while all transfers that are not stalled make progress.
+
+        Raises Mismatch, with `what` in its message, after a virtual hour.
+        """
         began = self.now
         while not done():
             if self.now - began > _LONGEST_WAIT:
@@ -106,12 +112,12 @@ class SteppedLauncher:
             self.end_idle_writes()
 
     def end_idle_writes(self) -> None:
-        """End those that are no step of the model: cancelled ones, and those of fingerprints."""
+        """Finish the checkpoint writes that the model has no step for: cancelled ones, and those of fingerprints."""
         while idle := [each for each in self.state.checkpoints.writes if each.cancelled or each.order.fingerprints]:
             self.writes.pop(idle[0].number)()
 
     def running_write(self) -> do.Order | None:
-        """The write that runs, once an older one has made way for it."""
+        """Return the order of the running checkpoint write, or None. First wait until an older write has made way."""
 
         def is_settled() -> bool:
             order, running = self.state.checkpoints.order, checkpoints.running(self.state)
@@ -127,7 +133,7 @@ class SteppedLauncher:
     # --- The crew's thread
 
     def task(self, kind: type[T]) -> T:
-        """The next task, which has to be of this kind. Those that the model leaves out are done on the way."""
+        """Return the launcher's next task, which must be a `kind`. Tasks that the model leaves out are done first."""
 
         def has_one() -> bool:
             while (task := self.state.ring.task or next(iter(self.dispatch(on.CrewIdle())), None)) is not None:
@@ -162,7 +168,7 @@ class SteppedLauncher:
     # --- The rank
 
     def poll(self) -> GroupPhase:
-        """Show the launcher its rank's process, and do to that what it wants."""
+        """Report the rank's simulated process to the launcher, apply its kills and starts, and return the new phase."""
         effects = self.dispatch(on.Polled((self.process,)))
         for effect in effects:
             if isinstance(effect, do.Abandon) or (isinstance(effect, do.Kill) and not self.is_stuck):
@@ -175,7 +181,10 @@ class SteppedLauncher:
         return self.poll() if effects else self.state.group.phase
 
     def stop(self) -> None:
-        """SIGTERM, at a time when no further savepoint can come. The model has a crash for the end of the grace."""
+        """Simulate SIGTERM at a time when no further savepoint can come.
+
+        The model treats the end of the grace period as a crash.
+        """
         self.dispatch(on.StopRequested(0.0))
         self.poll()
         self.dispatch(on.StopRequested(math.inf))
@@ -184,7 +193,7 @@ class SteppedLauncher:
         self.driver.start.rows[0][messages.TICK] = tick
 
     def write(self, tick: int, step: int, *, whole: bool) -> None:
-        """The rank asks at a boundary, and copies its state."""
+        """Play the rank at a savepoint: ask for a slot, copy the state into it, and report a failure unless `whole`."""
         driver, rank = self.driver, self.driver.start.ranks.start
         self.move_to(tick)
         self.dispatch(on.Asked(0, tick, step))

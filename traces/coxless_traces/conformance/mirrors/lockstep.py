@@ -51,10 +51,13 @@ def _as_copy(order: do.Order) -> model.Copy:
 
 
 class JobLockstep:
-    """One run. Each step of the model has the method of its name, and raises Mismatch or what the library raises."""
+    """One replay of the model of several machines on real launchers.
+
+    Each action of the model has a private method of the same name. A step raises Mismatch, or what the library raises.
+    """
 
     def __init__(self, machines: int, target: Torch, recorder: Callable[[], Record] | None = None) -> None:
-        """recorder: returns what takes the journal of a new launcher."""
+        """Start a job of `machines` launchers. `recorder` returns the callback for each new launcher's journal."""
         self._opened, self._size, self._recorder, self._made = ExitStack(), machines, recorder, 0
         log = logging.getLogger("coxless")
         self._opened.callback(log.setLevel, log.level)
@@ -168,7 +171,7 @@ class JobLockstep:
     _fail_write = _write
 
     def _pass_by(self, *_: Any) -> None:
-        """The launcher learns of these three later."""
+        """Do nothing: the launcher learns of `pass_by`, `leave` and `suspect` only at a later step."""
 
     _leave = _suspect = _pass_by
 
@@ -358,7 +361,10 @@ class JobLockstep:
         self._vote(who, ok=False)
 
     def _end(self, job: model.Job) -> None:
-        """The first member sees that the state is in a folder, a failed write is tried again, and all leave."""
+        """Replay the job's end: the first member makes sure that a folder has the state, and all leave.
+
+        A failed write is tried again before they leave.
+        """
         for who in job.present:
             self._end_pull(who)
         if job.present != job.members:
@@ -383,7 +389,7 @@ class JobLockstep:
         compare("the checkpoint", _newest(self._folder / "checkpoints"), job.checkpoint and job.checkpoint.saved)
 
     def _last_vote(self, members: Sequence[int], what: str) -> None:
-        """An iteration after the model's end, in which no member gives up."""
+        """Run one more iteration after the model has ended, and check that no member gives up in it."""
         for who in members:
             _end_writes(self._launchers[who])
         for who in members:
@@ -406,7 +412,7 @@ class JobLockstep:
             compare(f"whether machine {who} exits with 0", exits_with_0, job.success is not None)
 
     def _end_after_a_loss(self, job: model.Job) -> None:
-        """A member is lost after its last vote, while the first one gathers the parts."""
+        """Replay the end of a job that loses a member after its last vote, while the first member gathers the parts."""
         if not rescue.is_needed(self._before):
             return
         for who in set(job.members) - set(job.present):
@@ -445,7 +451,7 @@ def _read_plan(launcher: SteppedLauncher) -> None:
 
 
 def _in_mode(reports: Sequence[Report], mode: str, machines: int) -> tuple[Report, ...]:
-    """The reports with the times and the failures from which the model's choice follows."""
+    """Return the reports with their times and failures set so that the planner chooses the model's `mode`."""
     past = max((each.past for each in reports), key=lambda each: each.plans)
     past = past._replace(machines=len(reports), size=machines, errors=(_ERROR,), trial=None, completed=None)
     failures = [Failure(reports[0].machine.member, 0, _ERROR, _ERROR), *[None] * len(reports[1:])]

@@ -9,13 +9,13 @@ from coxless.savepoints.messages import Message
 
 
 class Network:
-    """The wires of one run."""
+    """An in-process network that connects the launchers of one replay, each through a `DirectWire`."""
 
     def __init__(self) -> None:
         self._wires: list[DirectWire] = []
 
     def listen(self, address: str, answer: Callable[[Message], Answer], silence: float) -> Wire:
-        """Open a wire. The arguments are those of `Wire`."""
+        """Open a `Wire` (a launcher's endpoint for calls) on this network. The arguments are those of `Wire`."""
         self._wires.append(DirectWire(self._wires, answer))
         return self._wires[-1]
 
@@ -39,7 +39,7 @@ class DirectWire(Wire):
         return _transmitted(answer)
 
     def forget(self) -> None:
-        """There are no connections to close."""
+        """Do nothing: there are no connections to close."""
 
     def close(self) -> None:
         self._answer = _refuse

@@ -1,4 +1,4 @@
-"""Gives the library's planner the questions that come up in the model of several machines."""
+"""Compares the library's recovery planner with the model's, on inputs from the model of several machines."""
 
 from collections.abc import Callable, Iterable, Iterator
 
@@ -25,21 +25,21 @@ from coxless_model.savepoints.mirrors.planning import PATIENT, TRIAL, Question, 
 from coxless_model.savepoints.mirrors.system import Mirrors
 
 _RANKS = 2
-"""Of each machine, so that a count of machines does not pass for one of ranks."""
+"""Ranks per machine. More than one, so that a mix-up of machine and rank counts shows."""
 _STARTS = 1 << 32
 _TIMEOUT = 60.0
 _ERROR = "an error that has come before"
 
 
 def plan_differences(run: Trace, system: Mirrors) -> Iterator[str]:
-    """The steps of a run in which the library plans otherwise than this system."""
+    """Yield a message for each step of `run` in which the library's plan differs from that of `system`."""
     for number, (before, action, _) in enumerate(run.steps, start=1):
         if action.name == "plan" and (wrong := difference(question(before.shared, str(action.result)), system)):
             yield f"step {number}, {wrong}"
 
 
 def difference(asked: Question, system: Mirrors) -> str:
-    """How the two plans differ; empty if they do not."""
+    """Describe how the library's plan for the input `asked` differs from the model's; empty if they are equal."""
     real, expected = in_model_terms(_library_plan(asked, system.ranks)), plan(asked, system.missing)
     real = real if asked.uploads else real._replace(uploads=())
     return "" if real == expected else contrast("the plan", real, expected)
@@ -89,7 +89,7 @@ def _model_saved(real: Saved) -> model.Saved:
 
 
 def in_model_terms(real: Plan, saved: Callable[[Saved], model.Saved] = _model_saved) -> model.Plan:
-    """The library's plan for machines of one size. saved: translates its savepoint."""
+    """Convert a library plan, for machines of equal size, to the model's `Plan`. `saved` converts its savepoint."""
     size = real.machines[0].ranks
     numbers = {each.member: each.first_rank // size for each in real.machines}
 

@@ -47,7 +47,7 @@ class NaiveRank:
     """Heartbeats that the trace has read before the rank asks for them: the model reads them in any order."""
 
     def next_operation(self) -> naive.NaiveOperation:
-        """What the rank does next. After an iteration, or a restart, it begins with new steps."""
+        """Return the rank's next operation. After an iteration or a restart, this starts a new generator."""
         if self.operation is None:
             restart = naive.handle_rank_restart(self.rank)
             self.steps = restart if self.restarting else naive.advance(self.rank, self.world_size, self.iteration)
@@ -190,7 +190,10 @@ class NaiveReplay:
                 self._resume(rank, operation, self.perform(rank, operation, "fresh" if alive else "stale"))
 
     def damage(self, broken: str) -> list[str]:
-        """Sentences on the damage that can be seen on the store and in what the ranks returned."""
+        """Run the ranks on, and describe the damage that shows on the store and in their results.
+
+        `broken` is the name of the property that the trace violates.
+        """
         seen = [
             f"iteration {k} has the winners {', '.join(map(str, who))}"
             for k, who in self.winners.items()

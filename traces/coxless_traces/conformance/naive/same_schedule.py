@@ -206,7 +206,7 @@ class SameSchedule:
 
 
 def hardened_on(system: Naive, trace: Trace, target: Target) -> Harmless:
-    """Take the schedule's turns. Then all living ranks take turns until they have reached the trace's last iteration.
+    """Run the hardened protocol on the schedule of a naive `trace`, then until all ranks reach its last iteration.
 
     Raises:
         Harm: A property is broken.

@@ -20,24 +20,24 @@ _AFTER_ARRIVING = ("await_barrier", "propose_same_epoch", "sign")
 
 
 class Join(NamedTuple):
-    """The rank asks to take part in the next iteration: a new process, or one that was frozen."""
+    """Event: the rank asks to take part in the next iteration, as a new process or one that was frozen."""
 
     rank: int
 
 
 class Kill(NamedTuple):
-    """The rank's process is killed between two advances."""
+    """Event: the rank's process is killed between two advances."""
 
     rank: int
 
 
 class LoseStore(NamedTuple):
-    """The store is killed, and starts again empty."""
+    """Event: the store is killed, and starts again empty."""
 
 
 @dataclass
 class Advance:
-    """All running ranks advance. The sets hold the ranks that a fault strikes on the way."""
+    """Event: all running ranks call `advance`. Each set holds the ranks that have that fault during the call."""
 
     failing: set[int] = field(default_factory=set)
     frozen: set[int] = field(default_factory=set)

@@ -36,7 +36,7 @@ class Order(NamedTuple):
     step: int = 0
     ok: bool = True
     hold: Literal["participant", "joiner"] | None = None
-    """The process stands still as soon as it has signed in this role."""
+    """The role in which the process pauses as soon as it has signed at the barrier; None for no pause."""
 
 
 class Mailbox:

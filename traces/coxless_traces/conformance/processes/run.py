@@ -27,7 +27,7 @@ _SILENCE, _LONG_SILENCE = timedelta(seconds=3), timedelta(seconds=30)
 
 
 class _Differs(Exception):
-    """The ranks have not done what the model does."""
+    """The real processes have behaved differently from the model."""
 
 
 def run_on_processes(

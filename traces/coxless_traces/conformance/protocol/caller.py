@@ -1,6 +1,6 @@
 """The training loop of a replay: it calls `coxless.join` and its `Crew` as a user does, and checks each answer.
 
-The trace says how the loop votes. The rest is drawn: which of the calls it uses, how long its step takes, what it asks
+The trace says how the loop votes. The rest is random: which of the calls it uses, how long its step takes, what it asks
 in between, and where a signal handler interrupts it.
 """
 
@@ -74,7 +74,10 @@ class Scene(NamedTuple):
 
 
 class Caller:
-    """One rank's program, in a virtual process. Odd ranks have a stall timeout, and two ranks in three record."""
+    """Plays a user's training loop for one rank, in a virtual process, and checks what its `Crew` returns.
+
+    Odd ranks have a stall timeout, and two ranks in three make a recording.
+    """
 
     scene: Scene
 

@@ -57,7 +57,7 @@ class CrewReplica(Replica):
         self.caller = Caller(state.rank, lockstep.system.setting, self._perform, self._serve)
         self.caller.generation = lockstep.losses
         self.notes: frozenset[str] = frozenset()
-        """The variants of the model's present step."""
+        """The notes on the model's current action, such as "reply lost" (see `mapping.VARIANTS`)."""
         self.in_fast_path = self.took_fast_path = False
         """Whether the fast path asks for `operation`; whether it has taken the present step."""
         self._driver: Driver | None = None
@@ -218,7 +218,7 @@ class CrewReplica(Replica):
         return None if deserted else text
 
     def _time_out(self) -> None:
-        """Let the join timeout pass, in two halves. After the first one the founder still has to wait."""
+        """Let the join timeout pass in two halves, to check that the founder still waits after the first."""
         if isinstance(self.operation, Wait) and self._timed_out != self.state.record.generation:
             self._timed_out = self.state.record.generation
             for seconds in (JOIN_TIMEOUT / 2, JOIN_TIMEOUT / 2 + 1):
@@ -357,7 +357,7 @@ class CrewReplica(Replica):
 
 
 class CrewLockstep(Lockstep):
-    """A replay in which each process runs a crew."""
+    """A `Lockstep` replay in which each process of the model is a real `Crew` from `coxless.join`."""
 
     def __init__(
         self,
@@ -420,7 +420,7 @@ class CrewLockstep(Lockstep):
         return self._crews[-1]
 
     def _take(self, before: State, action: Action, after: State) -> list[Difference]:
-        # What a caller draws depends only on the steps so far, so that a saved trace fails again.
+        # A caller's random choices depend only on the steps so far, so that a saved trace fails again.
         self._history = zlib.crc32(f"{action.rank} {action.name} {action.note}".encode(), self._history)
         if action.name == "lose_store":
             self.losses += 1

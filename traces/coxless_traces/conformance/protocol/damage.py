@@ -1,4 +1,7 @@
-"""Finds the damage of faults beyond the store-loss clause on the real store: one iteration with two records."""
+"""Detects an iteration that was decided twice on the real store.
+
+That is the damage done by faults that go beyond what the protocol promises for a loss of the store.
+"""
 
 from coxless.protocol import keys
 from coxless.protocol.values import Listed, Member, Record, parse_record
@@ -29,7 +32,7 @@ class Decisions:
                     self._held.setdefault(_settled(state.record), {})[state.me] = state.members
 
     def twice(self) -> list[str]:
-        """A sentence for each iteration that was decided more than once."""
+        """Return a message for each iteration that was decided more than once."""
         return [
             f"iteration {iteration} was decided {len(records)} times: {'; and '.join(map(self._told, records))}"
             for iteration in sorted({record.iteration for record in self._registers if record.iteration > 0})

@@ -129,7 +129,7 @@ def state_graph(system: System, on_progress: Callable[[int], None] | None = None
 
 
 class _Successors:
-    """Does what `Packed.successors` does, with a cache.
+    """Lists the successors of a packed state, like `Packed.successors` but with a cache.
 
     It asks the model for an actor's steps once for each combination of the values that the steps depend on.
     """
@@ -162,7 +162,7 @@ class _Successors:
 
 
 def cover(graph: Graph, wanted: Wanted | None = None) -> list[Run]:
-    """Runs from the initial state that take every edge, or every wanted one."""
+    """Return runs from the initial state that together take every edge, or every edge that `wanted` accepts."""
     edges = sum(map(len, graph.edges.values()))
     if wanted is None and edges <= EXACT_BELOW:
         return exact_cover(graph)
@@ -170,7 +170,7 @@ def cover(graph: Graph, wanted: Wanted | None = None) -> list[Run]:
 
 
 def one_of_each_orbit(graph: Graph) -> Wanted:
-    """Of the states that differ only in the names of the ranks, want the transitions of one.
+    """Return an edge filter that keeps one state's transitions among states that differ only by renaming ranks.
 
     The transitions of the other states are the same with the ranks renamed. The chosen state is the first that was
     found, not the canonical form of symmetry.py: the implementation reads heartbeats in the order of the members list,
@@ -188,7 +188,7 @@ def one_of_each_orbit(graph: Graph) -> Wanted:
 
 
 def exact_cover(graph: Graph) -> list[Run]:
-    """The cheapest runs that take every edge.
+    """Return the cheapest set of runs that together take every edge.
 
     All edges, plus a minimum cost flow that balances them, form one closed tour. It is cut into runs at the resets.
     """
@@ -230,7 +230,7 @@ def exact_cover(graph: Graph) -> list[Run]:
 
 
 def greedy_cover(graph: Graph, wanted: Wanted | None = None) -> Iterator[Run]:
-    """Runs that take every edge, or every wanted one.
+    """Yield runs, found greedily, that together take every edge, or every edge that `wanted` accepts.
 
     The walk begins with the states near the initial one. Of several edges it takes the one whose target is nearest to
     the initial state. This gives few, long runs.
@@ -352,7 +352,7 @@ def replay_cover(
 
 
 def sample(runs: Sequence[Run], share: float, seed: int = 0) -> list[Run]:
-    """A random part of the runs. The same seed gives the same part."""
+    """Return a random `share` (0 to 1) of the runs, at least one. The same seed gives the same sample."""
     if not runs:
         return []
     chosen = random.Random(seed).sample(range(len(runs)), max(1, round(share * len(runs))))

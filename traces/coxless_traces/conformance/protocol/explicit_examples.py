@@ -91,5 +91,5 @@ def _go_on_for_long(run: Run) -> None:
 
 
 def _calm(run: Run) -> list[Option]:
-    """The steps without a fault that lead to a new state."""
+    """Return the run's fault-free next steps that do not lead back to a recent state."""
     return [each for each in run.options(()) if not each.fault and each.after not in run.states[-_AFTERWARDS:]]

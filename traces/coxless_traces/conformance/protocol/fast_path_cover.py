@@ -28,7 +28,7 @@ The number is 1, or 2 if the process did so at least twice in a row.
 
 class FastPathRuns(NamedTuple):
     graph: Graph
-    """Its states are told apart by their history."""
+    """The model's state graph, with each state split by its fast path `History`."""
     possible: frozenset[int]
     """The id of each edge of this graph that the fast path takes."""
     transitions: list[Edge]
@@ -38,9 +38,9 @@ class FastPathRuns(NamedTuple):
 
 class FastPathCoverage(NamedTuple):
     taken: Counter[str]
-    """Transitions of each action that the fast path took."""
+    """For each action, how many transitions the fast path took."""
     there: Counter[str]
-    """Transitions of each action that it can take."""
+    """For each action, how many transitions the fast path can take."""
     interrupted: bool = False
     """Whether Ctrl-C ended the replay."""
 
@@ -101,7 +101,7 @@ def _acting(state: State, action: Action) -> Process:
 
 
 def _followed(history: Mapping[Member, int], before: State, action: Action, after: State) -> History:
-    """The history after this step."""
+    """Return the fast path `History` after `action`."""
     if action.rank == ENVIRONMENT or (not history and action.name != "propose_same_epoch"):
         return tuple(history.items())
     following = dict(history)

@@ -58,7 +58,7 @@ class Difference(NamedTuple):
 
 
 class Mismatch(Exception):
-    """Model and implementation differ at this step."""
+    """Raised at the first step in which model and implementation differ. It lists all differences of that step."""
 
     def __init__(self, step: int, action: Action, differences: list[Difference], offered: tuple[Action, ...]) -> None:
         self.step = step
@@ -76,7 +76,7 @@ class Mismatch(Exception):
 
 
 def told(action: Action) -> str:
-    """One line for people that describes the action, with the keys and values as the store holds them."""
+    """Describe the action in one readable line, with the keys and values as the store holds them."""
     who = "the environment" if action.rank == ENVIRONMENT else f"rank {action.rank}"
     said = f"{who}: {action.name}"
     if action.op is not None:
@@ -89,7 +89,10 @@ def told(action: Action) -> str:
 
 @dataclass(slots=True)
 class Replica:
-    """One process of the replay. It lives until the trace ends it."""
+    """The implementation's side of one model process: its state, running generator and store connection.
+
+    It lives until the trace ends it.
+    """
 
     state: RankState
     line: Line
@@ -147,7 +150,7 @@ class Replica:
             self.stopped = True
 
     def _settle(self, generator: Generator[Operation, object, Decision], operation: Operation) -> None:
-        """Answer the generator's questions until it asks for a store operation."""
+        """Answer the generator's `JoinTimedOut` queries until it asks for a store operation."""
         while isinstance(operation, JoinTimedOut):
             operation = generator.send(self.join_timeout)
         self.operation = operation
@@ -207,7 +210,7 @@ def reads_early(process: Process, action: Action) -> bool:
 
 
 class Lockstep:
-    """A replay in progress. It starts in the model's initial state."""
+    """Drives the protocol's generators along a run of the model, from its initial state, and compares each step."""
 
     def __init__(self, system: Hardened, target: Target, new_replica: "NewReplica | None" = None) -> None:
         self.system = system
@@ -424,7 +427,10 @@ class Lockstep:
 
 
 def compare_eviction(shared: Shared, process: Process, action: Action, replica: Replica) -> list[Difference]:
-    """The trace says who hangs or has stepped aside. Whether this rank may evict it, the implementation says."""
+    """Compare `may_evict` with the model, when a step reads the heartbeat of a hung or stepped-aside member.
+
+    The trace says who hangs or has stepped aside. The implementation decides whether this rank may evict it.
+    """
     notes = variants(action.note) - {"second process"}
     if action.name != "read_heartbeat" or action.op is None or not notes <= {EVICTED}:
         return []

@@ -146,10 +146,10 @@ OF_A_STALE_STORE = frozenset({"fall_behind", "stale", "behind"})
 """The steps and notes that occur only if the store may answer with old values."""
 
 OF_GRAY_FAILURES = OUTSIDE_THE_PROTOCOL - {"go_stale"} | {"restart_hung", "link down", "evicted", "early"}
-"""Those that occur only with a budget for hangs, link faults or wrong blames."""
+"""The steps and notes that occur only with a budget for hangs, link faults or wrong blames."""
 
 AT = {"recover": "read_register", "count_in": "arrive", "await_barrier": "arrive"}
-"""Names for the position of a model process that are no step names, with the step that the process takes next."""
+"""Maps each position of a model process that is not a step name to the step that the process takes next."""
 TRAINING = "arrive"
 """The position of a model process while it trains. The implementation has no generator then."""
 

@@ -50,7 +50,7 @@ def _start_fork_server() -> None:
 
 
 class _Here:
-    """The target inside a rank's process, which knows only the store's address."""
+    """The `Target` inside a rank's process: it can only open connections to the store's address."""
 
     name = "tcp"
 
@@ -189,7 +189,7 @@ class _RemoteLine:
 
 
 def in_processes(address: str) -> NewReplica:
-    """Makes replicas for Lockstep: each process of the model is an OS process that connects to this address."""
+    """Return a replica factory for `Lockstep` that runs each model process as an OS process connected to `address`."""
     return lambda state, target: RemoteReplica(state, address)
 
 

@@ -1,4 +1,4 @@
-"""A run in lockstep: the model takes the steps that it is told, and the library takes them on a store beside it."""
+"""A run of the protocol's model in which the library takes each step too, on a store, and is compared."""
 
 from collections.abc import Collection
 

@@ -15,7 +15,7 @@ from coxless.protocol.values import Flag, Listed, Member, parse_members, parse_r
 from coxless_traces import translation
 
 Value = str | None
-"""None: the key is missing."""
+"""The value of a key; None if the key is missing."""
 NEVER = "it never held that"
 
 
@@ -42,11 +42,11 @@ class Layer:
         return value
 
     def once(self, operation: Operation, wanted: object) -> object:
-        """The wanted reply, if the store could have given it at some earlier time; otherwise NEVER."""
+        """Answer one stale read: return `wanted` if the store could have given it at any earlier time, else NEVER."""
         return _one_of(operation, self._held.get(_key(operation), [None])[:-1], wanted)
 
     def behind(self, who: object, operation: Operation, wanted: object) -> object:
-        """The wanted reply, if the store could have given it when this process fell behind; otherwise NEVER."""
+        """Answer a read of `who`: return `wanted` if the store could have given it at its `fall_behind`, else NEVER."""
         kept = [value for each, key, value in self._kept if each is who and key == _key(operation)]
         return _one_of(operation, kept, wanted)
 
@@ -71,7 +71,7 @@ def _reply(operation: Operation, value: Value) -> object:
 
 
 def damage(promise: str, contents: dict[str, str], ranks: list[list[Any]]) -> list[str]:
-    """Sentences that show the broken property on the real store, and in the state of the library's ranks (replicas)."""
+    """Describe how the violation of property `promise` shows in the store's `contents` and in the ranks' replicas."""
     return list(_SEEN[promise](contents, ranks)) if promise in _SEEN else []
 
 

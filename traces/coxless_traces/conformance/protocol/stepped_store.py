@@ -16,11 +16,11 @@ from coxless.protocol.operations import Add, Append, Barrier, CompareSet, Delete
 from coxless.stores.kinds import StoreKind, register
 
 PREFIX = "r/"
-"""What the keys of a replay's run begin with. The real store has them without it, as the model does."""
+"""The prefix of a crew's keys in a replay. It is stripped before the real store, since the model has none."""
 OUTSIDE = "outside_the_run:"
-"""What the real store puts before a key that lacks the prefix."""
+"""The marker that a key without `PREFIX` gets in the real store."""
 LOOK = "look"
-"""The step of a read by `check` or `get`, which the protocol does not use."""
+"""The step name given to a read by `check` or `get`, which the protocol does not use."""
 
 _incarnation = re.compile(keys.incarnation(0).replace("0", "[0-9]+"))
 
@@ -37,14 +37,14 @@ def is_of_the_protocol(key: str) -> bool:
 
 
 class ListKeys(NamedTuple):
-    """Reply: all keys."""
+    """A request for the list of all keys in the store."""
 
 
 Request = Operation | ListKeys
 
 
 class Server(NamedTuple):
-    """What serves one of a crew's connections, and those that replace it."""
+    """The replay's callbacks that serve one of a crew's store connections, and its reconnections."""
 
     connect: Callable[["SteppedStore"], object]
     serve: Callable[[Request, float], Any]
@@ -52,7 +52,7 @@ class Server(NamedTuple):
 
 
 class SteppedStore:
-    """The part of `torch.distributed.Store` that a crew uses."""
+    """A stand-in for `torch.distributed.Store`, with the methods that a crew uses. Each call goes to a `Server`."""
 
     def __init__(self, server: Server, *later: Server) -> None:
         """Make a client of `server`. Its first clones get the `later` servers, one each."""
@@ -120,7 +120,7 @@ def _stored(key: str) -> str:
 
 
 class SteppedStoreKind(StoreKind):
-    """Its barrier is one step, as in the model."""
+    """Tells the library that a `SteppedStore` has a native barrier, so that a barrier is one step, as in the model."""
 
     native_barrier = True
 

@@ -20,7 +20,7 @@ from coxless_traces.conformance.protocol.edge_cover import Edge
 
 TITLE = "coxless transitions, version 1"
 MOST_BYTES = 256 << 20
-"""Unpacked: 15 million transitions."""
+"""The largest accepted size of a file after decompression: about 15 million transitions."""
 _DIGEST = re.compile(r"[0-9a-f]{16}")
 
 

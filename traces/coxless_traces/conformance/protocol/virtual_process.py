@@ -22,7 +22,7 @@ MODULES = (
     "coxless.metrics.pace",
     *(f"coxless.stores.{name}" for name in ("connection", "blocking_calls", "outage")),
 )
-"""The modules that get the stand-ins."""
+"""The library modules in which `time`, `threading` and other real objects are replaced with stand-ins."""
 BOOTED = 1000.0
 """The initial time (s) of the virtual clock."""
 LONGEST_CALL = 60.0
@@ -65,7 +65,7 @@ class _Either:
 
 
 class _Replacements:
-    """Keeps the library's names replaced for as long as a virtual process lives."""
+    """Keeps the library's module globals patched with `_Either` proxies while any virtual process lives."""
 
     def __init__(self) -> None:
         self._users = 0

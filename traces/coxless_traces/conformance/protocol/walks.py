@@ -21,11 +21,11 @@ from coxless_traces.conformance.targets import Target
 Step = tuple[State, Action, State]
 
 ONE_OF_EACH = {name: 1 for name in Budgets._fields if name not in ("clock_skews", *STALE, *GRAY)}
-"""Each fault that the hardened protocol can notice may happen once, except for stale reads and gray failures."""
+"""Fault budgets of one for each fault that the hardened protocol can notice, except stale reads and gray failures."""
 
 
 def replayable(before: State, action: Action) -> bool:
-    """Whether the implementation takes this step now. Walks and covers leave out the others: see `reads_early`."""
+    """Whether the implementation can take `action` in `before`. Walks and covers skip the rest: see `reads_early`."""
     if action.name != "read_heartbeat":
         return True
     return not reads_early(before.ranks[action.rank].processes[1 if "second process" in action.note else 0], action)
@@ -88,7 +88,7 @@ def standing_before(system: Hardened, state: State, rank: int, index: int) -> se
 
 
 def shown(system: Hardened, before: State, action: Action) -> set[str]:
-    """The members of EVERYTHING that this step shows."""
+    """Return the coverage goals (see `EVERYTHING`) that this step meets: its action, its notes, its crash point."""
     found = {action.name, *(f"[{note}]" for note in variants(action.note))}
     if action.name == "crash":
         index = 1 if "second process" in action.note else 0
@@ -119,7 +119,7 @@ def crash_before(system: Hardened, name: str, seed: int, length: int) -> Iterato
 def chosen(
     system: Hardened, wanted: frozenset[str] = EVERYTHING, length: int = 40, tries: int = 3000
 ) -> list[tuple[Step, ...]]:
-    """Walks that together show everything in `wanted`, as far as `tries` seeds lead to it.
+    """Return walks that together meet every coverage goal in `wanted`, as far as `tries` seeds find them.
 
     The result is the same in every run.
     """

@@ -1,4 +1,4 @@
-"""The steps of a replay and its differences, in the words of the pictures."""
+"""Describes a replay's steps and differences in plain words, the same ones that the diagrams of traces use."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -18,19 +18,19 @@ from coxless_traces.conformance.protocol.lockstep import Difference, Mismatch
 from coxless_traces.translation import Words
 
 OFFERED = 20
-"""So many of the model's other steps are listed."""
+"""The largest number of the model's other possible steps that a mismatch report lists."""
 _KEY = "the store's key "
 _FIELDS = {**FIELDS, "me": "its name", "written": FIELDS["wrote"], "clean_up": FIELDS["queue"]}
 
 
 def step_in_words(before: State, action: Action, after: State) -> str:
-    """Who does what, what the store answers, and what the process knows from then on."""
+    """Describe a step: who does what, what the store answers, and what the process knows afterwards."""
     news = "; ".join(step(0, before, action, after).news)
     return f"{who(action)}: {said(before, action, after)}" + (f". It {news}" if news else "")
 
 
 def mismatch_in_words(mismatch: Mismatch, system: System, before: State, after: State) -> Iterator[str]:
-    """The lines about a step in which the library does not follow the model, and about the model's other steps."""
+    """Yield the report of a mismatch: the step, its differences, and the other steps that the model could take."""
     yield from differences_in_words(mismatch, before, after)
     others = [each for each in successors(system, before) if each[0] != mismatch.action]
     if others:
@@ -39,7 +39,7 @@ def mismatch_in_words(mismatch: Mismatch, system: System, before: State, after: 
 
 
 def differences_in_words(mismatch: Mismatch, before: State, after: State) -> Iterator[str]:
-    """The step from `before` to `after`, and each difference between model and library in it."""
+    """Yield lines that describe the step from `before` to `after`, and each difference between model and library."""
     yield f"{who(mismatch.action)}: {said(before, mismatch.action, after)}: model and implementation differ"
     for difference in mismatch.differences:
         what, ours, theirs = _difference(difference, mismatch.action)
@@ -47,7 +47,10 @@ def differences_in_words(mismatch: Mismatch, before: State, after: State) -> Ite
 
 
 def _difference(difference: Difference, action: Action) -> tuple[str, str, str]:
-    """The words leave out digests and generations. Where only those differ, or a value is invalid, the text is raw."""
+    """Return a difference in plain words: what differs, the model's value, and the implementation's.
+
+    Plain words omit digests and generations. Where only those differ, or a value is invalid, the text is raw.
+    """
     what, ours, theirs = difference
     texts = _Replayed()
     with suppress(ValueError, TypeError, IndexError, KeyError, CorruptStoreError):
@@ -67,7 +70,10 @@ def _difference(difference: Difference, action: Action) -> tuple[str, str, str]:
 
 
 class _Replayed(Words):
-    """Translates what the library writes in a replay: it has the model's nonces, and may name unknown lists."""
+    """Parses the keys and values that the library writes in a replay.
+
+    They have the model's nonces, and may name unknown members lists.
+    """
 
     def number(self, text: str) -> int:
         return int(text, 16) - 128 if len(text) == 2 else super().number(text)
@@ -86,7 +92,7 @@ class _Replayed(Words):
             yield model.Signature(self.member_of(member), flag)
 
     def in_words(self, given: Any, key: tuple[Any, ...] | None, what: str) -> str:
-        """`key`: that of which `given` is the text, if it is one."""
+        """Return the value `given` of the field `what` in plain words. For a text from the store, `key` is its key."""
         match given:
             case bool():
                 return "yes" if given else "no"

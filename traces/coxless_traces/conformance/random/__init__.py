@@ -1,4 +1,4 @@
-"""Random runs of the model, and of the library beside it, until one fails.
+"""Fuzzing: makes random runs of a model, optionally with the library in lockstep, until one fails.
 
 coverage.py   what the runs have shown so far
 chance.py     chooses the next step

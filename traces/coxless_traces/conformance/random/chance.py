@@ -6,18 +6,18 @@ from collections.abc import Sequence
 from coxless_model.testing.run import Option
 
 FAULTS = (0.02, 0.1, 0.5)
-"""How often a fault happens if one can. Each run has one of these, so that the budgets are not always used up early."""
+"""Probabilities of a fault where one can happen. Each run draws one, so the budgets are not always used up early."""
 
 
 class Chance:
-    """Chooses a rank, and then one of its steps: so a rank with many choices gets no more turns than the others."""
+    """Chooses random steps: first a rank, then one of its steps, so a rank with many choices gets no extra turns."""
 
     def __init__(self, seed: int) -> None:
         self._random = random.Random(seed)
         self._fault = 0.0
 
     def begin(self) -> None:
-        """Begin another run."""
+        """Draw the fault probability for a new run."""
         self._fault = self._random.choice(FAULTS)
 
     def choose(self, options: Sequence[Option]) -> Option:

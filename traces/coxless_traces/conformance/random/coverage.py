@@ -1,4 +1,4 @@
-"""What the runs have shown so far: actions, situations, and pairs.
+"""Coverage of the random runs so far: the actions, situations and pairs that have occurred.
 
 A *pair* is a step of one process, and what another process is about to do meanwhile. Many faults need such a pair: a
 rank writes while another one is about to write, too. There are far fewer pairs than states. So it is the pairs that
@@ -12,18 +12,18 @@ from coxless_model.checker.system import Action, Situation, State, System, expec
 from coxless_model.registry.lookup import entry_of
 
 LATELY = 10.0
-"""Seconds."""
+"""The time window (s) of `Coverage.lately`."""
 
 Pair = tuple[str, str, str]
 """The action, its variant, and what another process is about to do."""
 
 
 class Coverage:
-    """Counts the steps of all runs."""
+    """Counts the actions, situations and pairs that the random runs of one system have covered."""
 
     def __init__(self, system: System) -> None:
         self.actions = dict.fromkeys(expected_actions(system), 0)
-        """How often each action was taken. At first those that the bounds allow."""
+        """How often each action was taken. It starts with a zero for each action that the bounds allow."""
         self.missing: dict[str, Situation] = {each.name: each for each in system.situations}
         """The situations that no run was in."""
         self.situations = len(self.missing)
@@ -43,7 +43,7 @@ class Coverage:
             del self.missing[situation.name]
 
     def lately(self) -> int:
-        """How many pairs were new in the last seconds."""
+        """Return how many pairs occurred for the first time in the last `LATELY` seconds."""
         since = time.monotonic() - LATELY
         while self._new and self._new[0] < since:
             self._new.popleft()

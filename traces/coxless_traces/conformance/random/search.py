@@ -12,13 +12,13 @@ from coxless_traces.conformance.random.coverage import Coverage
 
 
 class Search:
-    """What was done and found so far.
+    """A random search for a failing run of a model, with its progress and its result.
 
     Attributes:
         runs: How many runs have begun.
         steps: How many steps they took together, without those of `shorten`.
         failure: The shortest run that failed.
-        system: What that is a run of. `shorten` may find a smaller one.
+        system: The model that `failure` is a run of. `shorten` may find a smaller one.
     """
 
     def __init__(
@@ -30,7 +30,7 @@ class Search:
         length: int,
         on_step: Callable[["Search"], None] = lambda search: None,
     ) -> None:
-        """Nothing is done yet.
+        """Prepare the search; `look` starts it.
 
         Args:
             system: The model, with its bounds.
@@ -49,7 +49,7 @@ class Search:
         self.failure: Failure | None = None
 
     def look(self, runs: int, until: float) -> None:
-        """Make runs until there are so many, or one fails, or `time.monotonic()` is `until`.
+        """Make random runs until there are `runs` in all, or one fails, or `time.monotonic()` reaches `until`.
 
         Raises:
             StoreUnreachableError: The store does not answer.
@@ -77,7 +77,7 @@ class Search:
             self._on_step(self)
 
     def shorten(self, until: float) -> None:
-        """Leave out steps of the run that failed, as long as it fails in the same way.
+        """Shrink the failing run, as long as it fails in the same way, until `time.monotonic()` reaches `until`.
 
         Raises:
             StoreUnreachableError: The store does not answer.

@@ -1,4 +1,4 @@
-"""The model of savepoints in lockstep with the library: its machine, its slots in memfds, and a crew of one.
+"""Replays the savepoints model on the library's state machine, real slots in memfds, and a crew of one member.
 
 lockstep.py    what the library does in each step of the model, and what is compared
 next_start.py  whether the launcher's state machine starts the ranks again

@@ -1,4 +1,4 @@
-"""Takes the model's steps with the library, in one process. A crash is a rank that takes no further step."""
+"""Replays the savepoints model on the library, in one process. A crashed rank just takes no further step."""
 
 import mmap
 import os
@@ -30,7 +30,10 @@ class Mismatch(Exception):
 
 
 class Voter:
-    """The launcher's member in a crew of one. It serves run after run, since joining takes as long as many steps."""
+    """A real crew of one member, which decides the launcher's votes on savepoints in a replay.
+
+    It is reused for many runs, since joining takes as long as many steps.
+    """
 
     def __init__(self, target: Torch) -> None:
         self.target = target
@@ -41,7 +44,7 @@ class Voter:
         return self._crew.advance(ok, holds=True).committed
 
     def lose_vote(self) -> bool:
-        """Lose the member together with the store's data, since a member that lives would restore them.
+        """Simulate a lost vote: replace the member and clear the store, whose data a living member would restore.
 
         Returns whether its successor learns of a commit.
         """
@@ -61,10 +64,13 @@ class Voter:
 
 
 class Lockstep:
-    """One run. The model says who acts and at which tick; slots, numbers and votes come from the library."""
+    """One replay of the savepoints model on the library's state machine and real slots.
+
+    The model says who acts and at which tick; slots, numbers and votes come from the library.
+    """
 
     def __init__(self, ranks: int, voter: Voter, rules: ModuleType = machine) -> None:
-        """rules: the machine, or a mutant of it."""
+        """Create the slots of `ranks` ranks. `rules` is the savepoint state machine's module, or a mutant of it."""
         self._voter, self._machine = voter, rules
         self._ledger = rules.Ledger(ranks)
         self._files = [[memory_file("slot") for _ in range(3)] for _ in range(ranks)]
@@ -72,7 +78,7 @@ class Lockstep:
             os.ftruncate(file, SLOT_BYTES)
         self._writes: dict[int, machine.Savepoint] = {}
         self._reads: dict[int, tuple[machine.Savepoint, list[MappedImage]]] = {}
-        """By rank. The checkpoint writer is ENVIRONMENT."""
+        """The reads in progress, by rank. The checkpoint writer has the key ENVIRONMENT."""
         self._chosen: machine.Savepoint | None = None
         self._vote = self._decision = False
 
@@ -83,7 +89,7 @@ class Lockstep:
                 os.close(file)
 
     def step(self, before: State, action: Action, after: State) -> None:
-        """Raises Mismatch, or what the library raises."""
+        """Let the library take the model's step, and compare. Raises Mismatch, or what the library raises."""
         if action.rank == ENVIRONMENT:
             result = self._launcher_step(action)
         else:
@@ -155,14 +161,14 @@ class Lockstep:
         return None
 
     def _start(self) -> bool:
-        """Whether the launcher starts its ranks now. They resume the savepoint that its plan names."""
+        """Return whether the launcher starts its ranks now, and note the savepoint from which its plan resumes them."""
         if (start := next_start(_in_library_terms(self._ledger))) is not None:
             saved, last = start.plan.saved, self._ledger.committed
             self._chosen = saved and machine.Savepoint(saved.number, last.slot, saved.tick)
         return start is not None
 
     def _index(self, rank: int) -> slots.Index:
-        """The rank's own tensor, and the replicated ones. Each holds a Copy and its owner."""
+        """Return a rank's slot index: its own tensor and the replicated ones. Each holds a Copy and its owner."""
 
         def stored(name: str, owner: int, offset: int) -> slots.Stored:
             shape = [len(Copy._fields) + 1]
@@ -172,7 +178,10 @@ class Lockstep:
         return slots.Index("", {each.name: each for each in (stored(OWN, rank, slots.DATA), *replicated)}, {})
 
     def _write(self, rank: int, tick: int, *, seal: bool) -> None:
-        """One half of a write. Each copies a tensor, so that a crash between them leaves a torn slot."""
+        """Do the first half of a slot write, or with `seal` the second.
+
+        Each half copies a tensor, so that a crash between them leaves a torn slot.
+        """
         savepoint, index = self._writes[rank], self._index(rank)
         memory = mmap.mmap(self._files[rank][savepoint.slot], SLOT_BYTES)
         if not seal:
@@ -183,7 +192,7 @@ class Lockstep:
             slots.seal(memory, savepoint.number, slots.DATA + 2 * slots.ALIGNMENT, index.encoded())
 
     def _number_in(self, rank: int, slot: int) -> int | None:
-        """The savepoint that the slot can be opened as."""
+        """Return the number of the savepoint that the slot holds intact, or None."""
         for number in range(self._ledger.rounds, 0, -1):
             try:
                 MappedImage.of_file(os.dup(self._files[rank][slot]), number)
@@ -197,7 +206,7 @@ class Lockstep:
         self._reads[reader] = savepoint, [MappedImage.of_file(each, savepoint.number) for each in files]
 
     def _end_read(self, reader: int) -> None:
-        """The tensors are read last, after all that the other ranks have written meanwhile."""
+        """Finish a read, and check its tensors. They are read only now, after all writes of the other ranks."""
         savepoint, sealed = self._reads.pop(reader)
         for own in sealed if reader == ENVIRONMENT else (sealed[reader],):
             for stored in own.index.tensors.values():
@@ -211,7 +220,7 @@ def compare(what: str, library: object, expected: object) -> None:
 
 
 def _in_library_terms(ledger: Any) -> machine.Ledger:
-    """A mutant of the machine has its own `Phase`, and the launcher knows only that of the library."""
+    """Return the ledger with the library's `Phase`: a mutant has its own enum, which the launcher does not know."""
     now = ledger.round
     same: machine.Ledger = replace(ledger, round=now and replace(now, phase=machine.Phase[now.phase.name]))
     return same

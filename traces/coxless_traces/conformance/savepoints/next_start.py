@@ -16,7 +16,10 @@ _MOST_TASKS = 20
 
 @lru_cache(maxsize=1024)
 def next_start(ledger: machine.Ledger) -> do.BeginStart | None:
-    """The start that a launcher with this ledger begins once its ranks have ended; None if it decides a round first."""
+    """Return the restart that a launcher with this ledger begins once its ranks have ended.
+
+    Returns None if the launcher first decides a savepoint round.
+    """
     first = _first_start(ledger.ranks)
     state = first.with_rounds(ledger=ledger).with_group(phase=GroupPhase.DOWN).with_training(halt=Halt())
     if (last := ledger.committed) is not None:
@@ -48,7 +51,7 @@ def _run(state: Launcher) -> tuple[Launcher, do.BeginStart | do.Committed | do.N
 
 
 def _result(state: Launcher, task: do.CrewTask) -> on.TaskResult:
-    """What a task comes to on the only machine of a job, without a fault."""
+    """Return the result that `task` has in a job of one machine, without faults."""
     view = on.View(Machine("only", 0, len(state.ranks)), ("only",))
     match task:
         case do.Join():

@@ -7,9 +7,12 @@ deferral.py   two events that only earlier releases recorded
 ledger.py     what one process does with each decision, judged without `transition`
 history.py    the updates of all processes, one after the other
 
-The positions need not join after an iteration without a holder, nor after `load_state_dict` on a holder: the updates
-that are made again count as repeated. Steps that the script makes outside of the driver are not judged. Nothing is
-claimed of what the files lack, such as the end of a killed process or all beyond COXLESS_TRACE_LIMIT.
+Each process records a *rank file* (its protocol steps) and a *training file* (the events of its state machine).
+
+An update must begin at the position where the last one ended, except after an iteration in which no rank holds the
+state, or after `load_state_dict` on a holder: the updates that are made again count as repeated. Steps that the script
+makes outside of the driver are not judged. Nothing is claimed of what the files lack, such as the end of a killed
+process or all beyond COXLESS_TRACE_LIMIT.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -23,23 +26,23 @@ from coxless_traces.conformance.data_parallel.recorded.replay import Replay
 from coxless_traces.recordings.files import Flaw, RecordedLines
 
 IN_FLIGHT = 1
-"""A killed process may lack the events of so many committed iterations."""
+"""The number of committed iterations whose events may be missing from the file of a killed process."""
 
 
 class Updates(NamedTuple):
-    """What the recordings of one run show."""
+    """The result of checking the recorded optimizer updates of one run."""
 
     applied: int
-    """The committed updates that are shown to be applied once."""
+    """The number of committed updates that are shown to be applied exactly once."""
     repeated: int
-    """Those of them that began where another one did: the job went back to a checkpoint, or to its start."""
+    """How many of these began at the position of another: the job went back to a checkpoint, or to its start."""
     wrong: tuple[Flaw, ...]
-    """Real disagreements. A file is not followed beyond its first one."""
+    """Where a recording contradicts the library's rules. A file is checked only up to its first such place."""
     unreadable: tuple[Flaw, ...]
 
 
 class Scope(NamedTuple):
-    """What that is about, and what it leaves out."""
+    """The scope of a `check_updates` result: what kind of updates it counts, and what it could not check."""
 
     savepoints: bool
     """The updates are the savepoints of an earlier release's elastic function, whose script made the steps itself."""
@@ -85,7 +88,7 @@ def check_updates(trainings: Sequence[RecordedLines], ranks: Sequence[RecordedLi
 def _unchecked(
     ranks: Mapping[tuple[int, str], RecordedLines], followed: Mapping[tuple[int, str], Decisions]
 ) -> Iterator[str]:
-    """The processes that went through committed iterations of which no training file tells."""
+    """Yield a message for each process whose committed iterations are missing from the training files."""
     for process, file in ranks.items():
         numbers = (followed.get(process) or Decisions(file)).unseen()
         if len(numbers) > IN_FLIGHT:

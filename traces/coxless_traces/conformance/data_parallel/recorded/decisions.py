@@ -1,4 +1,4 @@
-"""The votes and decisions in the rank file of a process, which its training has to agree with."""
+"""Reads the votes and decisions in a process's rank file, and checks its training events against them."""
 
 from functools import lru_cache
 from typing import NamedTuple
@@ -14,31 +14,34 @@ class _Members(NamedTuple):
     members: frozenset[Member]
     ranks: frozenset[int]
     holders: frozenset[int]
-    """When the epoch begins."""
+    """The ranks that hold the training state when the epoch begins."""
 
 
 class Decision(NamedTuple):
-    """What the protocol has told a process."""
+    """The protocol's decision on one iteration, as one process recorded it in its rank file."""
 
     record: Record
     listed: _Members
     me: Member
     rejoined: bool
     votes: frozenset[str]
-    """The flags that the process has given on the iteration before."""
+    """The vote flags that the process gave on the previous iteration."""
     place: str
-    """File and line."""
+    """Where the decision is recorded, as `file:line`."""
     earlier: str
     """The place of the decision before it."""
 
 
 def nonce_of(file: RecordedLines) -> str:
-    """That of the process which wrote a rank file."""
+    """Return the nonce (random id) of the process that wrote a rank file; empty if the file has no lines."""
     return str(file.lines[0][1].get("nonce")) if file.lines else ""
 
 
 class Decisions:
-    """Those of one process, up to the first line that is missing or damaged. The protocol's check tells of that."""
+    """The decisions in the rank file of one process.
+
+    Reading stops at the first missing or damaged line. The check of the protocol reports such a line.
+    """
 
     def __init__(self, file: RecordedLines | None) -> None:
         self._known: dict[int, list[Decision]] = {}
@@ -47,7 +50,7 @@ class Decisions:
         self._left = False
         self._name = "" if file is None else file.name
         self._before: Decision | None = None
-        """The last one that the training has learnt."""
+        """The last decision that `check` has matched to a training event."""
         self._tied = True
         for index, (number, line) in enumerate(() if file is None else file.lines):
             try:
@@ -78,7 +81,7 @@ class Decisions:
         self._votes.clear()
 
     def check(self, entry: Entry) -> Decision | None:
-        """The decision that an event tells of. None for other events, and from the end of the rank file on.
+        """Return the decision that matches a `Decided` event; None for other events, and past the rank file's end.
 
         Raises:
             DisagreementError: The rank file has another decision, or none.
@@ -106,7 +109,7 @@ class Decisions:
         return decision
 
     def unseen(self) -> list[int]:
-        """The iterations that the process has committed after the last decision that its training has learnt."""
+        """Return the iterations that the rank file shows as committed after the last decision in the training file."""
         learnt = 0 if self._before is None else self._before.record.iteration
         later = (each for number, known in self._known.items() if number > learnt for each in known)
         return sorted({each.record.iteration - 1 for each in later if each.record.committed and not each.rejoined})

@@ -1,4 +1,4 @@
-"""Two events that only earlier releases recorded.
+"""Support for `Deferred` and `Filled`, two training events that only earlier releases recorded.
 
 Their elastic functions ran on the training machine, and could send a rank that joined its parameters late: within the
 next attempt.
@@ -12,11 +12,11 @@ from coxless.training.machine.text import event_of
 
 
 class Deferred(NamedTuple):
-    """All have agreed to send the state without its parameters. It is kept beside the replica until they follow."""
+    """Event: the ranks agreed to send the state without its parameters. The receiver keeps it until they follow."""
 
 
 class Filled(NamedTuple):
-    """The script's objects hold the whole state."""
+    """Event: the deferred parameters have arrived, so the script's objects hold the whole state."""
 
     position: int
 
@@ -25,7 +25,7 @@ RecordedEvent = Event | Deferred | Filled
 
 
 def recorded_event(name: str, *words: str) -> RecordedEvent:
-    """As `event_of`, with these two."""
+    """Parse a recorded event as `event_of` does, but also accept `Deferred` and `Filled`."""
     match name, words:
         case "Deferred", ():
             return Deferred()
@@ -35,14 +35,14 @@ def recorded_event(name: str, *words: str) -> RecordedEvent:
 
 
 class DeferringMachine:
-    """The training machine of one process, with the steps that it had for them."""
+    """The training state machine of one process, extended with the old transitions for `Deferred` and `Filled`."""
 
     def __init__(self, state: State) -> None:
         self.state = state
         self._unfilled = False
 
     def take(self, event: RecordedEvent) -> State:
-        """The state after the event. Raises as `transition` does."""
+        """Apply the event, and return the new state. Raises what `transition` raises."""
         state = self.state
         if isinstance(event, Deferred | Filled):
             if state.phase is not (Phase.SYNC if isinstance(event, Deferred) else Phase.COMPUTE):

@@ -11,11 +11,11 @@ from coxless_traces.recordings.files import Flaw, Line, RecordedLines
 
 
 class DisagreementError(Exception):
-    """No run of the library leaves this recording."""
+    """A recording shows something that no correct run of the library can produce."""
 
 
 class Start(NamedTuple):
-    """A process at the first call of its script."""
+    """The recorded initial state of a process, at its script's first call to the library."""
 
     nonce: str
     rank: int
@@ -27,21 +27,21 @@ class Start(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """An event of the machine."""
+    """One recorded event of the training state machine, with what was observed since the previous event."""
 
     file: str
     line: int
     event: RecordedEvent
     phase: Phase
-    """The one that it has led to."""
+    """The machine's phase after the event."""
     stepped: tuple[int, ...] = ()
     """How often each optimizer has made a step since the event before."""
     restored: int = 0
     """How often the snapshot was restored since then."""
     position: int | None = None
-    """That of the replica, if it has changed since then."""
+    """The replica's position, if it has changed since the previous event."""
     epoch: str = ""
-    """With `Decided`: that of the new iteration."""
+    """With `Decided`: the epoch of the new iteration."""
     advanced: bool = False
     """With `Decided`: the crew had advanced before the machine came to vote."""
     positions: int = 0
@@ -51,7 +51,7 @@ class Entry(NamedTuple):
 
 
 def read_entries(file: RecordedLines, unreadable: list[Flaw]) -> Iterator[Start | Entry]:
-    """The start, and then the events, up to the first damaged line. That one is added to `unreadable`."""
+    """Yield a training file's `Start`, then its events. The first damaged line ends it, and goes into `unreadable`."""
     start: Start | None = None
     seen: dict[str, Any] = {}
     due = None
@@ -85,7 +85,7 @@ def _start(line: Line) -> Start:
 
 
 def _entries(file: str, number: int, texts: object, seen: dict[str, Any]) -> Iterator[Entry]:
-    """seen: the observations that wait for their event."""
+    """Parse the events of one line. `seen` carries the observations that still wait for their event."""
     if not isinstance(texts, list) or not all(isinstance(each, str) for each in texts):
         raise ValueError("events is no list of texts")
     for each in texts:

@@ -1,4 +1,4 @@
-"""The updates of all processes. Their order is that of the decisions, so no clock is read."""
+"""Merges the updates of all processes into one history, ordered by the decisions and not by any clock."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from coxless_traces.recordings.files import Flaw
 
 
 class Update(NamedTuple):
-    """What a process has done for a committed decision."""
+    """The update that a process applied for a committed decision, from position `start` to `end`."""
 
     start: int
     end: int
     steps: tuple[int, ...]
-    """Of each optimizer."""
+    """The number of steps that each optimizer made."""
 
     def __str__(self) -> str:
         return f"from position {self.start} to {self.end} with {'+'.join(map(str, self.steps[:10]))} steps"
@@ -25,17 +25,17 @@ class Update(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class Iteration:
-    """A decision, and what the processes did from there until the next one."""
+    """One iteration of a recorded run: its decision, and what the processes did until the next decision."""
 
     number: int
     orphaned: bool
-    """It lists no holder, so the state comes from a checkpoint or from the start."""
+    """Whether no member holds the state, so that it comes from a checkpoint or from the start."""
     before: Iteration | None = None
-    """Known if some process has recorded its way from there to here."""
+    """The previous iteration; known only if some process has recorded both."""
     counts: tuple[bool, Entry] | None = None
-    """Whether the decision commits an update, and who says so."""
+    """Whether the decision commits an update, and the first event that showed it."""
     update: tuple[Update, Entry] | None = None
-    """The one that was applied at its beginning."""
+    """The update that was applied when the iteration began, and the event that recorded it."""
     loaded: bool = False
     """A holder's script has loaded a state of its own choice."""
     met: set[int] = field(default_factory=set)
@@ -45,20 +45,23 @@ class Iteration:
 
 
 class History:
-    """The iterations of a run. After a loss of the store, two of them may have one number."""
+    """The iterations of a run, merged over its processes. After a loss of the store, two may have the same number."""
 
     def __init__(self) -> None:
         self._iterations: dict[Record, Iteration] = {}
 
     def iteration(self, record: Record, *, orphaned: bool) -> Iteration:
-        """The one that this record begins."""
+        """Return the iteration that begins with this decision record, and create it if it is new."""
         key = record._replace(attention=False)
         if key not in self._iterations:
             self._iterations[key] = Iteration(record.iteration, orphaned)
         return self._iterations[key]
 
     def follows(self, iteration: Iteration, before: Iteration, counts: bool, entry: Entry) -> None:
-        """A process has stayed for a decision. counts: it has an update to apply. Raises DisagreementError."""
+        """Note that a process went from `before` to `iteration`, with an update to apply if `counts`.
+
+        Raises DisagreementError if another process recorded the opposite `counts`.
+        """
         if iteration.counts is None:
             iteration.counts = counts, entry
             iteration.before = before if before.number + 1 == iteration.number else None
@@ -70,7 +73,7 @@ class History:
             )
 
     def applied(self, iteration: Iteration, update: Update, entry: Entry) -> None:
-        """A process has applied the update that a decision commits. Raises DisagreementError."""
+        """Note that a process applied `update` in `iteration`. Raises DisagreementError if another's update differs."""
         if iteration.update is None:
             iteration.update = update, entry
         elif iteration.update[0] != update:
@@ -85,7 +88,7 @@ class History:
         return len(starts), len(starts) - len(set(starts))
 
     def disagreements(self) -> Iterator[Flaw]:
-        """Each update that does not begin where the one before it has ended."""
+        """Yield a flaw for each update that does not begin at the position where the previous one ended."""
         last: dict[Iteration | None, tuple[Update, Entry] | None] = {}
         """For each iteration the latest update, if the holders are known to be at its end."""
         for each in sorted(self._iterations.values(), key=lambda each: each.number):

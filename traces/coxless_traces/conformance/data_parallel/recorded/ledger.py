@@ -1,4 +1,7 @@
-"""What one process does with each decision, judged by the observations and the rank file, not by `transition`."""
+"""Checks that a process applies each committed update once, and rolls back each aborted attempt.
+
+The check uses the recorded observations and the rank file, and is independent of `transition`.
+"""
 
 from enum import Enum
 
@@ -10,7 +13,7 @@ from coxless_traces.conformance.data_parallel.recorded.entries import Disagreeme
 from coxless_traces.conformance.data_parallel.recorded.history import History, Iteration, Update
 
 _OF_THE_SCRIPT = {Phase.SCRIPT, Phase.COMPUTE, Phase.SETTLED, Phase.APPLIED, Phase.WORK, Phase.EXITED}
-"""Here the user's code runs, and may use its optimizer."""
+"""The phases in which the user's code runs, and may use its optimizer."""
 _MOVES = (events.Applied, events.Loaded, Filled, events.Skipped)
 
 
@@ -23,27 +26,27 @@ class _Attempt(Enum):
 
 
 class Ledger:
-    """Follows the attempts of that process, and tells the history of its updates."""
+    """Checks the training attempts of one process event by event, and reports its updates to the `History`."""
 
     def __init__(self, start: Start, history: History) -> None:
         self._start, self._history = start, history
         self._phase, self._attempt = Phase.SCRIPT, _Attempt.NONE
         self._position = start.position
-        """What the replica really has."""
+        """The replica's observed position, as opposed to the one that the events claim."""
         self._torn = start.replica is Replica.TORN
         self._unfilled = False
         """The parameters of the present iteration are deferred, and have not come."""
         self._reduced: Entry | None = None
-        """The end of the last attempt that came so far."""
+        """The `Reduced` event of the last attempt that got as far as reducing its gradients."""
         self._first = -1
         self._group: set[int] = set()
         self._worked = False
         """The work of a call is done in the present iteration."""
         self._iteration: Iteration | None = None
-        """The present one, if the rank file has it."""
+        """The current iteration, if the rank file has it."""
 
     def take(self, entry: Entry, decision: Decision | None) -> None:
-        """Raises DisagreementError."""
+        """Check the next event, with its decision if it has one. Raises DisagreementError if it breaks a rule."""
         event, name = entry.event, type(entry.event).__name__
         began_at = self._position
         self._observe(entry)
@@ -100,7 +103,7 @@ class Ledger:
         self._phase = entry.phase
 
     def _observe(self, entry: Entry) -> None:
-        """Without a committed decision nothing but the script, or a state from elsewhere, changes the replica."""
+        """Check that, without a committed decision, only the script or a loaded state changes the replica."""
         if entry.restored and self._phase not in (Phase.ROLL_BACK, Phase.COMPUTE):  # an epoch may begin with that
             raise DisagreementError(f"position {self._position}: the snapshot is restored in phase {self._phase.name}")
         if self._attempt is not _Attempt.COMMITTED:
@@ -120,7 +123,7 @@ class Ledger:
             self._iteration.holders_met |= {row.rank for row in event.rows if row.replica == Replica.CURRENT}
 
     def _decided(self, entry: Entry, event: events.Decided, decision: Decision | None) -> None:
-        """`event` is known to be `decision`, unless that is None."""
+        """Settle the attempt as committed or aborted. `event` is known to match `decision`, unless that is None."""
         voted, worked, self._worked = self._attempt is _Attempt.VOTED, self._worked, False
         self._unfilled = False
         if decision is not None and not entry.advanced and "o" in decision.votes and not (voted or worked):

@@ -7,16 +7,16 @@ from coxless_traces.conformance.data_parallel.recorded.entries import Disagreeme
 
 
 class Replay:
-    """The machine of that process."""
+    """Replays the recorded events of one process on the training state machine, and compares phases and votes."""
 
     def __init__(self, start: Start) -> None:
         state = State(start.rank, start.waiting, replica=start.replica, position=start.position)
         self._machine = DeferringMachine(state)
         self._flags: set[str] = set()
-        """What it has come to vote on the present iteration. After an interrupted call the first vote stands."""
+        """The votes that the machine has reached in this iteration. After an interrupted call the first one stands."""
 
     def take(self, entry: Entry, decision: Decision | None) -> None:
-        """Raises DisagreementError."""
+        """Replay the next event. Raises DisagreementError if the machine refuses it, or its phase or vote differs."""
         before, event, name = self._machine.state, entry.event, type(entry.event).__name__
         try:
             state = self._machine.take(event)
