@@ -1,4 +1,4 @@
-"""The protocol as a state machine in plain Python, and the property tests that you can write about it.
+"""A model of coxless's protocol, as a state machine in plain Python, with tools to write property tests for it.
 
     Scenario(ranks=3).advance(to=42).crash(1).restart(1).advance()
     Model(ranks=2, iterations=3, crashes=1, restarts=1, properties=[mine]).run_hypothesis()

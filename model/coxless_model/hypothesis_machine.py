@@ -1,6 +1,6 @@
-"""The deep search: Hypothesis drives any model, alone or with the library in lockstep.
+"""The deep random search: Hypothesis drives any model, alone or with the library taking the same steps.
 
-`testing/protocol_machine.py` is the machine to read and to extend. This one kills more mutants in the same time.
+`testing/protocol_machine.py` is the machine to read and to extend. This one finds more planted bugs in the same time.
 
 A rule is a burst of steps (`testing/walk.py`), and every property is checked after each step. One rule for each step
 would cost several times the step itself, and an example would end before the first decision. When a run is over, the
@@ -44,7 +44,7 @@ CI = settings(
     report_multiple_bugs=False,
     suppress_health_check=tuple(HealthCheck),
 )
-"""The same every time, nothing kept between runs, the failure printed as a blob that can be pasted."""
+"""Settings for CI: deterministic, without an example database. A failure prints a blob that reproduces it."""
 LONG = settings(
     CI,
     max_examples=5_000,
@@ -52,9 +52,9 @@ LONG = settings(
     derandomize=False,
     database=DirectoryBasedExampleDatabase(".hypothesis"),
 )
-"""By hand: different every time, and failures are kept for the next run. `pytest --hypothesis-profile long`"""
+"""Settings for manual runs: random, and failures are kept for the next run. `pytest --hypothesis-profile long`"""
 FIND = settings(CI, max_examples=300, phases=(Phase.generate,))
-"""For what is known to break: go on until it does."""
+"""Settings for a model that is known to be broken: more examples, and no shrinking by Hypothesis."""
 PROFILES = {"ci": CI, "long": LONG}
 
 Broken = CounterexampleError
@@ -68,7 +68,7 @@ class _OutOfTime(BaseException):
 
 
 class Watch:
-    """The time limit of a search, and whom it tells of its progress.
+    """The time limit and the progress callback of a search.
 
     Args:
         seconds: How long it may look for a failure. Shrinking one may take as long again.
@@ -90,7 +90,7 @@ class Watch:
 
 
 def own_profile(max_examples: int) -> settings:
-    """The current settings profile, with so many examples. Raises ValueError."""
+    """Return the current Hypothesis settings with this `max_examples`. Raises ValueError unless it is at least 1."""
     if type(max_examples) is not int or max_examples < 1:
         raise ValueError(f"max_examples is {max_examples!r:.60}: give an integer of at least 1")
     return settings(max_examples=max_examples)
@@ -108,7 +108,7 @@ def check(
     reach: Reach | None = None,
     watch: Watch | None = None,
 ) -> Reach:
-    """Let Hypothesis look for a run that fails, and return what the runs have reached.
+    """Search for a failing run with Hypothesis, and return the coverage statistics of the runs.
 
     Args:
         system: The model, with its bounds.
@@ -116,7 +116,7 @@ def check(
         folder: Where the trace of a failure goes.
         seed: Makes the same examples again.
         new_run: Begins a run. By default only the model runs.
-        reach: Is counted up in place of a new one, for a caller that needs it after a failure too.
+        reach: Statistics to update in place, for a caller that needs them after a failure too.
         watch: Limits the time, and reports the progress.
 
     Raises:
@@ -168,7 +168,10 @@ def state_machine(
 
 
 class Machine(RuleBasedStateMachine):
-    """One example: run after run, until the rules end or a run fails. `state_machine` binds it to a system."""
+    """The state machine of one Hypothesis example, which makes runs until its rules end or a run fails.
+
+    `state_machine` binds it to a system.
+    """
 
     seed: ClassVar[int | None] = None
     first_error: ClassVar[Exception | None] = None
@@ -184,7 +187,7 @@ class Machine(RuleBasedStateMachine):
 
     @property
     def states(self) -> list[State]:
-        """Those of the latest run."""
+        """The states of the latest run."""
         return [] if self._walk is None else self._walk.run.states
 
     @rule(bursts=BURSTS)

@@ -1,4 +1,4 @@
-"""The bridge between model and library: the only package that imports both.
+"""Checks the library against its model. This is the only package that imports both.
 
 Start with `conformance`, which drives the library along a run of a model. A user's tests do that with `Library`.
 `validate` asks the model whether it allows a recorded run. `store_check` checks whether the store kept its contract.

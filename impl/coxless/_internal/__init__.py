@@ -1,4 +1,4 @@
-"""What the front ends share. Nothing in here is public, and nothing imports a front end.
+"""Private helpers shared by the front ends (`track`, the Trainers, `DataParallel`). They import no front end.
 
 pytorch/        every private name of torch
 introspection/  the stack, the heap, and whose code is the script's

@@ -1,11 +1,12 @@
-"""A crew of hosts: one member speaks for all ranks of a host, so the job's store has few members to serve.
+"""Two-level coordination for large jobs: one rank represents each host, which keeps the load on the store low.
 
     with coxless.hosts.join("10.0.0.1:29400", host=3, hosts=512, run_id="job-17") as crew:
         trainer = DataParallel(crew, model, optimizer)
 
-The ranks of a host are a crew of their own, on a store of that host. Their first rank, the leader, is also a member of
-the crew of hosts. `steps.py` says how the two advance together, `crew.py` carries that out, and `decision.py` is what
-the leader tells the others. docs/how-to/deploy.md has the guarantees.
+A crew is a set of processes that agree on each iteration. The ranks of a host are a crew of their own, on a store of
+that host. Their first rank, the leader, is also a member of the crew of hosts. `steps.py` says how the two advance
+together, `crew.py` carries that out, and `decision.py` is what the leader tells the others. docs/how-to/deploy.md has
+the guarantees.
 """
 
 from coxless.hosts.crew import CrewOfHosts

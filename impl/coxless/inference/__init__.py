@@ -1,4 +1,4 @@
-"""Infers the state that a script has not named. `--state explicit` runs without this package.
+"""Finds and saves training state that the script has not passed to `track`. `--state explicit` does not use it.
 
 plugin.py    what it plugs into `tracking/extensions`. Start here
 layer.py     adds its parts to the engine

@@ -1,1 +1,1 @@
-"""Savepoints for the Trainers of transformers and Lightning. Each needs the extra of its name."""
+"""Savepoints (in-memory checkpoints) for the transformers and Lightning Trainers. Each needs its pip extra."""

@@ -1,4 +1,4 @@
-"""The part behind `coxless run`. It starts the store and the ranks, restarts failed ranks, and marks dead processes.
+"""Implements `coxless run`: starts the store and the ranks, restarts failed ranks, and marks dead processes.
 
 supervisor.py  runs the ranks of a machine. Start here
 placement/     which ranks those are, and rendezvous.py how the launchers meet

@@ -1,4 +1,4 @@
-"""What happens to a crew, as numbers for Prometheus, and how fast each rank is.
+"""Prometheus metrics of a job: counts of its events, and the speed of each rank.
 
     catalogue.py    every metric, and which event adds to it
     counts.py       the numbers of this process

@@ -1,4 +1,4 @@
-"""`@coxless.elastic`: after a fault the survivors keep their process, and call the function again.
+"""Implements `@coxless.elastic`: after a fault, surviving ranks keep their process and call the function again.
 
 decorator.py     the decorator, and options.py its arguments. Start here
 calls.py         calls the function until it has returned on all ranks

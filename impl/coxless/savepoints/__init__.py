@@ -1,6 +1,7 @@
-"""Savepoints that outlive the process: each rank copies its state into host memory that the launcher owns.
+"""Savepoints: in-memory checkpoints that survive a rank's crash, because the launcher owns their host memory.
 
-This package has what both processes share. The rank's side is in `tracking`, and the launcher's in `launcher`.
+Each rank copies its state into a buffer, called a slot. This package has the code that ranks and launchers share. The
+rank's side is in `tracking`, and the launcher's in `launcher`.
 
 machine.py      the ledger: which slot is written, when a savepoint is committed, and which one is resumed
 entropy.py      what makes each start's set-up draw the same; seeding.py and trackers.py apply it in a rank

@@ -1,4 +1,4 @@
-"""The store: the keys and values that all ranks share, and how a process uses them without ever waiting forever.
+"""Access to the key-value store that all ranks share, with a deadline on every call.
 
 Each word has one meaning here:
 

@@ -1,4 +1,4 @@
-"""The one engine under existing scripts, on savepoints that outlive their process.
+"""The rank's side of savepoints (in-memory checkpoints): the engine behind `coxless.track` and the Trainers.
 
 track.py        `coxless.track`, for a script's own loops. Start here
 marked.py       the same for the loop of a framework, or of a library with `coxless.savepoint`

@@ -1,8 +1,8 @@
-"""Data-parallel training on top of a crew: plain PyTorch that survives the death of its ranks.
+"""Data-parallel training that survives the death of ranks. It runs on a crew, which `coxless.join` returns.
 
-`DataParallel` does the whole step (average, vote, advance, apply or retry); what it is made of can be used on its
-own: process groups that give up together (`open_group`), averaging (`average_gradients`), the state transfer
-(`broadcast_state`), sharding (`shard`).
+`DataParallel` does the whole step (average, vote, advance, apply or retry); its building blocks can be used on their
+own: abortable process groups (`open_group`), averaging (`average_gradients`), the state transfer (`broadcast_state`),
+sharding (`shard`).
 """
 
 from typing import TYPE_CHECKING

@@ -1,6 +1,6 @@
-"""What a script for torch's DistributedDataParallel uses, for ranks that may die: `import coxless.distributed as dist`.
+"""A fault-tolerant stand-in for torch.distributed in DDP scripts: `import coxless.distributed as dist`.
 
-The functions have the names that they have in torch.distributed. They speak of the ranks that take part now.
+The functions have the names that they have in torch.distributed. They refer to the ranks that take part now.
 It is deprecated: docs/start/upgrade.md shows the same script with `coxless.track`.
 
 When a rank dies, the others wait for its restart: in `backward()`, in `all_reduce`, or at the end of the epoch. It gets

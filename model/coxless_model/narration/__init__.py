@@ -1,4 +1,4 @@
-"""The steps of each model in words. Pictures, tables and error messages all take them from here.
+"""Describes the steps of each model in English, for pictures, tables and error messages.
 
 step.py         `Step` and `Narration`, and the narration of a model without words of its own
 protocol.py     the store protocols, with words.py, knowledge.py and lanes.py

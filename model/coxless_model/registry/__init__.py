@@ -1,4 +1,4 @@
-"""The models by name, each behind the interface `Entry`. The commands are written against it.
+"""Looks up each model by name, behind the common interface `Entry` that the commands use.
 
 entry.py        the interface
 protocols.py    the store protocols, and the small models

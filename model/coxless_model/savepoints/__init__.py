@@ -1,4 +1,4 @@
-"""`coxless check savepoints`: the ranks of one machine, their slots, and the launcher that commits them.
+"""The model for `coxless check savepoints`: one machine's ranks, savepoint buffers (slots) and launcher.
 
 ledger.py       the launcher's decisions, and the guards that a mutant may lack
 system.py       the steps of the ranks, the launcher, the crew and the checkpoint writer, and the faults

@@ -1,4 +1,4 @@
-"""Property tests of the protocol: what `coxless_model` exports, and what the deep search and the fuzzer share.
+"""Tools for property tests of the protocol: the exports of `coxless_model`, and the core of the random searches.
 
 protocol_machine.py `ProtocolMachine`: events as Hypothesis rules, guarantees as invariants
 machine_base.py     its plumbing: strategies, the library, the report of a failure

@@ -18,11 +18,11 @@ from coxless_model.testing.run import Failure
 
 Folder = str | os.PathLike[str]
 SHOWN = 40
-"""The message lists so many steps, the last ones."""
+"""The error message lists at most this many steps, from the end of the run."""
 
 
 class CounterexampleError(AssertionError):
-    """A run violates a property, or the library differs from the model in it.
+    """Raised when a run violates a property, or when the library behaves differently from the model.
 
     Attributes:
         property: The name of the violated property; empty if the library differs.
@@ -39,14 +39,14 @@ class CounterexampleError(AssertionError):
 
 
 def folder_named(output: Folder) -> Path:
-    """The argument `output` as a path. Raises TypeError, before a search has spent its time."""
+    """Convert the argument `output` to a Path. Raises TypeError, so call it before a long search."""
     if not isinstance(output, str | os.PathLike):
         raise TypeError(f"output is {output!r:.60}: give the path of a folder")
     return Path(output)
 
 
 def why_unreadable(path: Path) -> str:
-    """Why no command opens the trace that was written there; empty if they do."""
+    """Return a message if the trace file is too large for the commands to open, else an empty string."""
     if (size := path.stat().st_size) <= files.MOST_BYTES:
         return ""
     limit = f"{files.MOST_BYTES >> 20} MiB"
@@ -54,7 +54,7 @@ def why_unreadable(path: Path) -> str:
 
 
 def trace_file(system: System, failure: Failure, origin: str) -> itf.TraceFile:
-    """`origin` is a sentence that says how the failure was found."""
+    """Build the trace file of a failure. `origin` is a sentence that says how the failure was found."""
     wrong = failure.why if failure.broken else ""
     return itf.trace_file(
         system, failure.trace, title=failure.title, prose=origin, broken=failure.broken, wrong=wrong, loop=failure.loop
@@ -77,7 +77,7 @@ def counterexample(system: System, failure: Failure, folder: Folder, origin: str
 
 
 def headline(system: System, failure: Failure) -> str:
-    """What has failed, when, and how."""
+    """Return the start of the error message: what failed, after how many steps, and why."""
     what, why = failure.title, failure.why
     if failure.broken:
         what = violated(system, failure.broken, failure.trace.states[-1])
@@ -86,7 +86,7 @@ def headline(system: System, failure: Failure) -> str:
 
 
 def _save(system: System, failure: Failure, folder: Path, origin: str) -> tuple[Path | None, list[str]]:
-    """The file, and the lines about it."""
+    """Save the failure as a trace or picture. Return its path, and the message lines that point to it."""
     name = _name(failure)
     if not entry_of(system).variants(system):
         path = folder if names_a_file(folder) else folder / f"{name}{itf.SUFFIX}"
@@ -107,7 +107,7 @@ def _save(system: System, failure: Failure, folder: Path, origin: str) -> tuple[
 
 
 def _name(failure: Failure) -> str:
-    """Each test has files of its own, and overwrites them while Hypothesis shrinks its example."""
+    """Return a file name for the current pytest test, so that shrinking overwrites that test's own file."""
     test = os.environ.get("PYTEST_CURRENT_TEST", "counterexample").rpartition("/")[2].removesuffix(" (call)")
     parts = (test.replace(".py::", "-"), failure.broken or "library")
     return "-".join(re.sub(r"[^\w.-]+", "_", part, flags=re.ASCII).strip("_")[-110:] for part in parts)

@@ -39,7 +39,7 @@ LIBRARY, HANG = "the library differs", "the job hangs"
 """The keys in `EventRun.violations` for the two failures that have no property name."""
 _EVENTS = USUAL | RARE
 _MISJUDGED = ("suspicions", "clock_skews", "skews")
-"""The budgets that let a live rank look dead."""
+"""The fault budgets (limits per run) for faults that make a live rank look dead."""
 _TRAINING = ("arrive", "train")
 """The values of `Process.at` during training: in coxless's protocol, and in the naive one."""
 _FOUNDING = ("join_timeouts",)
@@ -50,12 +50,14 @@ _MOST_ROUNDS = 200
 
 
 class EventRun:
-    """A run that is driven by events. It goes on after a violation, since the machine may have that check switched off.
+    """Drives a model run with the events of `ProtocolMachine`, such as a crash or an advance.
+
+    The run continues after a violation, since a subclass may have switched that check off.
 
     Attributes:
         violations: For each property that has been violated, the run up to that state.
         is_over: `run_without_faults` has come to an end.
-        rare_events: Those of `RARE` that the model allows.
+        rare_events: The events in `RARE` that the model allows.
         own_properties: The names of the user's properties.
     """
 
@@ -237,7 +239,7 @@ class EventRun:
             raise ValueError(f"the model does not allow {event}: {way_out}")
 
     def _turn(self, rank: int, *, timeouts: bool) -> None:
-        """Each process of the rank cleans up, and takes one step."""
+        """Let each process of the rank delete its old keys and take one step."""
         self._take_all(lambda action: action.name == "clean_up" and action.rank == rank)
         for second in range(len(self._processes(rank))):
             self._step(rank, bool(second), timeouts=timeouts)
@@ -307,7 +309,7 @@ def _struck(action: Action) -> int | None:
 
 
 def _asked_about(action: Action) -> object:
-    """The rank whose heartbeat is read."""
+    """Return the rank whose heartbeat the action reads."""
     assert action.op is not None
     return getattr(action.op[1][1], "rank", action.op[1][1])
 

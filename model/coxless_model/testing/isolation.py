@@ -1,4 +1,4 @@
-"""Keeps the rest of the process from changing the examples of a random search, and from slowing it."""
+"""Isolates a random search from the rest of the process, so that it is reproducible and fast."""
 
 import gc
 from collections.abc import Iterator
@@ -7,15 +7,15 @@ from importlib import import_module
 from unittest import mock
 
 _ALLOCATIONS = 50_000
-"""Between two garbage collections. The cached states have no cycles, so scanning them often frees nothing."""
+"""Allocations between garbage collections. Cached states have no cycles, so frequent scans would free nothing."""
 
 
 @contextmanager
 def without_local_constants() -> Iterator[None]:
     """Make Hypothesis's examples depend on the seed alone.
 
-    It also draws constants from the source of the imported modules outside site-packages, and has no setting against
-    that. So a checkout and an installed wheel would get different examples.
+    Hypothesis also draws constants from the source of the imported modules outside site-packages, and has no setting
+    against that. So a checkout and an installed wheel would get different examples.
     """
     try:
         providers = import_module("hypothesis.internal.conjecture.providers")

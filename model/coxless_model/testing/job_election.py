@@ -1,4 +1,4 @@
-"""Where the store of a `JobScenario` goes: one election, on the model of the failover."""
+"""Elects the machine that hosts the store of a `JobScenario` after a fault, using the failover model."""
 
 from collections.abc import Collection, Sequence
 from itertools import product
@@ -10,26 +10,26 @@ from coxless_model.testing.run import Run
 
 _STEPS = ("learn", "record", "prepare", "accept", "write_folder", "read_folder", "propose", "commit")
 _BALLOTS = 2
-"""One for the store, and one for the crew in it."""
+"""The Paxos ballots of an election: one chooses the store, and one the machines that meet in it."""
 
 
 def elect(
     crew: Sequence[int], lost: Collection[int], cut: Collection[int], leaving: Collection[int], least: int
 ) -> tuple[int, Run]:
-    """Let the other machines of a crew vote until they have a store again. The job has a folder.
+    """Run an election among the reachable machines until the job has a store. Assumes a checkpoint folder.
 
     Args:
-        crew: The machines before the faults, with that of the store first. The run numbers them in this order.
-        lost: Those that are gone.
-        cut: Those that reach neither the others nor the folder.
-        leaving: Those that have got SIGTERM.
+        crew: The machines before the faults, the store's host first. The run numbers them in this order.
+        lost: The machines that are gone.
+        cut: The machines that reach neither the others nor the folder.
+        leaving: The machines that received SIGTERM.
         least: MIN of --nnodes.
 
     Returns:
         The machine that has the store from now on, and the run.
 
     Raises:
-        ValueError: They have no quorum.
+        ValueError: The remaining machines have no quorum.
     """
     gone, away, drained = ({crew.index(who) for who in each} for each in (lost, cut, leaving))
     reachable = set(range(len(crew))) - gone - away

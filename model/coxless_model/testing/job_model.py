@@ -1,4 +1,4 @@
-"""A job with savepoints within bounds, with a user's properties."""
+"""`JobModel`: a bounded model of a job with savepoints, checked against a user's properties."""
 
 from collections.abc import Iterable
 
@@ -16,16 +16,16 @@ _FAULTS = {MODELS[PROTOCOL].term(budget): budget for budget in Budgets._fields}
 
 
 class JobModel(Model):
-    """A job with savepoints within bounds. It has `run_hypothesis` and `search`, as a `Model` has.
+    """A bounded model of a job with savepoints (in-memory checkpoints). Check it with `run_hypothesis` or `search`.
 
     Each machine has one rank. The guarantees of `coxless check mirrors` are always checked, and so are your own
     `properties`.
 
     Args:
         machines: The size of the job, from 1 to 8.
-        iterations: The training ends after so many, and each may have a savepoint.
+        iterations: The number of training iterations. Each may have a savepoint.
         properties: Functions of a `JobSnapshot` that have to hold in every state, from before the first start.
-        **faults: How often each may happen in a run: `losses`, `replacements`, `stops`, `cuts`, `stalls`,
+        **faults: How often each fault may happen in a run: `losses`, `replacements`, `stops`, `cuts`, `stalls`,
             `rank_failures`, `failed_copies` and `lost_aborts`. By default none does.
 
     Raises:

@@ -1,4 +1,4 @@
-"""A job with savepoints in the user's words: save, lose a machine, replace it, stop, recover."""
+"""`JobScenario`: a scripted model run of a job with savepoints (save, lose a machine, replace it, stop, recover)."""
 
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
@@ -42,18 +42,18 @@ _NO_SUCH_WAIT = {
 
 
 class JobScenario:
-    """One run of a job with savepoints, which you write call by call. It begins with all machines training.
+    """A model run of a job with savepoints (in-memory checkpoints), scripted by chained method calls.
 
-    Each machine has one rank. The job has a checkpoint folder. Each call changes the scenario and returns it, and the
-    guarantees are checked after every step. A call that the job cannot carry out raises ValueError, and leaves
-    the scenario as it was.
+    All machines are training at the start. Each machine has one rank. The job has a checkpoint folder. Each call
+    changes the scenario and returns it, and the guarantees are checked after every step. A call that the job cannot
+    carry out raises ValueError, and leaves the scenario as it was.
 
     The store is on machine 0 at first. When machines go, or links are cut, `recover` holds an election on the
     model of the failover. `Library.replay` replays the elections too, but a saved trace has only the savepoints' steps.
 
     Args:
         machines: The size of the job, from 1 to 8.
-        min_machines: With fewer the job waits for replacements, as below MIN of `--nnodes MIN:MAX`.
+        min_machines: With fewer machines the job waits for replacements, as below MIN of `--nnodes MIN:MAX`.
         output: The folder for the trace of a counterexample.
     """
 
@@ -89,7 +89,7 @@ class JobScenario:
         return self._crew[0]
 
     def savepoint(self) -> Self:
-        """All ranks write a savepoint, unless one is begun. It is mirrored and committed."""
+        """Take a savepoint on all ranks, or complete a begun one: mirror it to other machines and commit it."""
         with self._call("savepoint()"):
             self._require_health()
             if not any(own.round for own in self._job.machines):
@@ -101,14 +101,14 @@ class JobScenario:
         return self
 
     def begin_savepoint(self) -> Self:
-        """All ranks write a savepoint, and its mirrors begin. So the next call strikes during them."""
+        """Write a savepoint on all ranks and start mirroring it, so that the next fault hits in mid-copy."""
         with self._call("begin_savepoint()"):
             self._require_health()
             self._write()
         return self
 
     def checkpoint(self) -> Self:
-        """The last savepoint goes to the checkpoint folder. If a checkpoint is begun, that one is completed."""
+        """Write the last savepoint to the checkpoint folder, or complete a checkpoint that has begun."""
         with self._call("checkpoint()"):
             if any(own.stalled == WRITE for own in self._job.machines):
                 raise ValueError("a write stands still: recover() first")
@@ -120,27 +120,27 @@ class JobScenario:
         return self
 
     def begin_checkpoint(self) -> Self:
-        """The machines begin to write the last savepoint. That lasts until `checkpoint`, or until a plan needs it."""
+        """Start writing the last savepoint as a checkpoint. It completes at `checkpoint`, or if recovery needs it."""
         with self._call("begin_checkpoint()"):
             self._archive()
         return self
 
     def lose(self, machine: int) -> Self:
-        """The machine vanishes with its memory. The others notice in `recover`."""
+        """Lose a machine and the savepoints in its memory. The other machines notice in `recover`."""
         with self._call(f"lose({machine!r})"):
             self._take("crash", self._machine(machine), "the job has had too many losses")
             self._spares -= {machine}
         return self
 
     def lose_store(self) -> Self:
-        """The machine that runs the store is lost. The others elect a new one in `recover`."""
+        """Lose the machine that hosts the store. The other machines elect a new host in `recover`."""
         with self._call("lose_store()"):
             self._take("crash", self.store, "the job has had too many losses")
             self._spares -= {self.store}
         return self
 
     def cut(self, *machines: int) -> Self:
-        """These machines lose their links to the others and to the checkpoint folder, and keep their memory.
+        """Disconnect these machines from the others and from the checkpoint folder. They keep their memory.
 
         The others take them for lost, and go on in `recover`.
         """
@@ -152,7 +152,7 @@ class JobScenario:
         return self
 
     def heal(self) -> Self:
-        """All links work again. The machines that were cut off rejoin in `recover`."""
+        """Restore all links that `cut` broke. The disconnected machines rejoin in `recover`."""
         with self._call("heal()"):
             if not (away := self._cut_off()):
                 raise ValueError("no link is cut: cut() some machines first")
@@ -163,10 +163,10 @@ class JobScenario:
         return self
 
     def resubmit(self, machines: int | None = None) -> Self:
-        """A job that has stopped, failed or lost all its machines starts again on new machines, from its checkpoint.
+        """Restart the job from its checkpoint on new machines, after it stopped, failed or lost all machines.
 
         Args:
-            machines: How many there are now. By default, and at most, as many as at first.
+            machines: The number of new machines. By default, and at most, as many as at first.
         """
         with self._call(f"resubmit({'' if machines is None else repr(machines)})", after_the_end=True):
             most, state = self._system.ranks, self.state
@@ -189,7 +189,7 @@ class JobScenario:
         return self
 
     def replace(self, machine: int) -> Self:
-        """A spare asks for the place of a machine. It joins in `recover`, once that place is free."""
+        """Add a spare machine to replace this one. The spare joins in `recover`, once the old machine is gone."""
         with self._call(f"replace({machine!r})"):
             own = self._job.machines[self._machine(machine)]
             if machine in self._spares:
@@ -204,7 +204,7 @@ class JobScenario:
         return self
 
     def stop(self, *machines: int) -> Self:
-        """These machines get SIGTERM, or all if none is named. They hand over or end the job in `recover`."""
+        """Send SIGTERM to these machines, or to all if none is named. They hand over or end the job in `recover`."""
         with self._call(f"stop({', '.join(map(repr, machines))})"):
             running = [each for each in self._job.present if not self._job.machines[each].leaving]
             if not machines and not running:
@@ -220,10 +220,10 @@ class JobScenario:
         return self
 
     def stall(self, machine: int, wait: str = PULL) -> Self:
-        """A wait of the machine sees no progress, until its deadline in `recover`.
+        """Make an operation that the machine waits for hang, until it times out in `recover`.
 
         Args:
-            machine: The one that waits.
+            machine: The machine that waits.
             wait: "mirror" after `begin_savepoint`, "checkpoint" after `begin_checkpoint`, "set-up" before the first
                 savepoint of a start, or "kill": its rank fails, and survives SIGKILL.
         """
@@ -233,10 +233,11 @@ class JobScenario:
         return self
 
     def recover(self, *, copies: bool = True) -> Self:
-        """The job reacts to all faults so far, until it trains, waits for machines, or has ended. Deadlines may pass.
+        """Let the job handle all faults so far, until it trains, waits for machines, or ends. Timeouts may expire.
 
         Args:
-            copies: False: it goes only as far as it can while no copy between machines ends, as over a slow link.
+            copies: If False, recovery goes only as far as it can without completing a copy between machines, as over a
+                slow link.
         """
         if not isinstance(copies, bool):
             raise TypeError(f"copies is True or False, not {copies!r:.60}")
@@ -245,7 +246,7 @@ class JobScenario:
         return self
 
     def finish(self) -> Self:
-        """The training ends at its last savepoint, also at a begun one, and the job writes that.
+        """End the training at its last savepoint, committed or only begun, and write that as a checkpoint.
 
         Savepoints that a fault has lost are repeated first.
         """
@@ -265,7 +266,7 @@ class JobScenario:
         """Check your own properties in every state so far, as `Scenario.check` does.
 
         Raises:
-            CounterexampleError: One is violated. The run up to that state is saved.
+            CounterexampleError: A property is violated. The run up to that state is saved.
         """
         invariants = [job_invariant(self._system, each) for each in properties]
         for trace, steps in self._moments():
@@ -291,7 +292,7 @@ class JobScenario:
         return job
 
     def _moments(self) -> Iterator[tuple[Trace, int]]:
-        """Each state so far, as a run and its place in that."""
+        """Yield each state so far, as a trace and an index into its states."""
         first = 0
         for trace in (*self._ended, self._run.trace):
             yield from ((trace, steps) for steps in range(first, len(trace.states)))
@@ -356,7 +357,7 @@ class JobScenario:
         self._elect()  # a machine that cannot kill its rank has left meanwhile
 
     def _elect(self) -> None:
-        """Bring the store's crew up to date, with an election if machines have gone."""
+        """Update the list of machines and the store's host, with an election if machines have gone."""
         job, host = self._job, self.store
         lost, cut = ([who for who in self._crew if job.machines[who].at == at] for at in (ABSENT, AWAY))
         staying = [who for who in job.present if not job.machines[who].leaving]

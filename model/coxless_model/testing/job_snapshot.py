@@ -1,4 +1,4 @@
-"""What a user's property sees of a state of a job, and how such a property becomes an invariant."""
+"""`JobSnapshot`, the view of a job's state that user properties get, and their conversion to invariants."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -11,19 +11,19 @@ from coxless_model.testing.snapshot import invariant_of
 
 
 class JobSnapshot(NamedTuple):
-    """A job in one state. Savepoints are counted from 1, and 0 stands for none."""
+    """A read-only view of one state of a `JobModel` or `JobScenario`. Savepoints count from 1; 0 means none."""
 
     training: tuple[int, ...]
     """The machines whose rank runs."""
     savepoint: int
-    """The last committed one whose parts are all in the memory of the job's machines. A job that ends writes a
+    """The last committed savepoint whose parts are all in the machines' memory. A job that ends writes a
     begun one without a commit, so that shows only in `checkpoint` or `rescued`."""
     copies: int
-    """On how many of them its rarest part is."""
+    """How many machines hold the least replicated part of that savepoint."""
     checkpoint: int
     """The newest savepoint that is whole in the checkpoint folder."""
     rescued: int
-    """The one that is in the rescue folder."""
+    """The savepoint in the rescue folder, which is used if the last checkpoint cannot be written."""
     outcome: str
     """ "finished", "stopped" or "failed"; empty while the job goes on."""
 
@@ -46,7 +46,7 @@ def job_snapshot(state: State) -> JobSnapshot:
 
 
 def job_invariant(system: System, function: JobProperty) -> Invariant:
-    """The property as an invariant of the system. Raises TypeError or ValueError for what cannot be one."""
+    """Wrap a user's property as an invariant. Raises TypeError for a non-function, ValueError for a reserved name."""
     return invariant_of(system, function, job_snapshot, _described)
 
 

@@ -1,4 +1,4 @@
-"""A Hypothesis strategy of a job's scenarios."""
+"""A Hypothesis strategy that generates random `JobScenario`s."""
 
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -42,7 +42,7 @@ _FAULTS: Mapping[str, tuple[_Call, ...]] = {
 def job_scenarios(
     machines: int = 3, *, max_rounds: int = 4, faults: Iterable[str] = tuple(_FAULTS), output: Folder = "."
 ) -> st.SearchStrategy[JobScenario]:
-    """A strategy for `@given`: scenarios of a job, which still trains at their end.
+    """Return a Hypothesis strategy of random `JobScenario`s, in each of which the job is still training at the end.
 
     Each round may have a savepoint or checkpoint, whole or only begun. Then come up to two faults that the job
     survives, and `recover`. A failing scenario shrinks, and prints as the code that builds it.
@@ -76,7 +76,7 @@ def job_scenarios(
 
 
 def _recovered(job: JobScenario, strikes: Iterable[tuple[_Call, int]]) -> JobScenario:
-    """The job after those of the faults that can strike, and that it survives."""
+    """Apply each fault that is possible and that the job survives, and return the recovered job."""
     result = job
     for call, who in strikes:
         with suppress(ValueError):

@@ -1,4 +1,4 @@
-"""The protocol within bounds, with a user's properties and variants: the two ways to test it."""
+"""`Model`: a bounded model of the protocol, checked by random search or exhaustively."""
 
 import warnings
 from collections.abc import Iterable, Mapping
@@ -28,12 +28,12 @@ _LASSO = "Found by the search of all fair runs."
 
 
 def protocol_named(protocol: str) -> str:
-    """The argument `protocol`, in its usual spelling. Raises ValueError."""
+    """Return the canonical name of a protocol. Raises ValueError for an unknown one."""
     return names.named(current_name(str(protocol)), ("hardened", "naive"), "protocol")
 
 
 def bounded(protocol: str, ranks: int, iterations: int, min_ranks: int, faults: Mapping[str, int]) -> Hardened | Naive:
-    """The protocol within these bounds. Raises ValueError."""
+    """Build the protocol's model with these sizes and fault limits. Raises ValueError for a bad one."""
     least = {} if type(min_ranks) is int and min_ranks == 1 and protocol == "naive" else {"min_ranks": min_ranks}
     system = configured({"protocol": protocol, "ranks": ranks, "iterations": iterations, **least, "budgets": faults})
     assert isinstance(system, Hardened | Naive)
@@ -41,19 +41,19 @@ def bounded(protocol: str, ranks: int, iterations: int, min_ranks: int, faults: 
 
 
 def listed(properties: Iterable[T]) -> Iterable[T]:
-    """The argument `properties`. Raises TypeError for a single function."""
+    """Return `properties` unchanged. Raises TypeError if it is a string or not iterable, such as one function."""
     if not isinstance(properties, Iterable) or isinstance(properties, str):
         raise TypeError(f"properties is {properties!r:.60}: give a list of functions")
     return properties
 
 
 class Model:
-    """The protocol within bounds. Its guarantees are always checked, and so are your own `properties`.
+    """A bounded model of the protocol, to check its guarantees and your `properties` with `search` or Hypothesis.
 
     Args:
         ranks: The size of the job.
         iterations: A run ends when this iteration is decided.
-        protocol: "hardened" is that of the library. "naive" has the six phases that fail, for you to repair.
+        protocol: "hardened" is the library's protocol. "naive" is a flawed six-phase protocol, for you to repair.
         min_ranks: No iteration is decided with fewer participants.
         properties: Functions of a `Snapshot` that have to hold in every state.
         variants: For the name of a protocol step, a function that changes that step.
@@ -103,7 +103,7 @@ class Model:
             output: The folder for the trace of a counterexample.
 
         Returns:
-            What the runs have reached.
+            Coverage statistics of the runs.
 
         Raises:
             CounterexampleError: A property is violated. The run is shrunk and saved.

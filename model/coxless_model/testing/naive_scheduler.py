@@ -52,12 +52,12 @@ class NaiveScheduler:
             self._hang()
 
     def _behind(self) -> list[int]:
-        """The running ranks that do not train the target yet."""
+        """Return the running ranks that have not reached the training step of the target iteration."""
         ranks = ((rank, self._run.state.ranks[rank]) for rank in self._order)
         return [rank for rank, p in ranks if p != DOWN and (p.at != "train" or p.iteration < self._target)]
 
     def _next(self) -> Option | None:
-        """The step without a fault of the rank that is in the earliest phase."""
+        """Return the next fault-free step of the rank that is in the earliest phase."""
         free = set(self._behind()) - self._frozen - self._polling
         steps = (each for each in self._run.options(()) if each.action.op and each.action.rank in free)
         return min(steps, key=self._turn, default=None)
@@ -69,7 +69,7 @@ class NaiveScheduler:
         return _PHASE_OF[self._run.state.ranks[action.rank].at], -place if last_wins else place
 
     def _struck(self, step: Option) -> Option:
-        """The fault that takes the place of this step, or else the step."""
+        """Return the scheduled fault that replaces this step, or else the step itself."""
         action = step.action
         if action.name == "read_heartbeat" and action.op is not None and (read := action.op[1][1]) in self._frozen:
             self._strikes = [each for each in self._strikes if (each.budget, each.rank) != ("suspicions", read)]

@@ -19,8 +19,8 @@ from coxless_model.testing.model import Model
 class ProtocolMachine(MachineBase):
     """A Hypothesis state machine of one job, whose ranks interleave, crash and restart.
 
-    Subclass it to set the attributes, or to add a `@rule` or an `@invariant`; those read `self.job`, a `Snapshot`. Set
-    an inherited one to None to switch it off. An event that cannot happen at the moment does nothing.
+    Subclass it to set the attributes, or to add a `@rule` or an `@invariant`; these can read `self.job`, a `Snapshot`.
+    Set an inherited rule or invariant to None to switch it off. An event that cannot happen at the moment does nothing.
 
     Attributes:
         model: A `Model`: the protocol, the ranks, how often each fault may happen, and your variants and properties.
@@ -36,12 +36,12 @@ class ProtocolMachine(MachineBase):
 
     @initialize(iteration=ITERATIONS)
     def start_in(self, iteration: int) -> None:
-        """The job gets to this iteration without a fault. In iteration 0 the ranks have only been started."""
+        """Run the job to this iteration without a fault. In iteration 0 the ranks have only been started."""
         self._run.advance_to(iteration)
 
     @rule(rank=RUNNING, operations=st.integers(1, 12))
     def take_steps(self, rank: int, operations: int) -> None:
-        """One rank performs `operations` store operations, while the others stand still. A wait for them times out."""
+        """Run `operations` store operations of one rank while the others are paused. Waits for them time out."""
         self._run.take_steps(rank, operations)
 
     @rule()
@@ -79,7 +79,7 @@ class ProtocolMachine(MachineBase):
     @precondition(allows("suspicions", "clock_skews", "skews"))
     @rule(rank=RUNNING)
     def freeze(self, rank: int) -> None:
-        """The rank freezes and is suspected until the next decision. Before that, only `take_steps` runs it."""
+        """Pause the rank, so that others take it for dead, until the next decision. Only `take_steps` runs it."""
         self._run.freeze(rank)
 
     @precondition(allows("failed_votes"))
@@ -91,19 +91,19 @@ class ProtocolMachine(MachineBase):
     @precondition(allows("lost_replies"))
     @rule(rank=RUNNING, applied=st.booleans())
     def lose_reply(self, rank: int, applied: bool) -> None:
-        """The rank's connection breaks in its next operation. It cannot tell whether the store has `applied` that."""
+        """Break the rank's connection in its next store operation. The rank cannot tell whether it was `applied`."""
         self._run.schedule("lose_reply" if applied else "lose_request", rank)
 
     @precondition(allows("store_losses"))
     @rule()
     def lose_store(self) -> None:
-        """The store restarts without its data. The ranks have to restore the register from what they know."""
+        """Restart the store without its data. The ranks must restore the latest decision from their memory."""
         self._run.inject("lose_store")
 
     @precondition(lambda self: self._run.rare_events)
     @rule(rank=RUNNING, event=RARE_EVENTS)
     def rare_event(self, rank: int, event: str) -> None:
-        """Another event that the model allows, such as "second_process", "leave", "hang" or "cut_link"."""
+        """Inject a less common event that the model allows, such as "second_process", "leave", "hang" or "cut_link"."""
         self._run.schedule(event, rank)
 
     # --- Safety: in every state, also between the operations of one rule
@@ -171,7 +171,7 @@ class ProtocolMachine(MachineBase):
         self._assert_holds(HANG)
 
     def teardown(self) -> None:
-        """At the end the faults stop. Then the job has to reach its last iteration, with every rank that is alive."""
+        """Stop injecting faults, and check that the job reaches its last iteration with every live rank."""
         with self._ending() as passed:
             while passed and not self._run.is_over:
                 self._run.run_without_faults()

@@ -1,4 +1,4 @@
-"""Lets the library follow the rare runs among many of the model, whose steps alone cost far less."""
+"""Generates many cheap runs of the model alone, and replays on the library only those that hit a rare situation."""
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
@@ -16,7 +16,7 @@ from coxless_model.testing.run import Run, option
 from coxless_model.testing.shrink import shrunk
 
 _RUNS_EACH = 2
-"""A situation is rare until so many runs have met it."""
+"""A situation (a named coverage target) counts as rare until this many runs have hit it."""
 
 
 def follow_rare_runs(

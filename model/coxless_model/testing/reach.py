@@ -1,4 +1,4 @@
-"""What random runs have reached. A test that passes shows no more than that."""
+"""Coverage statistics of random runs. A passing test says nothing about what its runs did not cover."""
 
 from collections import Counter
 from dataclasses import dataclass, field
@@ -13,18 +13,18 @@ from coxless_model.testing.run import Run
 
 @dataclass
 class Reach:
-    """What the runs of a Hypothesis test have reached. `print` shows all but the steps and the situations."""
+    """Coverage statistics of a Hypothesis test's runs. `print` shows all fields but `taken` and `situations`."""
 
     examples: int = 0
-    """Hypothesis's examples."""
+    """The number of Hypothesis examples."""
     runs: int = 0
-    """The runs in them, each from the start of a job."""
+    """The number of runs in those examples, each from the start of a job."""
     steps: int = 0
-    """The store operations and faults of all runs."""
+    """The number of store operations and faults of all runs."""
     iterations: Counter[int] = field(default_factory=Counter)
     """For each iteration, how many runs have decided it."""
     faults: Counter[str] = field(default_factory=Counter)
-    """For each kind of fault that may happen, how often it has, before the last iteration of its run was decided."""
+    """How often each allowed kind of fault happened before the last iteration of its run was decided."""
     rejoins: int = 0
     """How often a rank took part again, after it had crashed or been left out."""
     taken: Counter[str] = field(default_factory=Counter)
@@ -38,7 +38,7 @@ class Reach:
 
 
 def report(reach: Reach, *, verbose: bool = False) -> str:
-    """What the runs have reached, in lines. `verbose` adds the rare situations."""
+    """Format the coverage statistics as text. `verbose` adds the rare situations."""
     met = [situation(name) for name, whether in reach.situations.items() if whether]
     missed = [noun(name) for name, times in reach.faults.items() if not times]
     missed += [situation(name) for name, whether in reach.situations.items() if verbose and not whether]
@@ -58,7 +58,7 @@ def report(reach: Reach, *, verbose: bool = False) -> str:
 
 
 def nothing_yet(system: System) -> Reach:
-    """The reach before the first run: each fault and situation that the system allows, as not met."""
+    """Return empty statistics that list each fault and situation that the system allows as not reached."""
     faults = Counter(entry_of(system).faults(system, Trace((system.initial(),), ())))
     reach = Reach(faults=faults, situations={each.name: False for each in system.situations})
     reach._model = entry_of(system)
@@ -66,7 +66,7 @@ def nothing_yet(system: System) -> Reach:
 
 
 def count(reach: Reach, run: Run) -> None:
-    """Add a run that has ended."""
+    """Add a finished run to the statistics."""
     model, steps = entry_of(run.system), run.trace.steps
     reach.runs += 1
     reach.steps += len(steps)

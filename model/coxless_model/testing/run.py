@@ -1,4 +1,4 @@
-"""One run of a system: it takes the steps that it is told, and checks the properties after each."""
+"""`Run`: one execution of a model. The caller chooses each step, and the properties are checked after it."""
 
 from collections.abc import Collection
 from functools import lru_cache
@@ -9,7 +9,7 @@ from coxless_model.checker.system import Action, State, System, successors, viol
 from coxless_model.spec.environment import Budgets, Hardened
 
 REMEMBERED = 1 << 13
-"""States whose next steps are remembered. It helps when parts of one run are tried again and again."""
+"""The size of the caches of next steps, in states. They help when parts of one run are tried again and again."""
 
 
 class Option(NamedTuple):
@@ -18,9 +18,9 @@ class Option(NamedTuple):
     action: Action
     after: State
     fault: bool
-    """Nobody promises that it happens."""
+    """Whether the step is a fault: fairness does not require that it ever happens."""
     budget: str
-    """The budget that pays for it, such as "crashes"; empty if none does."""
+    """The fault budget (a limit per run) that the step uses up, such as "crashes"; empty if none does."""
 
 
 class Failure(NamedTuple):
@@ -67,10 +67,10 @@ class Run:
         return Trace(tuple(self.states), tuple(self.actions))
 
     def options(self, paid_by: Collection[str] | None = None) -> tuple[Option, ...]:
-        """What can happen next, in a fixed order. Nothing after a failure.
+        """Return the steps that are possible next, in a fixed order. There are none after a failure.
 
         Args:
-            paid_by: Leave out the faults of all other budgets. Most steps are faults, so this saves most of the time.
+            paid_by: Include only faults of these budgets. Most steps are faults, so this saves most of the time.
         """
         if self.failure is not None:
             return ()
@@ -85,7 +85,7 @@ class Run:
         self._check()
 
     def branch(self) -> "Run":
-        """A run of the model alone that goes on from here, and leaves this one as it is."""
+        """Return an independent copy of this run, on the model alone."""
         other = Run(self.system)
         other.states, other.actions, other.failure = [*self.states], [*self.actions], self.failure
         return other

@@ -1,4 +1,4 @@
-"""A run of the protocol in the user's words: advance, crash, restart, suspect, lose a reply, lose the store."""
+"""`Scenario`: a scripted model run of the protocol (advance, crash, restart, suspect, lose a reply or the store)."""
 
 import warnings
 from collections.abc import Mapping, Sequence
@@ -28,7 +28,7 @@ _FAULTS = {
 
 
 class Scenario:
-    """One run of the model, which you write call by call. It begins before the first decision, in iteration 0.
+    """A run of the protocol's model, scripted by chained calls. It starts in iteration 0, before any decision.
 
     Each call changes the scenario and returns it. The protocol's guarantees are checked after every store operation. A
     call that the job cannot carry out raises ValueError, and leaves the scenario as it was; a failed `advance` also
@@ -37,7 +37,7 @@ class Scenario:
     Args:
         ranks: The size of the job.
         protocol: "hardened" or "naive". In the naive protocol the ranks take each phase together, and the only faults
-            are `crash`, `restart` and `suspect`. A wait without end violates L1.
+            are `crash`, `restart` and `suspect`. An endless wait violates the liveness property L1.
         min_ranks: No iteration is decided with fewer participants.
         variants: For the name of a protocol step, a function that changes that step.
         output: The folder for the trace of a counterexample.
@@ -115,7 +115,7 @@ class Scenario:
         return self
 
     def crash(self, rank: int, *, before: str | None = None) -> Self:
-        """The rank's process dies: now, or in the next `advance` just `before` it takes the protocol step so named."""
+        """Kill the rank's process: now, or in the next `advance` just before the protocol step named by `before`."""
         self._running(rank)
         if before is not None:
             return self._strike("crashes", rank, step_named(self._system, before), _call("crash", rank, before=before))
@@ -136,7 +136,7 @@ class Scenario:
         return self
 
     def suspect(self, rank: int) -> Self:
-        """In the next `advance` the rank is frozen, and the others go on without it. Then it wakes and asks to join."""
+        """Freeze the rank in the next `advance`, so the others go on without it. It then wakes and asks to rejoin."""
         return self._strike("suspicions", self._participant(rank), None, _call("suspect", rank))
 
     def fail_step(self, rank: int) -> Self:
@@ -147,7 +147,7 @@ class Scenario:
     def lose_reply(self, rank: int, *, of: str | None = None) -> Self:
         """In the next `advance` the rank's connection breaks, after the store has applied an operation.
 
-        The operation is the rank's next one, or that `of` the protocol step so named. `sign`, `wake` and the steps
+        The operation is the rank's next one, or that of the protocol step named by `of`. `sign`, `wake` and the steps
         that write a list have no reply: their operation is lost instead.
         """
         self._refuse_in_naive("lose_reply")
@@ -158,7 +158,7 @@ class Scenario:
         """Check your own properties in every state so far.
 
         Raises:
-            CounterexampleError: One is violated. The run up to that state is saved.
+            CounterexampleError: A property is violated. The run up to that state is saved.
         """
         system, trace = self._finished()
         system = system._replace(own_invariants=tuple(invariant(system, each) for each in properties))
@@ -178,7 +178,7 @@ class Scenario:
         return save_scenario(path, *self._finished(), repr(self))
 
     def _finished(self) -> tuple[Hardened | Naive, Trace]:
-        """The system and its run. Raises ValueError if a fault has yet to strike."""
+        """Return the system and its trace. Raises ValueError if a scheduled fault still awaits an `advance`."""
         for strike in self._strikes:
             raise ValueError(f"{strike.call} strikes in the next advance, and none follows: call advance()")
         return self._system, self._run.trace
@@ -231,7 +231,7 @@ class Scenario:
 
 
 def save_scenario(path: Folder, system: System, trace: Trace, calls: str) -> Path:
-    """See `Scenario.save`."""
+    """Write a scenario's trace to a file and return the path. Raises ValueError for the path of a picture."""
     if Path(path).suffix.lower() in (".svg", ".html", ".png"):
         raise ValueError(f"{str(path)!r} names a picture: save a *{itf.SUFFIX}, and draw it with `coxless picture`")
     itf.write(Path(path), itf.trace_file(system, trace, title=TITLE, prose=calls))

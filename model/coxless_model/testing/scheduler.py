@@ -1,4 +1,4 @@
-"""Turns a scenario's `advance` into steps: each rank runs until it waits, and only a standstill has timeouts."""
+"""Turns a scenario's `advance` into model steps. Each rank runs until it blocks; timeouts fire only if all do."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -8,13 +8,13 @@ from coxless_model.spec.environment import Hardened
 from coxless_model.testing.run import Option, Run
 
 TIMEOUT_ROUNDS = 8
-"""A job is stuck once the patience of every waiting rank has run out so often in one advance."""
+"""A job is stuck once every waiting rank has timed out this many times in one advance."""
 BEGINNING = ("arrive", "read_arrived")
-"""The steps with which a process goes for the next decision: that of a member, and that of a founder."""
+"""The first step towards the next decision: for a member of a running job, and for a founder of a new job."""
 
 
 class Strike(NamedTuple):
-    """A fault that waits for its moment in the next advance."""
+    """A fault that is scheduled to happen during the next `advance`."""
 
     budget: str
     rank: int
@@ -25,7 +25,7 @@ class Strike(NamedTuple):
 
 
 class ImpossibleError(ValueError):
-    """The job cannot do what the scenario says."""
+    """Raised when the modelled job cannot do what the scenario asks for."""
 
 
 def missed(strike: Strike, target: int, actions: Sequence[Action]) -> ImpossibleError:
@@ -46,7 +46,7 @@ class Scheduler:
     """Takes steps until iteration `target` is decided, and every running rank trains or waits to join."""
 
     def __init__(self, system: Hardened, run: Run, target: int, order: Sequence[int], strikes: Sequence[Strike] = ()):
-        """`order`: the ranks that run. Of two that can take a step, the earlier one does."""
+        """Prepare the advance. `order` lists the ranks that run, from the highest priority to the lowest."""
         self._system, self._run, self._target, self._order = system, run, target, order
         self._strikes = [each for each in strikes if each.budget != "suspicions"]
         self._suspected = [each for each in strikes if each.budget == "suspicions"]
@@ -55,7 +55,7 @@ class Scheduler:
         self._rounds = 0
 
     def run(self) -> None:
-        """Ends early if a property is violated. Raises ImpossibleError."""
+        """Take the steps, and stop early if a property is violated. Raises ImpossibleError."""
         most = self._start + 200 * len(self._order) * (len(self._order) + TIMEOUT_ROUNDS)
         while self._run.failure is None:
             if self._run.state.shared.ghost.void:
@@ -80,7 +80,7 @@ class Scheduler:
         return any(p.record is None or p.k < self._target for p in self._run.state.ranks[rank].processes)
 
     def _next(self, ranks: Sequence[int], *, timeout: bool = False) -> Option | None:
-        """The first step without a fault. `timeout`: one in which the patience runs out, instead of any other."""
+        """Return the first fault-free step of these ranks: a timeout if `timeout` is set, else any other step."""
         frozen = () if self._decided() else [each.rank for each in self._suspected]
         for rank in ranks:
             if rank in frozen:
@@ -94,7 +94,7 @@ class Scheduler:
         return None
 
     def _struck(self, step: Option) -> Option:
-        """The fault that takes the place of this step, or else the step."""
+        """Return the scheduled fault that replaces this step, or else the step itself."""
         action = step.action
         if any(_reads_heartbeat(action, each.rank) for each in self._suspected):
             return self._fault("suspicions", action) or step
@@ -116,7 +116,7 @@ class Scheduler:
         return min(faults, key=lambda each: "not applied" in each.action.note, default=None)
 
     def _time_out(self) -> None:
-        """The shortest timeout passes first: the patience of each rank, then the heartbeat and join timeouts."""
+        """Fire the next timeout, shortest first: each rank's wait, then the heartbeat and join timeouts."""
         if step := self._next([rank for rank in self._order if rank not in self._timed_out], timeout=True):
             self._timed_out.add(step.action.rank)
             self._run.take(self._struck(step))

@@ -14,7 +14,7 @@ _SEARCHED = Limits(states=4000)
 
 
 def smallest(items: Sequence[T], fails: Callable[[tuple[T, ...]], bool], over: Callable[[], bool]) -> tuple[T, ...]:
-    """Remove as many items as possible, in their order.
+    """Shrink a failing list by removing as many items as possible. The rest keep their order.
 
     Args:
         items: The list that has failed.
@@ -75,9 +75,10 @@ def shrunk(failure: Failure, new_run: Callable[[], Run], over: Callable[[], bool
 def in_a_smaller_job(
     system: System, failure: Failure, over: Callable[[], bool] = lambda: False
 ) -> tuple[System, Failure]:
-    """A shorter run of fewer machines or savepoints that violates the same property, if a brief search finds one.
+    """Search briefly for a shorter violation of the same property, with fewer machines or savepoints.
 
-    Leaving steps out gains little in a job, since each decision needs a step of each machine.
+    Returns the arguments if there is none. Leaving steps out gains little in a job, since each decision needs a step of
+    each machine.
     """
     if not failure.broken:
         return system, failure
@@ -95,7 +96,7 @@ def in_a_smaller_job(
 
 
 def _repeated(actions: Sequence[Action], new_run: Callable[[], Run]) -> Failure | None:
-    """Take those of the steps that can still be taken."""
+    """Replay the actions in a new run, skipping those that are not possible. Return its failure, if any."""
     run = new_run()
     try:
         for action in actions:
@@ -107,7 +108,7 @@ def _repeated(actions: Sequence[Action], new_run: Callable[[], Run]) -> Failure 
 
 
 def _again(options: Sequence[Option], wanted: Action) -> Option | None:
-    """The same step. Without the steps that were left out, it may read or write other values."""
+    """Find the option that matches `wanted`. Its values may differ, since earlier steps were removed."""
     alike = [option for option in options if _kind(option.action) == _kind(wanted)]
     return next((option for option in alike if option.action == wanted), alike[0] if alike else None)
 

@@ -1,4 +1,4 @@
-"""What a user's property sees of a state of the model, and how such a property becomes an invariant."""
+"""`Snapshot`, the view of a model state that user properties get, and their conversion to invariants."""
 
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
@@ -17,7 +17,7 @@ from coxless_model.spec.values import genesis
 
 @dataclass(frozen=True)
 class Snapshot:
-    """One state of a job, between two store operations.
+    """A read-only view of the modelled job between two store operations. Your properties get it as their argument.
 
     The first four fields describe the latest decision: the store's, or after a store loss the latest that a running
     process knows. Before the first decision they are 0, empty and False.
@@ -69,7 +69,7 @@ def snapshot(system: Hardened | naive.Naive, state: State) -> Snapshot:
 
 
 def invariant(system: Hardened | naive.Naive, function: Property) -> Invariant:
-    """The property as an invariant of the system. Raises TypeError or ValueError for what cannot be one."""
+    """Wrap a user's property as an invariant. Raises TypeError for a non-function, ValueError for a reserved name."""
     views = _VIEWS if isinstance(system, Hardened) else None
     return invariant_of(system, function, partial(snapshot, system), _described)._replace(views=views)
 
@@ -77,7 +77,10 @@ def invariant(system: Hardened | naive.Naive, function: Property) -> Invariant:
 def invariant_of(
     system: System, function: Callable[[Any], object], view: Callable[[State], Any], described: Callable[[Any], str]
 ) -> Invariant:
-    """The same for any system. view: what the property sees of a state. described: that in words, where it fails."""
+    """Wrap a user's property as an invariant of any system.
+
+    `view` turns a state into the property's argument. `described` turns that argument into a failure message.
+    """
     if not callable(function):
         raise TypeError(f"a property is a function of the job's state, not {function!r:.60}")
     name = _name(function)

@@ -1,4 +1,4 @@
-"""A Hypothesis strategy of scenarios."""
+"""A Hypothesis strategy that generates random `Scenario`s."""
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -30,7 +30,7 @@ def scenarios(
     faults: Iterable[str] = FAULTS,
     output: Folder = ".",
 ) -> st.SearchStrategy[Scenario]:
-    """A strategy for `@given`: scenarios with up to three faults before each `advance`, which is always the last call.
+    """Return a Hypothesis strategy of `Scenario`s, with up to three faults before each `advance` (the last call).
 
     A failing scenario shrinks to fewer iterations and faults, and prints as the code that builds it. Only faults that
     the job can survive are drawn: enough ranks stay for another advance, and a lost store can be restored.
@@ -67,7 +67,7 @@ def scenarios(
 
 
 def _advanced(scenario: Scenario, faults: Sequence[_Fault], first: int, min_ranks: int) -> Scenario:
-    """The scenario after one more advance. Before it come those of the faults with which the job can advance."""
+    """Apply each fault that still lets the job advance, then advance once, and return the new scenario."""
 
     def advanced(before: Scenario) -> Scenario:
         after = copy(before).advance(first=first if first and before._is_running(first) else None)

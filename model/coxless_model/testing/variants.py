@@ -1,4 +1,4 @@
-"""A user's variant of one protocol step: another store operation, another reading of the reply, or both."""
+"""Variants: user functions that change a protocol step's store operation, its handling of the reply, or both."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -34,7 +34,10 @@ def _unchanged(reply: Any) -> Any:
 
 @dataclass(frozen=True)
 class ProtocolStep:
-    """A step that a process is about to take. A variant is a pure function that returns it, or a changed one."""
+    """A store operation that a modelled process is about to make.
+
+    A variant is your pure function that gets this step, and returns it unchanged or changed with `replace`.
+    """
 
     rank: int
     """The rank that takes it."""
@@ -52,7 +55,7 @@ class ProtocolStep:
     def replace(
         self, *, operation: tuple[Any, ...] | None = None, reply: Callable[[Any], Any] | None = None
     ) -> "ProtocolStep":
-        """The same step with another operation, with another reading of the reply, or with both."""
+        """Return a copy of this step with another store operation, another reply handler, or both."""
         return replace(
             self,
             operation=self.operation if operation is None else operation,
@@ -64,7 +67,7 @@ Variant = Callable[[ProtocolStep], ProtocolStep]
 
 
 def step_named(system: Hardened | naive.Naive, name: str) -> str:
-    """The step of the protocol that is meant. Raises ValueError."""
+    """Return the canonical name of a protocol step. Raises ValueError for an unknown one."""
     known, other, its = step_table.NAMES, "naive", naive.NAMES
     if isinstance(system, naive.Naive):
         known, other, its = its, "hardened", known
@@ -73,7 +76,7 @@ def step_named(system: Hardened | naive.Naive, name: str) -> str:
 
 
 def with_variants(system: AnyProtocol, variants: Mapping[str, Variant]) -> AnyProtocol:
-    """The system with these steps changed. Raises TypeError or ValueError for what is no variant of a step."""
+    """Return the system with the variants applied. Raises TypeError or ValueError for a bad variant or step name."""
     if not isinstance(variants, Mapping):
         raise TypeError(f"variants is {variants!r:.60}: give a dict from the name of a step to a function")
     if not variants:
@@ -86,7 +89,7 @@ def with_variants(system: AnyProtocol, variants: Mapping[str, Variant]) -> AnyPr
 
 
 def _changing(name: str, variant: Variant) -> Callable[[int, Any, Any], Any]:
-    """The variant as a function of the rank, the process and the move of either protocol."""
+    """Adapt a variant to the hook that both protocols call with the rank, the process and its next move."""
     if not callable(variant):
         raise TypeError(f"the variant of {name} is {variant!r:.60}: give a function of a ProtocolStep")
 

@@ -22,13 +22,13 @@ LONGEST_BURST = 40
 PREEMPTIONS = ((0.0, 0.3), (0.2, 0.5), (0.4, 0.8))
 """Each burst has one of these pairs: the chance that it ends after a step, and after an operation on the register."""
 AIMED, AIMED_URGENCY = 0.4, 0.2
-"""The share of the runs that save a kind of fault for one of the model's windows, and its chance in each step there."""
+"""The share of runs that delay a fault until a window (a critical phase of the model), and its chance per step there."""
 PATIENT, EAGER_CLEAN_UP, LATE_CLEAN_UP = 0.3, 0.5, 0.3
 """The shares of the bursts in which timeouts come last, deletions come first, and deletions come last."""
 
 
 class Pace(Enum):
-    """Who runs in a series of bursts."""
+    """Selects which processes run in a series of bursts. A burst is a short sequence of steps."""
 
     TURNS = auto()
     """One process in each burst."""
@@ -45,7 +45,7 @@ def fault_kinds(system: System) -> tuple[str, ...]:
 
 
 class Walk:
-    """A run that visits no state twice, so that it cannot spend its steps in a polling loop."""
+    """A random run that visits no state twice, so that it cannot spend its steps in a polling loop."""
 
     def __init__(self, run: Run, chance: Random) -> None:
         self.run = run
@@ -65,7 +65,7 @@ class Walk:
         return self._stuck or self.run.failure is not None
 
     def bursts(self, pace: Pace, faults: Sequence[str | None]) -> None:
-        """Take a burst of steps for each item. A fault of its kind strikes when it can, then or in a later burst."""
+        """Run one burst per item of `faults`. The named fault is injected when possible, then or in a later burst."""
         stalled = None
         for fault in faults:
             if self.over:

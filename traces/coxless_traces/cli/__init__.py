@@ -1,1 +1,1 @@
-"""`coxless replay`, `cover`, `validate` and `mapping`."""
+"""The commands `coxless replay`, `cover`, `validate` and `mapping`."""

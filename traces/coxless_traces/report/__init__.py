@@ -1,4 +1,4 @@
-"""A recorded run as a page: `coxless report`.
+"""Implements `coxless report`, which renders a recorded run as an HTML page.
 
 `lines.py` reads the files. `turns.py` says what each process did in each iteration, and `waits.py` for whom the others
 waited. `marks.py` has what went wrong, with `deaths.py`, and `recoveries.py` what each recovery took.

@@ -1,8 +1,8 @@
-"""The whole library in a simulated world: many ranks in one process, on a clock and in an order that a seed decides.
+"""Deterministic simulation of the whole library: many ranks in one process, with time and order set by a seed.
 
-Nothing of the library is written a second time here. Its modules read the time, start threads and wait through the
-modules `time`, `threading`, `os` and so on. `machine/` puts other objects in their place. `network/` has a TCPStore, an
-etcd and a Gloo that live in the same world.
+The real library code runs here. Its modules read the time, start threads and wait through the
+modules `time`, `threading`, `os` and so on. `machine/` replaces these with simulated ones. `network/` has a TCPStore,
+an etcd and a Gloo that live in the same world.
 
 Start with `run.py`: it runs one seed. This folder may import the library, the model, and `validate`.
 """

@@ -1,7 +1,7 @@
-"""The store check: did the store itself keep its contract in a recorded run?
+"""Checks that the store itself behaved consistently in a recorded run.
 
 For each key, some order of all operations has to explain every reply. If none does, the store is at fault,
-and nothing is claimed of the crew. Start with `history.py`; `register.py` and `keys.py` check the keys,
+and the ranks are not judged. Start with `history.py`; `register.py` and `keys.py` check the keys,
 `operations.py` reads the recordings.
 
 This folder may import `recordings` and the library's protocol.

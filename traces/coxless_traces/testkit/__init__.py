@@ -1,4 +1,4 @@
-"""What tests and benchmarks need around a crew, and the pytest plug-in for tests of one's own training loop.
+"""A pytest plug-in to test your training loop under faults, and helpers that run ranks for tests and benchmarks.
 
     plugin.py         the fixtures
     faults.py         what can happen to a crew, and when: `kill_at("arrive@40")`

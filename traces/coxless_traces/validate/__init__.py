@@ -1,4 +1,4 @@
-"""Trace validation: could the model have done what a real run recorded?
+"""Trace validation: checks that a recorded real run is one that the model allows.
 
 A run with COXLESS_TRACE=FOLDER records one file for each process. `verdict.py` judges such a folder: start
 there. Then read `search.py` (the loop), `order.py` (which line comes next?), `explain.py` (how does the model do what

@@ -1,4 +1,4 @@
-"""Facts about the running process that need no analysis of the script. That analysis is in `inference`.
+"""Inspects the running process: its stack, heap and bytecode. Analysis of the user's script is in `inference`.
 
 frames.py     the stack, and sampling.py that of another thread
 libraries.py  whose code is the script's, and started.py which installed packages are

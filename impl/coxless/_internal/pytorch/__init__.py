@@ -1,4 +1,4 @@
-"""Every private name of torch that the library uses. Check it first for a new version of torch.
+"""Wraps every private torch API that the library uses. Check this package first when upgrading torch.
 
 private.py      accessors for tensors, modules, optimizers and autograd
 loaders.py      the insides of the DataLoader

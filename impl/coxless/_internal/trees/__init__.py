@@ -1,4 +1,4 @@
-"""Trees of containers, numbers and tensors, as `state_dict` methods return them.
+"""Helpers for trees: nested containers of numbers and tensors, as `state_dict` methods return them.
 
 mapping.py      maps and copies a tree
 packing.py      takes a tree apart into JSON and tensors

@@ -1,4 +1,4 @@
-"""The part behind `coxless status`: what a crew does, as somebody sees who only reads its store.
+"""Implements `coxless status`, which reports what a job's ranks (its crew) are doing by reading only its store.
 
     source.py        reads the store, with a time limit, and never writes
     look.py          what one look finds there

@@ -1,4 +1,4 @@
-"""The part behind `coxless doctor`: a rehearsal of a job on its hosts, which says what to fix.
+"""Implements `coxless doctor`, which runs a short trial job on the hosts and says what to fix.
 
     command.py      the command line
     examination.py  the checks in their order, on one host

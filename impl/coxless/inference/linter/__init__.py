@@ -1,4 +1,4 @@
-"""Names the state that `--state explicit` would lose, during `--drill`. It saves and changes nothing.
+"""Reports, during `--drill`, the state that a restart under `--state explicit` would lose. It only observes.
 
 layer.py    follows the loops, and reports to the launcher
 watches.py  what one loop has changed

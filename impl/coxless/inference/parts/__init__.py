@@ -1,4 +1,4 @@
-"""The parts that the inference adds to a savepoint. `tracking/parts/part.py` has their interface.
+"""Savepoint parts that save and check inferred state. `tracking/parts/part.py` defines the interface of a part.
 
 variables.py        what the loops change besides the tracked objects
 timers.py           the script's readings of a clock, and its time limits

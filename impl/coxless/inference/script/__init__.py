@@ -1,4 +1,4 @@
-"""What the source, the bytecode and the frames of a script tell. Check it first for a new version of Python.
+"""Analyzes the source, bytecode and frames of the user's script. Check this package first when upgrading Python.
 
 frame_variables.py  reads and writes the variables of a frame, and places.py names them
 flow.py             the control flow graph of a code object, and liveness.py which variables it can still read

@@ -1,4 +1,4 @@
-"""The variables that a tracked loop carries from one iteration to the next, saved and restored without being named.
+"""Saves and restores the variables that a tracked loop carries between iterations, without the user naming them.
 
 A variable is carried if the loop changes it and it is live afterwards, which the function's bytecode tells. That
 includes `global` and `nonlocal` names, also in the script's functions that the loop calls, and the variables of a

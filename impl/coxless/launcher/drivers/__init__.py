@@ -1,4 +1,4 @@
-"""The drivers of `launcher.lifecycle`.
+"""The I/O side of the launcher: feeds events to the state machine in `launcher.lifecycle`, and runs its effects.
 
 keeper.py       what the supervisor uses: the starts of the job, and its end. Start here
 driver.py       holds the state and the slots, dispatches events, and performs effects

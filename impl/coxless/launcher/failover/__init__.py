@@ -1,4 +1,4 @@
-"""Moves the store of a torchrun line to another launcher when its machine is lost or drained.
+"""Store failover for torchrun-style launches: moves the store when its machine is lost or drained.
 
 The store's data is not replicated. The launchers only agree, by Paxos, on a sequence of terms. A term names the store
 and the launchers that meet in it, and a crew may commit only while it is the crew of its term.

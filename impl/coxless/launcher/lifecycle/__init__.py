@@ -1,6 +1,7 @@
-"""A launcher's life as a pure state machine. It does no I/O, and time comes in as an event.
+"""The launcher's decisions in a job with savepoints, as a pure state machine: no I/O, and time is an event.
 
-One machine is a ring of one. `launcher/drivers/driver.py` holds the state, and performs the effects.
+The launchers mirror savepoints in a ring; a single machine is a ring of one. `launcher/drivers/driver.py` holds the
+state, and performs the effects.
 
 transition.py   `transition(state, event)`. Start here, with state.py, events.py and effects.py
 rounds.py       answers the ranks at their boundaries, and says when a savepoint is due

@@ -1,4 +1,4 @@
-"""Which ranks run on this machine, and where their store is.
+"""Determines which ranks run on this machine, and the address of their store.
 
 Start with `translation.py`, which makes a `Placement` of flags and variables without any I/O. What only the store can
 tell is left to `launcher.rendezvous`: `nodes.py` has its keys, and `spares.py` its decisions.

@@ -1,4 +1,4 @@
-"""What the supervisor finds out about its ranks. `restarts` tells which of their failures count.
+"""Monitors the ranks for the supervisor: exits, hangs and duplicates. `restarts` decides which failures count.
 
 `exits` sees that a process is ending, and `store_server` restarts the store. With savepoints, `rank_group` drives
 the ranks' processes for `launcher.lifecycle`.

@@ -1,1 +1,4 @@
-"""Torch's own process groups for one entry, with waits that end when a rank is lost. Start with `groups.py`."""
+"""Makes torch's process groups abortable during one call of an elastic function, so a lost rank causes no hang.
+
+Start with `groups.py`.
+"""

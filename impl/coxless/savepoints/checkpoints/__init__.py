@@ -1,4 +1,4 @@
-"""Savepoints in a folder or a bucket, which several machines write together. See docs/reference/formats.md.
+"""Checkpoints: savepoints that the machines write together to a folder or bucket. See docs/reference/formats.md.
 
 folder.py       which checkpoint is resumed, and when one is committed. Start here
 retention.py    which ones stay

@@ -1,4 +1,4 @@
-"""A rank's side of the savepoints.
+"""A rank's client of its launcher: writes savepoints into the launcher's buffers (slots), and reads them back.
 
 client.py   the calls to the launcher. Start here
 writer.py   copies a tree into a slot, and devices.py from a device

@@ -1,4 +1,4 @@
-"""The engine's extension points. Each class here does what `--state explicit` needs, and infers nothing.
+"""Extension points of the savepoint engine. The base classes here implement `--state explicit` and infer nothing.
 
 The package `inference` has a subclass for each, and is loaded only if a job wants it.
 

@@ -1,4 +1,4 @@
-"""The loops of a plain script under `coxless.track`.
+"""Resumable loops, such as `state.range`, for a script that calls `coxless.track`.
 
 state.py        the object that `track` returns
 hooks.py        what is watched in torch during an entry

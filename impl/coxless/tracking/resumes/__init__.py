@@ -1,4 +1,4 @@
-"""What surrounds a resume: its check, and the set-up that runs again.
+"""Support for resuming: verifies the restored state, applies the user's edits, and helps the set-up code rerun.
 
 check.py        gives each resume its verdict, and compares a step that runs again. Start here
 fingerprint.py  what is recorded, and how two records differ

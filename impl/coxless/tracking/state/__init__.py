@@ -1,4 +1,4 @@
-"""The tracked objects by kind, and how each is copied and restored.
+"""Saves and restores each kind of object that is passed to `coxless.track`: modules, optimizers and so on.
 
 things.py       sorts what the script names
 adapters.py     gathers what the adapters of libraries say

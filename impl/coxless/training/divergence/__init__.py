@@ -1,1 +1,1 @@
-"""Divergence checks: digests of the weights, and which part of them is compared at which position."""
+"""Detects ranks whose weights have diverged: computes digests, and chooses which weights to compare at each step."""

@@ -1,4 +1,4 @@
-"""Performs the effects of the training machine. `DataParallel` and `coxless.distributed` are front ends on it.
+"""Performs the I/O of the state machine in `training.machine`. It backs `DataParallel` and `coxless.distributed`.
 
 driver.py           reports what the script does, and runs the phases
 context.py          what the effects work on

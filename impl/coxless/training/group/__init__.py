@@ -1,1 +1,4 @@
-"""The process group of an epoch, and what the participants exchange over it. Start with `epoch_group.py`."""
+"""The process group and collectives of one membership epoch: a span of iterations with the same participants.
+
+Start with `epoch_group.py`.
+"""

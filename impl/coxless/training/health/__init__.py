@@ -1,4 +1,4 @@
-"""Gray failures: a rank that is alive and reaches the store, but with which the others cannot train.
+"""Detects and handles gray failures: a rank is alive and reaches the store, but the others cannot train with it.
 
     link_watch.py  whom this rank cannot reach, and since when
     evidence.py    the reports and evictions in the store

@@ -1,4 +1,4 @@
-"""The life of a rank in a training job, from joining to the end of its script, as one pure function.
+"""The decisions of a `DataParallel` rank, from joining to the end of its script, as a pure state machine.
 
     state.py       the phases, the state and the events
     rendezvous.py  what the participants conclude from each other's `Status`

@@ -1,1 +1,1 @@
-"""How a job ends and begins again: checkpoints, and SIGTERM."""
+"""Checkpoints and SIGTERM handling, with which a `DataParallel` job stops and resumes later."""

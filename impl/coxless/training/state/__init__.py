@@ -1,4 +1,4 @@
-"""All that changes in training: what it is, how a failed step is undone, and how it travels to a rank that joins.
+"""The training state of `DataParallel`: its contents, its rollback after a failed step, and its transfer to ranks.
 
 Start with `training_state.py`.
 """

@@ -1,4 +1,4 @@
-"""One update: what the participants say of their step, and the mean of what they computed."""
+"""The exchange for one optimizer update: the participants compare their step's metadata and average gradients."""
 
 from coxless.training.update.averager import Averager, Update
 

@@ -1,4 +1,4 @@
-"""`coxless check failover`: the launchers of a job move its store, and at most one part of the job goes on.
+"""The model for `coxless check failover`: launchers move the store, and at most one partition of the job goes on.
 
 state.py        terms, acceptors, the network, and the guards that a mutant may lack
 elections.py    which term a machine proposes, and the quorums

@@ -1,4 +1,4 @@
-"""`coxless check mirrors`: the savepoints of several machines, each of which mirrors the one before it.
+"""The model for `coxless check mirrors`: a ring of machines, each with a copy of its predecessor's savepoint.
 
 commits.py      a machine's steps during a start
 recovery.py     its steps between two starts

@@ -1,4 +1,4 @@
-"""The scripts of a simulated rank."""
+"""The training scripts that simulated ranks run."""
 
 from coxless_traces.simulation.loops import job, numbers, training
 from coxless_traces.simulation.loops.tally import BATCH

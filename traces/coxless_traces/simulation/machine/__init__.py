@@ -1,1 +1,4 @@
-"""Processes, threads, signals and clocks. `scheduler.py` runs them, and `standins.py` shows them to the library."""
+"""Simulated processes, threads, signals and clocks.
+
+`scheduler.py` runs them, and `standins.py` substitutes them for the real ones in the library.
+"""

@@ -1,1 +1,1 @@
-"""What a simulated process talks to: a TCPStore, an etcd, and its peers in Gloo. `links.py` carries the messages."""
+"""The simulated network services: a TCPStore, etcd and Gloo. `links.py` carries their messages."""

@@ -1,4 +1,4 @@
-"""The differential test: a job with a fault gives what the job without gives, or fails loudly.
+"""Differential testing: checks that a job with an injected fault gives the fault-free result, or fails loudly.
 
 runs.py        runs the job, undisturbed and with each fault
 points.py      the names of points, and which of them are tried

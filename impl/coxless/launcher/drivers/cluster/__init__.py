@@ -1,4 +1,7 @@
-"""The launchers of a job are a crew, and each mirrors the slots of the one before. One machine is a ring of one.
+"""Coordinates the launchers of a job, and copies savepoints between their machines.
+
+The launchers form a ring, in which each mirrors the slots (savepoint buffers) of the one before. A single machine is a
+ring of one. They agree on each commit as a crew, with the same protocol that ranks use.
 
 gossip.py       which files the ranks of all machines have read and written
 node.py         the thread for the state machine's blocking tasks. Start here

@@ -1,4 +1,4 @@
-"""Names the rank that hangs, is slow, or has a replica that differs. Only `--exact` acts on a finding.
+"""Detects a rank that hangs, is slow, or whose DDP replica has diverged. Only `--exact` acts on a finding.
 
 stalls.py       which rank the others wait for when the job stands still
 stragglers.py   which rank they wait for in each step

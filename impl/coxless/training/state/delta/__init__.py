@@ -1,4 +1,4 @@
-"""Brings ranks to a state that others hold, and sends only the pieces in which theirs differs. Start at `transfer`."""
+"""Delta transfer: updates a rank's state from its peers, sending only the pieces that differ. Start at `transfer`."""
 
 from coxless.training.state.delta.base import Base
 from coxless.training.state.delta.transfer import synchronize

@@ -1,4 +1,4 @@
-"""The world of `--loop launchers` and `--loop savepoints`: whole launchers on a network of machines.
+"""Simulates whole launchers on a network of machines, for `--loop launchers` and `--loop savepoints`.
 
 site.py       the jobs, their launchers, and the run. Start here
 presets.py    how the two loops differ, and sizes.py states of 40 to 400 GB
