@@ -41,7 +41,7 @@ class CorruptStoreError(CoxlessError, ValueError):
 
 
 class UnfitStoreError(CoxlessError, TypeError):
-    """This kind of store cannot carry the protocol. The message says which kinds can."""
+    """This type of store does not support what the protocol needs. The message says which types do."""
 
 
 class OtherRunError(CoxlessError):
@@ -79,15 +79,15 @@ class StateTransferError(CoxlessError):
 
 
 class CorruptStateError(CoxlessError, ValueError):
-    """What a participant sent as the state of the training is not a state."""
+    """The data that another rank sent as the training state is malformed."""
 
 
 class DamagedStateError(CorruptStateError):
-    """The state that arrived differs from the one that was sent."""
+    """The training state was corrupted in transfer: what arrived differs from what was sent."""
 
 
 class StateMismatchError(CoxlessError):
-    """This rank trains something else than the ranks that hold the state. The message names the differences."""
+    """This rank's model or training set-up does not match the job's state. The message names the differences."""
 
 
 class StateLostError(CoxlessError):
@@ -103,7 +103,7 @@ class DivergedError(CoxlessError):
 
 
 class AttemptsFailedError(CoxlessError):
-    """Too many attempts at one position failed with the same participants. The message says why."""
+    """One training step failed too many times with the same ranks. The message says why."""
 
 
 class PeerUnreachableError(CoxlessError, ConnectionError):
@@ -115,7 +115,7 @@ class NoProgressError(CoxlessError):
 
 
 class IncompleteSumError(CoxlessError):
-    """A rank that has a part of a sum is gone, and has not come back. The message says what to use instead."""
+    """A sum over the ranks lacks the value of a rank that is gone for good. The message says what to use instead."""
 
 
 class UnfinishedJobError(CoxlessError):

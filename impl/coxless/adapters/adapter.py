@@ -38,7 +38,7 @@ class Adapter:
         self.target = target
 
     def parts(self) -> Iterable[Any]:
-        """Return what to track with the object: its modules, its torch optimizers, anything that `track` takes.
+        """Return the objects to track along with the target: its modules, optimizers, or anything that `track` takes.
 
         The steps of these optimizers count as updates, and are compared after a resume. The first part gets the
         object's keyword in `track`. The object itself may be a part, and is then tracked as without an adapter, but an
@@ -55,7 +55,7 @@ class Adapter:
         return {}
 
     def shards(self) -> Mapping[Tensor, FlatShard | Mapping[str, FlatShard]]:
-        """Return the shards to save in place of parameters, by parameter. Checkpoints have their whole weights.
+        """Map each sharded parameter to this rank's shard, which is saved instead. Checkpoints have the whole weights.
 
         A parameter that packs several has a shard for each of them, by its name within the same module.
         """
@@ -69,13 +69,13 @@ class Adapter:
         """Restore a `state_dict`. A resume calls it several times, the last time after the parts are restored."""
 
     def before_load(self) -> None:
-        """Drop what would hide the restored tensors, such as gathered parameters. A resume may call it repeatedly."""
+        """Prepare for a restore: drop stale copies such as gathered parameters. A resume may call it repeatedly."""
 
     def after_load(self) -> None:
-        """Rebuild what follows from the restored tensors and optimizer state. It follows each `before_load`."""
+        """Rebuild what derives from the restored tensors and optimizer state. Called after each `before_load`."""
 
     def left_alone(self) -> Iterable[Any]:
-        """Return what the search for changed variables skips: caches, bookkeeping, and what `state_dict` covers.
+        """Return the objects that automatic state inference skips: caches, bookkeeping, and what `state_dict` covers.
 
         Each item is an object, or a pair of an object and the names of some of its attributes.
         """
@@ -86,17 +86,19 @@ class Adapter:
         return True
 
     def check(self, tracked: Sequence[Any]) -> None:
-        """Refuse what could not be resumed. It is called before the first step, if the job has savepoints.
+        """Raise if the target's set-up cannot be resumed. Called before the first step, if the job has savepoints.
 
         Args:
             tracked: All tracked objects, with the parts of all adapters.
 
         Raises:
-            ValueError: With the setting at fault, and the way out.
+            ValueError: The message names the unsupported setting and how to fix it.
         """
 
     def check_resize(self) -> None:
-        """Refuse a resume with another number of ranks. Override it if the state does not depend on that number.
+        """Called before a resume with a different number of ranks. By default it raises, which refuses the resume.
+
+        Override it if the state does not depend on that number.
 
         Raises:
             StateMismatchError: With the reason, as a clause.
@@ -109,7 +111,7 @@ _registered: dict[type | str, type[Adapter]] = {}
 
 
 def register(*kinds: type | str) -> Callable[[_A], _A]:
-    """Return a class decorator that makes an `Adapter` the one for these classes and their subclasses.
+    """Return a class decorator that registers an `Adapter` subclass for these classes and their subclasses.
 
     It applies to what `track` or a Trainer is given, and to the layers of their modules. The adapter of the nearest
     base class wins, and of several the last.
@@ -118,7 +120,7 @@ def register(*kinds: type | str) -> Callable[[_A], _A]:
         kinds: Classes, or their names with the module that defines them, which then need not be imported.
 
     Raises:
-        TypeError: One is neither, or the decorated class is no `Adapter`.
+        TypeError: A kind is neither a class nor a name, or the decorated class is not an `Adapter`.
     """
     named = (not issubclass(each, Adapter) if isinstance(each, type) else _is_dotted(each) for each in kinds)
     if not (kinds and all(named)):

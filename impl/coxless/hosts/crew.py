@@ -31,7 +31,9 @@ _PAUSE = 0.1
 
 
 class CrewOfHosts:
-    """One rank's membership in a crew of hosts. `join` makes it, and `DataParallel` takes it in place of a `Crew`.
+    """One rank's handle on a two-level crew, in which one rank per host (its leader) speaks for that host.
+
+    `join` returns it, and `DataParallel` takes it in place of a `Crew`.
 
     Its iterations list all ranks of the hosts that take part. A rank has the incarnation of its host's member.
     """
@@ -194,7 +196,7 @@ class CrewOfHosts:
         return False
 
     def trouble(self) -> str | None:
-        """Why the present iteration cannot complete, or None. Only the leader asks the job's store."""
+        """Return why the current iteration cannot complete, or None. Only the host's leader asks the job's store."""
         if self.iteration is None:
             return None
         if (trouble := self._local.trouble()) is not None:
@@ -210,7 +212,7 @@ class CrewOfHosts:
         return trouble and trouble.replace("rank", "host")
 
     def await_return(self, ranks: Iterable[int], timeout: timedelta) -> frozenset[int]:
-        """Wait until the hosts of these ranks are whole and have come back: see `coxless.Crew.await_return`.
+        """Wait until the hosts of these ranks are back with all their ranks: see `coxless.Crew.await_return`.
 
         Only `coxless run --sharded` tells the job's store that a host has ended for good. Any other is waited for
         until `timeout`.
@@ -246,23 +248,23 @@ class CrewOfHosts:
             crew.send_heartbeat()
 
     def evict_after(self, timeout: timedelta | None) -> None:
-        """Go on without a rank, or a whole host, whose loop keeps the others waiting in `advance` for so long.
+        """Set how long a hung rank or host may keep the others waiting in `advance` before they go on without it.
 
-        Its supervisor then ends it. At most half the time of an advance counts, since that has to outlast the hang.
-        None: nobody is evicted, as at the start.
+        The hung rank's supervisor then ends it. The value is capped at half the timeout of `advance`, which must
+        outlast the hang. None: nobody is evicted, as at the start.
         """
         seconds = math.inf if timeout is None else min(timeout, self._local.timing.timeout / 2).total_seconds()
         self._membership.evict_after(seconds)
         evict_after(self._local, seconds)
 
     def waited(self, seconds: float) -> None:
-        """Say that this rank has waited for the others: see `coxless.Crew.waited`."""
+        """Report that this rank has spent `seconds` waiting for the others: see `coxless.Crew.waited`."""
         self._local.waited(seconds)
         if self._membership.crew is not None:
             self._membership.crew.waited(seconds)
 
     def publish(self, name: str, value: str) -> None:
-        """Publish a text in the job's store. Only that of a leader is written again if the store loses it."""
+        """Publish a string under `name` in the job's store. After a store loss, only a leader's value is rewritten."""
         if self._membership.crew is not None:
             self._membership.crew.publish(name, value)
         else:

@@ -30,7 +30,9 @@ def join(
     local_world_size: int | None = None,
     **durations: Unpack[Durations],
 ) -> CrewOfHosts:
-    """Take this rank's place in a crew of hosts. Does not wait for the others: the first iteration does.
+    """Join a two-level crew, in which one rank per host speaks for that host in the job's store.
+
+    It does not wait for the other ranks: the first iteration does.
 
     Start the ranks of each host as a job of their own, with `coxless run -n 8 train.py`. That gives them their local
     store, and numbers them from 0. All hosts need the same number of ranks.
@@ -46,7 +48,7 @@ def join(
     Args:
         store: The job's store, or its address: the same for all hosts.
         host: Which host this is, 0 to hosts - 1.
-        hosts: How many hosts founding waits for.
+        hosts: How many hosts the job waits for at its start.
         run_id: The name of the run: the same on all hosts, and different from that of every other job.
         min_hosts: No iteration is decided with fewer hosts.
         local_store: The store of this host alone. From the environment when None, as in `coxless.join`.

@@ -60,7 +60,7 @@ def elastic(
     compare_every: int = Options.compare_every,
     start_over: bool = False,
 ) -> Any:
-    """Lets the surviving ranks keep their process after a fault: they leave the function, and call it again.
+    """Decorates a training function so that, after a fault, surviving ranks call it again in the same process.
 
     Inside of it, `torch.distributed` is torch's own. The function resumes at its last savepoint: name the state with
     `coxless.track`, or use a Trainer of `coxless.integrations`. The call returns once the function has returned on all
@@ -77,17 +77,18 @@ def elastic(
     may miss a closed connection: training goes on, but that group's threads and sockets stay until its timeout.
 
     Args:
-        function: It makes its own process group, and does all that has to be done, the final save included.
+        function: The training function. It creates its process group and does all the work, including the final save.
         wait: How long the others wait for a lost machine, before they go on without it. None: `coxless run
             --rejoin-timeout`, 60 s by default. They always wait for a rank that its launcher restarts.
         timeout: How long a rank may keep the others waiting. `coxless run --collective-timeout` wins over it.
-        max_attempts: After so many failures at one step with the same ranks, the job ends. The rank whose script
+        max_attempts: After this many failures at one step with the same ranks, the job ends. The rank whose script
             has raised an error gets that error, and the others get AttemptsFailedError.
         checkpoint: A folder or URL, in case all ranks die at once. `coxless run --checkpoint` wins over it.
-        every: After the loss of all machines, at most so many iterations of tracked loops are lost.
-        keep: The number of checkpoints that stay.
+        every: After the loss of all machines, at most this many iterations of tracked loops are lost.
+        keep: The number of checkpoints to keep.
         compare_every: At each savepoint the ranks of a machine compare each bit of their weights, and raise
-            DivergedError if those of a DDP differ. Any other value than the default takes one at least so often.
+            DivergedError if those of a DDP differ. Any other value than the default also forces a savepoint at least
+            that often.
         start_over: When the savepoint is lost with its machines and there is no checkpoint, call the function from its
             start instead of ending the job. This is for a script that resumes from files of its own.
 

@@ -14,7 +14,9 @@ from coxless.tracking.state.things import Things
 
 
 def track(*things: Any, **named: Any) -> State:
-    """Name what a script needs to resume. Call it once for each training, on all ranks, before the loops.
+    """Register the objects that a script needs to resume after a fault, and return a `State` with resumable loops.
+
+    Call it once for each training, on all ranks, before the loops.
 
     Under `coxless run`, each rank now and then copies these objects, the random generators and the variables of its
     loops into memory of the launcher. After a fault all ranks start again, and resume from that savepoint: the values
@@ -28,7 +30,7 @@ def track(*things: Any, **named: Any) -> State:
     Args:
         things: Modules, optimizers, schedulers, a GradScaler, loaders, random generators, torchmetrics, anything with
             `state_dict` and `load_state_dict`, or lists and dictionaries of these. None is left out.
-        named: The same, or the initial values of plain values. All become attributes of the result.
+        named: More such objects, or the initial values of plain variables. All become attributes of the result.
 
     Raises:
         RuntimeError: The loops of an earlier call have not run yet, or are still running.
@@ -75,7 +77,9 @@ def track(*things: Any, **named: Any) -> State:
 
 
 def savepoint() -> None:
-    """Mark a place where a savepoint may be taken, in the loop of a library. Register it as a handler.
+    """Mark a point in a library's training loop where a savepoint (an in-memory checkpoint) may be taken.
+
+    Register this function as a handler of that loop.
 
     All ranks call it at the start of each iteration, before the batch is fetched. Name the object that runs the loop in
     `track`: its `load_state_dict` has to make the loop go on from that iteration. All else is restored at the first

@@ -35,7 +35,7 @@ class StepWork(Protocol):
 
 @dataclass(slots=True)
 class Step:
-    """One attempt at one update.
+    """One attempt at an optimizer update. `DataParallel.steps` yields one for each run of the loop body.
 
     A failed attempt is followed by another one at the same position, perhaps with other participants. So every
     position is committed exactly once.
@@ -66,7 +66,7 @@ class Step:
     """The lengths of the part and of the batch in the last call of `shard`."""
     _work: StepWork | None = field(default=None, repr=False)
     samples: str = field(default="", init=False, repr=False)
-    """What the batch was taken from, in words: see `loads`."""
+    """A description of the batch's data source: see `loads`."""
     length: int = field(default=0, init=False, repr=False)
     """The number of samples in a stream; 0 if it is not known."""
     batch: str = field(default="", init=False, repr=False)
@@ -107,12 +107,12 @@ class Step:
         return self._work.micro_batches(batch, max_samples)
 
     def weigh(self, own: int, whole: int) -> None:
-        """Sets `weight` to the number of samples of this participant. `whole`: of all participants together."""
+        """Sets `weight` to `own`, this rank's number of samples. `whole` is the number on all participants together."""
         self.weight = float(own)
         self._cut = self.weight, float(whole)
 
     def loads(self, samples: str, length: int = 0) -> None:
-        """Says what the batch is taken from. The ranks compare this, because they would lose samples if it differed.
+        """Declares the batch's data source. The ranks compare it, since different sources would lose samples.
 
         `Batches` calls it. In a step with several datasets, the first one counts.
 
@@ -124,7 +124,10 @@ class Step:
             self.samples, self.length = samples, length
 
     def whole(self) -> float:
-        """Returns the sum of all weights, if all participants do what this one does; 0 when that is not known."""
+        """Returns the expected sum of all participants' weights, without communication, or 0 if it is unknown.
+
+        It assumes that all participants set their weight in the same way as this one.
+        """
         if self._cut is None:
             return float(self.size) if self.weight == 1 else 0.0
         weight, whole = self._cut
@@ -137,7 +140,7 @@ class Step:
         can be clipped or unscaled. Either all participants call this, or none. Set `weight` and `metric` before it. If
         it fails, this rank keeps its own gradients, and the attempt fails at the end of the loop body.
 
-        again: also when they were averaged before. Then only what backward passes have added since is new.
+        With `again`, gradients that were averaged before are averaged again, to include later backward passes.
         """
         if self._work is not None:
             self._work.average(again=again)

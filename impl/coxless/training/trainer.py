@@ -52,16 +52,16 @@ it."""
 
 
 class DataParallel:
-    """Trains a model together with the other ranks of a crew.
+    """Fault-tolerant data-parallel training of a model, on the ranks of a crew (the result of `coxless.join`).
 
         trainer = DataParallel(crew, model, optimizer)
         for step in trainer.steps(500):
             rows = step.shard(batch_at(step.position, samples=len(x), batch_size=64))
             loss(model(x[rows]), y[rows]).backward()
 
-    The gradients are averaged while the backward pass goes on. After the loop body the crew advances. The optimizer
-    makes its step only when the iteration was committed: when it worked for everybody who goes on. Otherwise the same
-    position is tried again.
+    The gradients are averaged while the backward pass goes on. After the loop body the ranks vote. The optimizer steps
+    only if the iteration is committed, which means that it succeeded on all ranks that go on. Otherwise the same
+    position (the number of updates so far) is tried again. The ranks in an iteration are its participants.
 
     A rank that joins gets the whole state from one that holds it: the model with all its buffers, optimizer, scheduler,
     position, kept values, which parameters are frozen, and what is registered. It checks a digest of all this before it
@@ -79,7 +79,7 @@ class DataParallel:
     generators are seeded by the position, so a repeated step is the same step. The weights depend only on the
     participants at each position. A single process that averages the same parts gets the same weights, up to rounding.
 
-    The code after the loop belongs to the job: the ranks leave the crew only when all have come through it, and one
+    The code after the loop is protected too: the ranks leave the crew only when all have finished it, and one
     that dies there gets the final state and runs it again.
 
     A rank that gets SIGTERM finishes its loop body and ends with exit code 143. The others complete the update.
@@ -119,7 +119,7 @@ class DataParallel:
             model: One model, or a sequence of models.
             optimizer: One optimizer, or a sequence of them.
             scheduler: One scheduler, or a sequence of them. They step after each committed update.
-            scaler: Makes the steps of the optimizers, for mixed precision with float16.
+            scaler: Steps the optimizers, for mixed precision with float16.
             backend: "gloo", "nccl", or a function that makes a process group. Any group but Gloo's is treated as NCCL
                 needs it: it is aborted after a failure, and an update counts only if every participant has voted yes.
                 The function gets `store, rank, size, timeout`; its group has `allreduce`, `broadcast` and `abort`.
@@ -130,20 +130,21 @@ class DataParallel:
             bucket_bytes: How many bytes of gradients are sent at once.
             reduce_dtype: The type in which gradients are sent and summed, if it is not their own. With torch.bfloat16,
                 float32 gradients take half the bytes. With torch.float32, bfloat16 gradients lose nothing in the sum.
-            max_attempts: After so many failed attempts at one position with the same participants, `steps` raises
+            max_attempts: After this many failed attempts at one position with the same participants, `steps` raises
                 AttemptsFailedError, unless one rank is at fault and the others can go on without it. The model is
                 still in memory then: a script that catches the error can save it, or call `steps` again.
-            compare_every: Within so many updates the ranks compare each bit of their weights. Above 16 MiB they compare
-                an eighth at a time, and all of it before the first checkpoint after each multiple of this number.
+            compare_every: Within this many updates the ranks compare every bit of their weights. Above 16 MiB they
+                compare an eighth at a time, and all of it before the first checkpoint after each multiple of this
+                number.
             start_over: Begin again from nothing when every rank that held the state is gone, instead of raising
                 StateLostError.
             on_error: What follows an error inside of `with step:`. "retry": the attempt fails on all ranks, and is made
                 again. "leave": this rank gets the error, and the others go on.
             checkpoint: A folder or URL. The first participant saves there. When all ranks begin anew, each looks
                 there, and the furthest state goes on. `coxless run --checkpoint` wins over it.
-            every: After the death of all ranks, at most so many updates are made again. So a checkpoint begins after
+            every: After the death of all ranks, at most this many updates are repeated. So a checkpoint begins after
                 half as many, and the training waits for a disk that needs longer than the other half.
-            keep: The number of checkpoints that stay.
+            keep: The number of checkpoints to keep.
             observer: Called on the training thread with the name of an event, the iteration and details.
             check_finite: An update whose gradients are NaN or infinite is tried once more, and then skipped. After
                 `max_attempts` of them in a row, `steps` raises NoProgressError. A `scaler` does its own skipping.
@@ -203,22 +204,22 @@ class DataParallel:
 
     @property
     def model(self) -> nn.Module:
-        """What is trained; a ModuleList of several models."""
+        """The model, or a ModuleList if several were given."""
         return self._state.model
 
     @property
     def optimizer(self) -> Optimizer:
-        """What makes the updates."""
+        """The optimizer."""
         return self._state.optimizer
 
     @property
     def scheduler(self) -> LRScheduler | None:
-        """What sets the learning rate, if it was given."""
+        """The learning rate scheduler, if one was given."""
         return self._state.scheduler
 
     @property
     def position(self) -> int:
-        """The number of updates that are in the model."""
+        """The number of updates applied to the model so far."""
         return self._state.position
 
     @property
@@ -231,9 +232,9 @@ class DataParallel:
         return self._driver.place()[2]
 
     def steps(self, total: int) -> Loop[Step]:
-        """Yields attempts until `total` updates are committed and everybody who takes part has them.
+        """Yields a `Step` for each attempt at an update, until `total` updates are committed on all participants.
 
-        `break` ends the loop for the crew, once all ranks that have been there longest have left it. Nothing is rolled
+        `break` ends the loop for the crew, once all of the longest-serving ranks have left it. Nothing is rolled
         back then. To leave alone in any case, call `crew.leave()` in the loop body first.
 
         A rank that comes back skips the loops that the crew has ended, and runs the code between them. There `evaluate`
@@ -251,7 +252,7 @@ class DataParallel:
         return Loop(steps, partial(self._driver.leave, token))
 
     def turns(self, total: int) -> Loop[Step | None]:
-        """As `steps`, but yields None as well, after each decision about an attempt.
+        """Like `steps`, but also yields None after each attempt has been committed or rejected.
 
         The next attempt has not begun then. What changes there belongs to the update: it goes to ranks that join, and
         it is rolled back with an update that does not count.
@@ -269,7 +270,7 @@ class DataParallel:
             yield from self._driver.turns(total, token)
 
     def evaluate(self, function: Callable[[Any], Any], dataset: Any, *, batch_size: int, **options: Any) -> Any:
-        """Returns the sum of a function over all batches of a dataset. Each sample counts once, whoever dies.
+        """Returns the sum of `function` over all batches of a dataset. Each sample counts once, even if ranks die.
 
             right = trainer.evaluate(lambda b: (model(b[0]).argmax(1) == b[1]).sum(), test_set, batch_size=256)
 
@@ -289,7 +290,7 @@ class DataParallel:
         return evaluation.total(None, participants.device) if result is None else result
 
     def once(self, function: Callable[..., object], *arguments: Any, **named: Any) -> None:
-        """Has the first participant call a function, such as `torch.save`. If it dies meanwhile, another one does.
+        """Calls a function, such as `torch.save`, on the first participant only. If that rank dies, another calls it.
 
         All ranks call it at the same place, as `evaluate`, and wait for it. The function may run more than once, so let
         it replace what it writes. An error in it is raised on the rank that runs it.
@@ -318,7 +319,7 @@ class DataParallel:
         return float(self._sum(torch.tensor(float(value), dtype=torch.float64)))
 
     def mean(self, value: float, weight: float = 1.0) -> float:
-        """Returns the mean of a number over the participants, each by its weight. See `sum`."""
+        """Returns the weighted mean of a number over the participants. The rules of `sum` apply."""
         part, whole = self._sum(torch.tensor([value * weight if weight else 0.0, weight], dtype=torch.float64)).tolist()
         return float(part / whole) if whole else math.nan
 
@@ -342,7 +343,7 @@ class DataParallel:
         return self._sum(tensor) if attempt is None else attempt.all_reduce(tensor, None)
 
     def keep(self, **initial: Any) -> Values:
-        """Adds plain values to the state, and returns an object that has them as attributes.
+        """Adds plain values to the training state, and returns an object that has them as attributes.
 
             kept = trainer.keep(best=math.inf, patience=0)
 
@@ -356,14 +357,14 @@ class DataParallel:
         return self._state.values
 
     def register(self, name: str, thing: Stateful) -> None:
-        """Adds something to the state: it goes to ranks that join, and into `state_dict`.
+        """Adds an object to the training state, so that it is sent to joining ranks and included in `state_dict`.
 
         Call this before `steps`, on every rank. The thing must change in the same way on all ranks. When a step fails,
         it is rolled back if small. Change an average of the weights after each update, in an observer at "applied".
 
         Args:
-            name: Under this name it is found again.
-            thing: It has `state_dict` and `load_state_dict`.
+            name: The object's key in the state.
+            thing: An object with `state_dict` and `load_state_dict`.
 
         Raises:
             ValueError: The name is taken.
@@ -383,19 +384,19 @@ class DataParallel:
             raise
 
     def state_dict(self) -> dict[str, Any]:
-        """All that a rank needs to go on from here: a checkpoint, and what a new rank receives.
+        """Returns the whole training state, as a checkpoint holds it and a joining rank receives it.
 
-        In the loop body, too: buffers and what is registered are then as before the step, which whoever goes on from
-        here makes again. RuntimeError when an update was interrupted half-way: this is no state then that the crew
-        ever had.
+        In the loop body, buffers and registered objects are returned as they were before the step, since a rank that
+        resumes from this state repeats the step. Raises RuntimeError if an update was interrupted half-way, since the
+        state is then inconsistent.
         """
         return self._driver.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Takes over a state.
+        """Loads a training state that `state_dict` returned.
 
-        From a checkpoint: before `steps`; the crew starts from the furthest one that a rank brings. A hyperparameter
-        that the script has changed since then applies, or the log says that it does not.
+        Load a checkpoint before calling `steps`. The crew starts from the most advanced state that any rank has loaded.
+        A hyperparameter that the script has changed since then applies, or the log says that it does not.
         """
         machine = self._driver.machine
         self._driver.load(state, holds=machine.holds, resumes=machine.rank < 0)

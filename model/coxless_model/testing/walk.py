@@ -22,7 +22,7 @@ LONGEST_BURST = 40
 PREEMPTIONS = ((0.0, 0.3), (0.2, 0.5), (0.4, 0.8))
 """Each burst has one of these pairs: the chance that it ends after a step, and after an operation on the register."""
 AIMED, AIMED_URGENCY = 0.4, 0.2
-"""The share of runs that delay a fault until a window (a critical phase of the model), and its chance per step there."""
+"""The share of runs that delay a fault until a window (a critical model phase), and its chance per step there."""
 PATIENT, EAGER_CLEAN_UP, LATE_CLEAN_UP = 0.3, 0.5, 0.3
 """The shares of the bursts in which timeouts come last, deletions come first, and deletions come last."""
 

@@ -69,7 +69,7 @@ def run_crew(
     cwd: Path | None = None,
     timeout: timedelta = timedelta(minutes=2),
 ) -> Ended:
-    """Run a crew to its end. The fixture `crew` is this function, without the first argument.
+    """Run a job on real processes to its end, injecting `faults`. The fixture `crew` supplies the first argument.
 
     Args:
         processes: Starts the processes.
@@ -79,7 +79,7 @@ def run_crew(
             arguments.
         faults: What happens to them. Each fault strikes once.
         restart: Whether a rank that was killed is started again.
-        replica_size: So many ranks are a machine that holds one replica, as under `coxless run --sharded`.
+        replica_size: The number of ranks of a machine that holds one replica, as under `coxless run --sharded`.
         preload: Modules that are imported once for all crews with this list, such as `["transformers.trainer"]`.
         cwd: The working directory of the ranks. None: that of the test.
         timeout: After this time the test fails, and says who waits for whom.

@@ -60,13 +60,15 @@ class EveryCollective:
 
 
 def fail_every_collective(*, positions: Collection[int] | None = None, rank: int | None = None) -> EveryCollective:
-    """Each collective of an elastic function fails once, in one job. The function needs a large `max_attempts`.
+    """Return a fault for `run_crew` that fails each collective of an elastic function once, all in one job.
+
+    The function needs a large `max_attempts`.
 
     The collectives of the set-up, which come again after each failure, are tried at the first two positions only.
 
     Args:
-        positions: Only after so many savepoints, such as `range(0, 60, 7)`. None: at all.
-        rank: The one on which they fail. None: the ranks take turns.
+        positions: Fail only after these numbers of savepoints, such as `range(0, 60, 7)`. None: after any number.
+        rank: The rank on which the collectives fail. None: the ranks take turns.
     """
     return EveryCollective(positions, rank)
 
@@ -100,7 +102,7 @@ class CrewFailed(Exception):
 
 @dataclass(frozen=True)
 class Ended:
-    """How a crew has ended. `results` and `output` are by rank."""
+    """The outcome of `run_crew` or `run_plain`. `results` and `output` are indexed by rank."""
 
     results: tuple[Any, ...]
     """What the function has returned. None for a script, and for a rank that was killed for good."""
@@ -121,7 +123,7 @@ RunTorchrun = Callable[..., Ended]
 
 @dataclass(frozen=True)
 class Compared:
-    """What a differential test that has passed has tried. Each entry is a run, such as `kill at rank0:arrive@5`."""
+    """The runs that a passing differential test made. Each entry names one, such as `kill at rank0:arrive@5`."""
 
     tried: tuple[str, ...]
     """The runs in which the fault struck."""

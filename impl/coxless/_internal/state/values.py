@@ -8,7 +8,7 @@ from coxless._internal.trees.packing import pack, unpack
 
 
 class Values:
-    """Variables as attributes, such as `values.best`. `DataParallel.keep` returns them.
+    """Holds variables of the training state as attributes, such as `values.best`. `DataParallel.keep` returns it.
 
     They are rolled back with a failed step, sent to a rank that joins, and saved in checkpoints. A value is a number, a
     string, None, a tensor, or a list, tuple or dictionary of these. Anything else raises TypeError when it is assigned.

@@ -42,7 +42,7 @@ _DTYPES = {
 
 
 def pack(tree: object) -> tuple[str, list[Tensor]]:
-    """Takes `tree` apart: its shape as JSON, and its tensors.
+    """Splits nested containers of plain values and tensors into a JSON description and a list of the tensors.
 
     Raises TypeError for anything else in it, and says where it is.
     """
@@ -93,7 +93,7 @@ def _at(place: _Place) -> str:
 
 
 def unpack(shape: str, tensors: list[Tensor]) -> Any:
-    """Puts a tree together again. Raises CorruptStateError when the shape is none, or does not go with the tensors."""
+    """Rebuilds the tree that `pack` split. Raises CorruptStateError if `shape` is invalid or does not fit `tensors`."""
     left = iter(tensors)
     try:
         tree = _build(left, parsed(shape))

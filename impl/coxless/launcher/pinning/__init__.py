@@ -1,4 +1,4 @@
-"""Keeps a launch on the program that it began with, while its user edits the files for the next one.
+"""Source snapshots: restarted ranks run the code that the launch began with, even if the user edits the files.
 
 ledger.py    what the processes of a launch have read and written. Start here
 sources.py   imports the user's modules as the launch first imported them, and script.py does so for the script

@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class State:
-    """Makes the loops that can resume, and holds the values that were named in `track`, such as `state.best`.
+    """The result of `track`: provides resumable loops, and holds the named values as attributes, like `state.best`.
 
     Each rank has values of its own. A value is a number, a string, None, a tensor, or a list, tuple or dictionary of
     these. Anything else raises TypeError when it is assigned.
@@ -40,7 +40,7 @@ class State:
             object.__setattr__(self, "__class__", _WithEnumerateValue)
 
     def range(self, *arguments: int) -> Counted[int]:
-        """As the builtin, for a `for` statement. After a fault it goes on with the iteration that was interrupted.
+        """A resumable `range` for a `for` statement: after a fault it continues with the interrupted iteration.
 
         It resumes by number, so its start may come from the script's own checkpoint.
         """
@@ -48,17 +48,17 @@ class State:
         return Counted(self._link, numbers, numbers.start, numbers.step)
 
     def count(self, start: int = 0, step: int = 1) -> Counted[int]:
-        """As `range`, without an end: `for step in state.count():` stands for `while True:`."""
+        """A resumable endless counter: `for step in state.count():` replaces `while True:`."""
         numbers = builtins.range(operator.index(start), start + 1, step)
         return Counted(self._link, Endless(numbers.start, numbers.step), numbers.start, numbers.step)
 
     def iterate(self, items: Iterable[T]) -> Counted[T]:
-        """As `range`, over anything that gives the same items in each call of the function.
+        """A resumable loop over `items`, which must yield the same items each time the script or function reruns.
 
         After a fault the items before the interrupted one are taken again, and dropped.
 
         Raises:
-            TypeError: It is a DataLoader.
+            TypeError: `items` is a DataLoader.
         """
         if isinstance(items, DataLoader):
             raise TypeError(
@@ -67,7 +67,7 @@ class State:
         return Counted(self._link, items)
 
     def enumerate(self, items: Iterable[T], start: int = 0) -> Enumerated[T]:
-        """As the builtin, for a `for` statement over a tracked loader or a loop of this state, or a bar around one.
+        """A resumable `enumerate` over a tracked loader, a loop of this state, or a progress bar around either.
 
         The numbers go on after a resume. With `--state explicit`, those of the builtin do not.
         """

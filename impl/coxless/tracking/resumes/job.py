@@ -13,7 +13,7 @@ from coxless.tracking.session import current_session
 
 
 class JobInfo(NamedTuple):
-    """What a set-up has to know of the job that runs it. All ranks get the same.
+    """The job's name and restart status, as `job_info` returns them. They are the same on all ranks.
 
     Attributes:
         name: Such as "2027-01-31_08-15-00_3fa2b9c1", fit for a folder or a tracker's run id. It stays through restarts
@@ -28,7 +28,9 @@ class JobInfo(NamedTuple):
 
 
 def job_info() -> JobInfo:
-    """Describe the job of a script with `track` or a Trainer. Call it in the set-up; with `elastic`, in the function.
+    """Return the job's name, and whether it is restarting or resuming, in a script with `track` or a Trainer.
+
+    Call it in the set-up (the code before the training loop); with `elastic`, inside the function.
 
     Without `coxless run`, the name is torchrun's `--rdzv-id` or the job of SLURM, and else each process makes one up.
 

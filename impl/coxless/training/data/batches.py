@@ -39,7 +39,7 @@ class StepLike(Protocol):
 
 
 class Batches:
-    """Gives each participant its part of the batch of a step.
+    """A data loader for `DataParallel`: call it with a step to get this rank's part of that step's global batch.
 
         batches = Batches(dataset, batch_size=64, num_workers=2)
         for step in trainer.steps(batches.steps(epochs=10)):
@@ -50,7 +50,7 @@ class Batches:
     dataset visits every sample once, in another random order. An attempt that fails gives the same samples again.
 
     The workers load the next batches in advance. What they have loaded is dropped only when the participants change,
-    because the parts of all participants are then other ones. The workers start at once, each with a copy of the
+    because the batches are then split differently. The workers start at once, each with a copy of the
     dataset. A change of the dataset after that does not reach them. Where workers are not forked (macOS, and Python
     3.14 or later), the script needs `if __name__ == "__main__":`, and the dataset must be picklable.
 
@@ -69,7 +69,7 @@ class Batches:
         Args:
             dataset: A map-style dataset, or an IterableDataset.
             batch_size: The global batch size: the samples of all participants together.
-            seed: Of the random order; the same on all ranks.
+            seed: The seed of the shuffling. It must be the same on all ranks.
             options: For torch's DataLoader, such as `num_workers`, `collate_fn`, `pin_memory`.
 
         Raises:
@@ -111,11 +111,11 @@ class Batches:
         self._last: tuple[Part, Repeatable] | None = None
 
     def steps(self, epochs: float) -> int:
-        """The number of updates in which so many passes over the dataset are complete."""
+        """Returns the number of updates needed for `epochs` passes over the dataset, rounded up."""
         return -int(-epochs * self._length() // self._batch_size)
 
     def epoch(self, position: int) -> int:
-        """The pass over the dataset that a position begins in, from 0 on."""
+        """Returns the epoch, counted from 0, in which the batch of update number `position` begins."""
         return position * self._batch_size // self._length()
 
     def _length(self) -> int:

@@ -10,10 +10,10 @@ from torch import Tensor
 
 
 def generator(seed: int, *parts: int | str, device: torch.device | str = "cpu") -> torch.Generator:
-    """A random generator that depends only on its arguments: the same on every rank, in every process, at every retry.
+    """Returns a torch.Generator seeded only by the arguments, so it is the same on every rank and at every retry.
 
-    For dropout or augmentation give the data position and the participant's index as parts. device: of the tensors
-    that are drawn with it.
+    For dropout or augmentation give the data position and the participant's index as parts. `device` is the device of
+    the tensors that are drawn with it.
     """
     return torch.Generator(device).manual_seed(seed_of(seed, *parts))
 
@@ -25,10 +25,10 @@ def seed_of(seed: int, *parts: int | str) -> int:
 
 
 def batch_at(position: int, *, samples: int, batch_size: int, seed: int = 0) -> Tensor:
-    """The sample numbers of the batch at a data position.
+    """Returns the dataset indices of the global batch for update number `position`.
 
-    The batches cut one endless stream: a random order of all `samples`, then another one, and so on. A batch may span
-    two of them, so that every pass uses every sample exactly once, whatever the batch size.
+    The batches are slices of one endless stream: a random order of all `samples`, then another one, and so on. A batch
+    may span two of them, so that every pass uses every sample exactly once, whatever the batch size.
     """
     if position < 0 or samples < 1 or batch_size < 1:
         raise ValueError(f"position {position}, samples {samples} and batch_size {batch_size} do not describe a batch")

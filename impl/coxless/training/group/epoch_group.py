@@ -66,7 +66,9 @@ BACKENDS: dict[str, MakeBackend] = {"gloo": make_gloo, "nccl": make_nccl}
 
 
 class EpochGroup:
-    """The process group of one epoch: `size` participants, of which this is number `index`.
+    """An abortable process group for one membership epoch: a span of iterations with the same participants.
+
+    It has `size` participants, and `index` is this rank's place among them.
 
     Every collective either completes, or raises `CollectiveError` and leaves the group closed. Several can be started
     before the first is waited for. All participants have to start the same ones in the same order.
@@ -153,16 +155,16 @@ class EpochGroup:
         self.finish()
 
     def start_all_reduce(self, tensor: torch.Tensor) -> None:
-        """Begins what `all_reduce` does. Nobody may touch `tensor` until `finish` returns."""
+        """Starts an asynchronous `all_reduce`. Do not touch `tensor` until `finish` returns."""
         self._start_in_place(lambda backend, sent: backend.allreduce([sent]), _as_real(tensor))
 
     def direct_sum(self, tensor: torch.Tensor) -> DirectSum | None:
-        """Returns a quicker way than `start_all_reduce` to sum this flat tensor, if there is one."""
+        """Prepares a faster all-reduce of this flat tensor for `start_direct`. Returns None if none applies."""
         gloo = type(self._backend) is dist.ProcessGroupGloo
         return DirectSum(tensor, self.index, self.size) if gloo and suits(tensor, self.size) else None
 
     def start_direct(self, direct: DirectSum) -> None:
-        """As `start_all_reduce`, for the tensor that `direct_sum` was given."""
+        """Starts the asynchronous all-reduce that `direct_sum` prepared. The rules of `start_all_reduce` apply."""
         direct.fill()
         came, rows = direct.came, direct.rows
         self._start(lambda backend: backend.alltoall_base(came, direct.sent, rows, rows), came, direct.add)
@@ -170,7 +172,7 @@ class EpochGroup:
     def start_all_to_all(
         self, output: torch.Tensor, input: torch.Tensor, incoming: list[int], outgoing: list[int]
     ) -> None:
-        """Sends so many elements of the flat `input` to each participant, and receives so many from each."""
+        """Starts a flat all-to-all: sends `outgoing[i]` elements to participant i, and receives `incoming[i]`."""
         self._start(lambda backend: backend.alltoall_base(output, input, incoming, outgoing), output)
 
     def broadcast(self, tensor: torch.Tensor, source: int) -> None:
@@ -179,7 +181,7 @@ class EpochGroup:
         self.finish()
 
     def start_broadcast(self, tensor: torch.Tensor, source: int) -> None:
-        """Begins what `broadcast` does. Nobody may touch `tensor` until `finish` returns."""
+        """Starts an asynchronous `broadcast`. Do not touch `tensor` until `finish` returns."""
         options = dist.BroadcastOptions()
         options.rootRank, options.rootTensor = source, 0
         self._start_in_place(lambda backend, sent: backend.broadcast([sent], options), _as_real(tensor))
@@ -202,17 +204,20 @@ class EpochGroup:
         self.finish()
 
     def finish(self) -> None:
-        """Waits until all that was started has completed, with its true result."""
+        """Waits until all started collectives have completed and their results are confirmed as valid."""
         self.finish_unconfirmed()
         self.confirm()
 
     def finish_earlier(self) -> None:
-        """As `finish`, but with Gloo the collective that was started last goes on."""
+        """Like `finish`, but with Gloo it does not wait for the most recently started collective."""
         self.finish_unconfirmed(pending=int(self._sentinel is None))
         self.confirm()
 
     def finish_unconfirmed(self, *, pending: int = 0) -> None:
-        """As `finish`. But the results may be stale until `confirm` returns, or all participants have voted yes."""
+        """Waits for all started collectives but the last `pending`, without confirming their results.
+
+        The results may be stale until `confirm` returns, or all participants have voted yes.
+        """
         began = time.monotonic()
         try:
             self._complete(pending)
@@ -222,7 +227,7 @@ class EpochGroup:
             self._schedule.note(seconds)
 
     def confirm(self) -> None:
-        """Returns once the results so far are known to be true; at once with Gloo. All participants have to call it.
+        """Verifies that no abort has corrupted the results so far. All participants must call it. A no-op with Gloo.
 
         They sum a number that is new to the group. Each sends it only after its own work has completed without an
         abort, and no stale buffer holds the sum. So the right sum shows that nobody has aborted the work before it.
@@ -247,14 +252,14 @@ class EpochGroup:
         self._unconfirmed = False
 
     def abort(self, reason: str) -> None:
-        """Fails what is pending, and all that follows. Any thread may call this. With Gloo it does nothing."""
+        """Makes all pending and later collectives fail. Any thread may call this. With Gloo it does nothing."""
         if self._sentinel is not None:
             self._sentinel.trip(reason)
 
     def close(self, *, last: bool = False) -> None:
-        """Drops the group. What is still pending is aborted; with Gloo that happens in the background.
+        """Closes the group and aborts pending collectives; with Gloo the abort happens in the background.
 
-        last: the process may end next, and no thread may be inside of torch then. So an idle group is dropped here.
+        Set `last` if the process may exit next. No thread may be inside torch then, so an idle group is freed at once.
         """
         self._closed, abort = True, not all(each.work.is_completed() for each in self._pending)
         self._park()
@@ -408,11 +413,11 @@ def open_group(
     lookout: Watch | None = None,
     spares: SpareConnections | None = None,
 ) -> EpochGroup:
-    """Makes the process group of `epoch` with the other participants, who meet under that name in `store`.
+    """Creates the process group of one membership epoch. Its ranks rendezvous in `store` under the name `epoch`.
 
-    The meeting blocks inside the backend until all have come, and, on a store that is stopped, until it resumes. It
-    runs on a thread and a connection of its own, so that it can be left behind when `watch` gives a reason, or after
-    `timeout`. A name is for one meeting: its keys lead to participants of then. `device` and `lookout`: see
+    The rendezvous blocks inside the backend until all have come, and, on a store that is stopped, until it resumes. It
+    runs on a thread and a connection of its own, so that it can be abandoned when `watch` reports a problem, or after
+    `timeout`. Use each name once: its keys keep the addresses of the ranks that used it. `device` and `lookout`: see
     `EpochGroup`. The connection comes from `spares`, and goes back there when Gloo has connected.
 
     A group of one needs no backend. One other than "gloo" is tried out all the same, and a failure is logged.

@@ -34,7 +34,7 @@ _MOST_INTERFACES = 8
 
 
 class Background:
-    """One daemon thread that holds pending work until it has ended, and makes calls in the order given.
+    """A daemon thread that keeps abandoned collectives alive until they end, and runs clean-up jobs in order.
 
     Dropping a process group while its work is pending blocks until the group's timeout. So a group that was given up
     is parked here, together with the buffers that the work may still write into, and its last reference goes away only
@@ -60,18 +60,18 @@ class Background:
         self.call(lambda: None)  # wakes the thread
 
     def call(self, job: Callable[[], object]) -> None:
-        """Calls `job` soon. What it raises is logged and forgotten: only clean-up belongs here."""
+        """Queues `job` for the background thread. Its errors are only logged, so use this only for clean-up."""
         self._jobs.put(job)
         self.start()
 
     def flush(self, timeout: float) -> bool:
-        """Waits until the calls made so far are done, at most `timeout` seconds; says whether they are."""
+        """Waits up to `timeout` seconds for the jobs queued so far. Returns whether they are done."""
         done = threading.Event()
         self.call(done.set)
         return done.wait(timeout)
 
     def settle(self, timeout: float) -> bool:
-        """Waits until nothing is left to do, at most `timeout` seconds; says whether that was reached."""
+        """Waits up to `timeout` seconds for all queued jobs and held work. Returns whether all have ended."""
         deadline = time.monotonic() + timeout
         flushed = self.flush(timeout)
         while self._parked and time.monotonic() < deadline:
@@ -87,7 +87,7 @@ class Background:
                 self._thread.start()
 
     def end(self, last: Callable[[], object]) -> None:
-        """Lets the thread end after this call, when nothing is left to do. A later call starts another one."""
+        """Queues `last` as the final job, and lets the thread exit once idle. A later job starts a new thread."""
         self._jobs.put(last)
         self._ending = True
 

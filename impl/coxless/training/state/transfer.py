@@ -38,7 +38,7 @@ def broadcast_state(
     keep: bool = True,
     home: torch.device | None = None,
 ) -> Any:
-    """Sends the state of participant `source` to all, and returns it; `tree` matters only there.
+    """Broadcasts `tree`, a nested state dict, from participant `source` and returns it. Only the source reads `tree`.
 
     The received tensors are new; nothing of the receiver is touched. They lie on the CPU if they do so at the source,
     as some counters of optimizers have to, else on `home`, by default on `device`, which must suit the backend. What

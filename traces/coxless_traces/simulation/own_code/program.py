@@ -15,7 +15,7 @@ Train = Callable[[Any, int, int], Any]
 
 
 class UncheckableCodeError(Exception):
-    """The code cannot be checked, so there is no verdict. The message says why, and what to change."""
+    """Raised when `check_code` cannot check the code at all. The message says why, and what to change."""
 
 
 class Program:

@@ -38,7 +38,10 @@ BUDGET, UNLIMITED = 2_000, 20
 
 
 class CodeFailure(AssertionError):
-    """A run violates a property. The message has its steps, and `path` is where it is saved, if it could be."""
+    """Raised by `check_code` when a run violates a property.
+
+    The message lists the run's steps. `path` is the saved run, if it could be saved.
+    """
 
     def __init__(self, trace: CodeTrace, path: Path) -> None:
         self.trace, lines = trace, [f"{trace.code} violates '{trace.broken}' in this run:\n", *trace.lines()]

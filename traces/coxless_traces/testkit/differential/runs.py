@@ -48,7 +48,7 @@ def run_differential(
     preload: Sequence[str] = (),
     timeout: timedelta = TIMEOUT,
 ) -> Compared:
-    """Test that a job with a fault leaves what it leaves without: the same files and the same results on each rank.
+    """Test that a job produces the same files and per-rank results with an injected fault as without.
 
     The fixture `differential` is this function, without the first argument. Each run begins in an empty directory.
     Files that `torch.load(weights_only=True)` reads are compared by value, and others by their bytes. Each line of the
@@ -64,12 +64,12 @@ def run_differential(
         kinds: The faults, of which each is tried at each point: "kill", "sigterm", "error" (an exception; at lines
             only), "fail" (at the collectives of an elastic function only), and "kill_all" (the job needs a checkpoint).
         shard: `(i, n)` makes only the i-th of n parts of the runs, from 0.
-        seed: Of the choice of points.
+        seed: The random seed for choosing the points.
         ignore: Glob patterns of files and folders that are not compared.
         logs: Glob patterns of files that are compared without their repeated lines.
         min_ranks: COXLESS_MIN_RANKS of the ranks. None: all, so that a fault does not change the participants.
         rtol: The relative tolerance for floating-point numbers in results and in files of `torch.save`.
-        atol: The absolute one. If both are 0, they are compared bit for bit.
+        atol: The absolute tolerance. If both are 0, they are compared bit for bit.
         allow_failure: Whether a run with a fault may end with an exit code other than 0.
         replica_size: As for `run_crew`.
         preload: Modules that are imported once, as for `run_crew`.

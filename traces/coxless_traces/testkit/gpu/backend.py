@@ -23,7 +23,7 @@ _ID, _ABORTED = "id", "aborted"
 
 
 class FakeNccl:
-    """Give this class to `DataParallel` as its `backend`, with the model on `gpu()`.
+    """A test backend that fails as NCCL does. Pass the class as `DataParallel`'s `backend`, with the model on `gpu()`.
 
     - The constructor talks to nobody. The first collective connects, and blocks its caller.
     - A tensor on the CPU, or one that is not contiguous, is a ValueError.
@@ -50,7 +50,7 @@ class FakeNccl:
 
     @classmethod
     def abort_next_collective(cls, then: Callable[[], object] = lambda: None) -> None:
-        """Has the next collective of this process aborted half-way, and `then` called, which may end the process."""
+        """Aborts this process's next collective half-way, and then calls `then`, which may end the process."""
         cls._interruption = then
 
     def eager_connect_single_device(self, device: torch.device) -> None:

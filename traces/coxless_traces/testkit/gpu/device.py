@@ -32,7 +32,9 @@ _selected = threading.local()
 
 @cache
 def gpu() -> torch.device:
-    """Returns the device. The first call registers it for the whole process, and must precede any backward pass.
+    """Returns a fake GPU device, for tests on a machine without a GPU.
+
+    The first call registers it for the whole process, and must precede any backward pass.
 
     As with CUDA, autograd has a thread for it, and Gloo takes its tensors.
 
