@@ -79,7 +79,10 @@ def test_a_store_that_forgets_a_signature_fails_in_the_shortest_run(tmp_path, mo
 
     perform = Memory.perform
     monkeypatch.setattr(Memory, "perform", forgetful)
-    with Library("memory") as library, pytest.raises(CounterexampleError, match="key signatures at the start") as caught:
+    with (
+        Library("memory") as library,
+        pytest.raises(CounterexampleError, match="key signatures at the start") as caught,
+    ):
         library.run_hypothesis(Model(2, 2), output=tmp_path)
     assert [each["name"] for each in itf.read(caught.value.path).actions] == [
         "take_incarnation",

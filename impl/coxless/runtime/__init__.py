@@ -2,6 +2,4 @@
 
 Start with `crew/crew.py`, which training code uses. `driver.py` runs the protocol's generators on a real store, and
 `fast_path.py` does almost every iteration. `housekeeping.py` is the thread that sends heartbeats.
-
-This package may import `coxless.protocol`, `coxless.stores` and `coxless.errors`.
 """
