@@ -1,5 +1,6 @@
 """The commands that start their training in a child process, and the lines that protect it."""
 
+import shlex
 import shutil
 from collections.abc import Sequence
 
@@ -25,5 +26,19 @@ def no_such_script(script: str, arguments: Sequence[str]) -> str:
             f"{script!r} is a command that trains in child processes, which coxless would not protect. Start them "
             f"with:\n    {_LINES[script].format(method=method)} ARGUMENTS"
         )
-    program = "; to run that program, add --no-python" if shutil.which(script) else ""
+    path = shutil.which(script)
+    if path and _is_python_script(path):
+        return f"there is no file {script!r}; to run that Python script, give its path: {shlex.quote(path)}"
+    program = "; to run that program, add --no-python" if path else ""
     return f"there is no file {script!r}; to run a module, add -m{program}"
+
+
+def _is_python_script(path: str) -> bool:
+    """Return whether a program begins by naming Python as its interpreter."""
+    try:
+        with open(path, "rb") as file:
+            first, second = file.readline(4096), file.readline(4096)
+    except OSError:
+        return False
+    # If Python's path is long or has a space, pip and uv name it in a second line that is valid in sh and Python.
+    return first.startswith(b"#!") and b"python" in (second if second.startswith(b"'''exec'") else first)

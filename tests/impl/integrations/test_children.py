@@ -145,3 +145,19 @@ def test_a_child_with_a_trainer_needs_only_another_command_line() -> None:
 def test_a_command_in_place_of_the_script_is_refused_with_its_line(typed: str, line: str) -> None:
     result = CliRunner().invoke(main, ["run", "--ranks=1", "--savepoints", *typed.split()])
     assert (result.exit_code, line in result.output) == (2, True), result.output
+
+
+@pytest.mark.parametrize(
+    ("head", "is_python"),
+    [
+        ("#!/usr/bin/env python3", True),
+        ("#!/bin/sh\n'''exec' '/a b/python' \"$0\" \"$@\"\n' '''", True),
+        ("#!/bin/sh\nexec python train.py", False),
+    ],
+)
+def test_the_refusal_of_a_python_script_on_path_names_its_path(head: str, is_python: bool, tmp_path: Path) -> None:
+    (path := tmp_path / "my-train").write_text(f"{head}\n")
+    path.chmod(0o755)
+    result = CliRunner().invoke(main, ["run", "--ranks=1", "my-train"], env={"PATH": str(tmp_path)})
+    assert result.exit_code == 2
+    assert (f"give its path: {path}" in result.output, "--no-python" in result.output) == (is_python, not is_python)
