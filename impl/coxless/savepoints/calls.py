@@ -240,6 +240,9 @@ class Loaded(Call[Done]):
 class Running(Call[Done]):
     """The rank has resumed, or begun to train."""
 
+    earlier_step: int | None = None
+    """The step from which it goes on, if the savepoint has only the last weights of its own step."""
+
 
 @message
 class Watch(Call[Done]):

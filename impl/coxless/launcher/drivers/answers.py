@@ -116,7 +116,9 @@ class Answers:
             case calls.Loaded():
                 driver.dispatch(on.RankLoaded(rank))
                 self.wait(start, lambda: not awaits_readers(driver.state, rank))
-            case calls.Running():
+            case calls.Running(earlier_step):
+                if earlier_step is not None:
+                    self.verdicts.go_back(start, earlier_step)
                 start.running.add(rank)
                 if len(start.running) == len(start.ranks):
                     driver.history.running(driver.state.saved_step)
@@ -314,5 +316,5 @@ class Answers:
         driver, first = self._driver, self.verdicts.add(start, rank, call)
         if call.result is Result.DIFFERS and driver.job.settings.exact():
             if first:
-                driver.dispatch(on.Fatal(_NOT_EXACT % driver.history.resumed_at))
+                driver.dispatch(on.Fatal(_NOT_EXACT % self.verdicts.step_of(start)))
             self.wait(start, lambda: False)  # so no later savepoint replaces the right one

@@ -45,6 +45,8 @@ class Start:
     """For each rank whose tracked process runs behind a wrapper."""
     raised: dict[int, Raised] = field(default_factory=dict)
     """In the order of their arrival."""
+    earlier_step: int | None = None
+    """See `calls.Running`."""
     verdicts: dict[int, calls.Checked] = field(default_factory=dict)
     """Of the check of its resume, each with its reason."""
     drilled: bool = False

@@ -45,22 +45,39 @@ class Verdicts:
         """A rank is about to be killed, so the next outage is the drill's."""
         self.drill, self._earlier_outages = Drill.KILLED, len(self._history.costs)
 
+    def go_back(self, start: Start, step: int) -> None:
+        """A rank goes on from an earlier step than that of its checkpoint. Log why, once for each start."""
+        if start.earlier_step is None:
+            start.earlier_step, last = step, self._history.resumed_at
+            logger.info(
+                "the training %s: the script has ended between two savepoints, so the checkpoint has only the weights "
+                "of step %d. The steps up to it are repeated",
+                f"resumes at step {step}" if step else "begins again",
+                last,
+            )
+
+    def step_of(self, start: Start) -> int:
+        """Return the step at which a start has resumed."""
+        return self._history.resumed_at if start.earlier_step is None else start.earlier_step
+
+    def _subject(self, start: Start) -> str:
+        why = f" (of step {self._history.resumed_at} only the weights were saved)" * (start.earlier_step is not None)
+        return f"the resume at step {self.step_of(start)}{why}"
+
     def add(self, start: Start, rank: int, checked: Checked) -> str:
         """A rank of this machine has compared its step. Returns the sentence for a start's first difference, or ""."""
-        step, text = self._history.resumed_at, ""
+        step, text = self.step_of(start), ""
         if checked.result is Result.DIFFERS and all(
             each.result is not Result.DIFFERS for each in start.verdicts.values()
         ):
             reason = _with_changes(checked.reason, checked)
-            text = printable(
-                f"the resume at step {step} differs from the first run on rank {start.ranks[rank]}: {reason}"
-            )
+            text = printable(f"{self._subject(start)} differs from the first run on rank {start.ranks[rank]}: {reason}")
             self._differences.append(text)
             self._report("resume_differs", start.ranks[rank], text, position=step, reason=reason)
             logger.warning("%s", text)
         start.verdicts[rank] = checked
         if len(start.verdicts) == len(start.ranks):
-            self._conclude(step, max(start.verdicts.values(), key=_severity))
+            self._conclude(start, max(start.verdicts.values(), key=_severity))
         return text
 
     def add_untracked(self, findings: Mapping[str, str]) -> None:
@@ -70,10 +87,10 @@ class Verdicts:
                 self._untracked[name] = text
                 logger.warning("drill: %s", printable(text))
 
-    def _conclude(self, step: int, checked: Checked) -> None:
-        result = checked.result
+    def _conclude(self, start: Start, checked: Checked) -> None:
+        step, result = self.step_of(start), checked.result
         if result is not Result.DIFFERS:
-            text = f"the resume at step {step} {_WORDS[result]}"
+            text = f"{self._subject(start)} {_WORDS[result]}"
             if self.drill is Drill.KILLED or result not in (Result.EXACT, Result.CLOSE):
                 text += f": {checked.reason}"
             text, reason = printable(_with_changes(text, checked)), _with_changes(checked.reason, checked)

@@ -220,7 +220,12 @@ class Client:
             self.of_release = None
             if self._sampler is not None:
                 self._sampler.follow()
-            self.call(calls.Running())
+            self.call(calls.Running(self.record.resume_step if self.repeats_steps else None))
+
+    @property
+    def repeats_steps(self) -> bool:
+        """Whether the training is behind the last weights of the checkpoint that it has resumed."""
+        return self.step < self._weights_step
 
     @property
     def is_running(self) -> bool:
@@ -356,6 +361,9 @@ class Client:
         if self._ask(wanted=True, final=True) and self._grant is not None:
             digests = self._survey(contents.tree, {}, {})
             layout = Layout(contents.tree, contents.names, self.rank, self._owners, kept=contents.kept)
+            if saved:  # a resume of the copy repeats the step after the original, and compares it
+                first_run = self.call(calls.GetExpected(saved.number, self.rank)).entries
+                self.call(calls.Fingerprint(self._grant.number, first_run, complete=False))
             self._write(self._grant, layout, digests, ["end", saved and saved.number])
             self._grant = None
 

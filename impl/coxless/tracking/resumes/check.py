@@ -91,6 +91,8 @@ class Context:
     """State that is not as it was. That is a difference."""
     other_inputs: str = ""
     """The data that the set-up has computed differently. That is one too: a single step reads only a part of it."""
+    repeats_last_steps: bool = False
+    """Whether the checkpoint has later weights, which the repeated steps are going to replace."""
     is_incomplete: bool = False
     """Whether a part of the check has failed with an error."""
     verified: list[str] = field(default_factory=list)
@@ -178,7 +180,7 @@ class Check:
 
     def resumed(self, savepoint: int, context: Context) -> None:
         """All is restored and verified."""
-        expected = dict(context.recorded)
+        expected, context.repeats_last_steps = dict(context.recorded), self._client.repeats_steps
         if context.is_edited:
             expected = {
                 key: each for key, each in expected.items() if key.startswith(_BATCH) and not context.has_other_batches
@@ -307,7 +309,7 @@ def verdict(results: Mapping[str, Result], context: Context, *, is_new_launch: b
     if any(key.startswith((_UPDATE, _WEIGHTS)) for key in agreeing):
         return Finding(Result.CLOSE if Result.CLOSE in results.values() else Result.EXACT, ", and ".join(clauses))
     # Only an update could tell whether the other numbers of a restart matter. Those of a new launch are edits.
-    is_open = not clauses or (context.changed and not is_new_launch)
+    is_open = not clauses or context.repeats_last_steps or (context.changed and not is_new_launch)
     reason = "; ".join(
         filter(None, (", and ".join(clauses), "no update is compared, since the first run has left none"))
     )

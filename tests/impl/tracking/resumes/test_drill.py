@@ -21,7 +21,7 @@ def test_a_drill_reports_its_own_cost_and_not_that_of_an_earlier_or_a_later_faul
         history.running(10)
 
     def check():
-        verdicts.add(SimpleNamespace(ranks=[0], verdicts={}), 0, Checked(Result.EXACT, ""))
+        verdicts.add(SimpleNamespace(ranks=[0], verdicts={}, earlier_step=None), 0, Checked(Result.EXACT, ""))
 
     outage(repeated=7)
     verdicts.begin_drill()
@@ -37,7 +37,7 @@ def reported(*of_ranks, drill=Drill.NONE):
     """The line and the event's reason for a resume with these verdicts."""
     told = []
     verdicts = Verdicts(History(None), lambda _, __, text, **facts: told.append((text, facts["reason"])), drill)
-    start = SimpleNamespace(ranks=range(len(of_ranks)), verdicts={})
+    start = SimpleNamespace(ranks=range(len(of_ranks)), verdicts={}, earlier_step=None)
     for rank, checked in enumerate(of_ranks):
         verdicts.add(start, rank, checked)
     [event] = told

@@ -6,12 +6,13 @@ import pytest
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from coxless.errors import CoxlessError
 from tests.impl.tracking.tracked.kit import calm, disturbed, fail_once, loss_of, outcome, parts, untracked
 
 pytestmark = pytest.mark.usefixtures("warned")
 
 
-def script(track, fault, *, limit=None, place="after", accumulated=1, epochs=5):
+def script(track, fault, *, limit=None, place="after", accumulated=1, epochs=5, scale=1):
     """It leaves both loops at a place in the step of batch number `limit`. An epoch has 3 batches."""
     model, optimizer, loader = parts()
     state = track(model, optimizer, loader, batches=0)
@@ -23,7 +24,7 @@ def script(track, fault, *, limit=None, place="after", accumulated=1, epochs=5):
                 fault(state.batches)
                 if (state.batches, "before") == (limit, place):
                     return
-                loss_of(model, batch).backward()
+                (scale * loss_of(model, batch)).backward()
                 if (state.batches, "between") == (limit, place):
                     return
                 if state.batches % accumulated == 0:
@@ -88,3 +89,32 @@ def test_a_later_training_that_ends_before_its_first_savepoint_has_its_own_last_
         assert result == both(untracked, calm, limit)
         saved = torch.load(tmp_path / f"savepoint-{6 + limit:09d}/model.pt")
         assert [{key: each.tolist() for key, each in saved.items()}] == result[1]["weights"]
+
+
+_RESUME = "the resume at step 4 (of step 7 only the weights were saved)"
+
+
+@pytest.mark.slow
+def test_the_first_repeated_step_is_compared_with_its_first_run(tmp_path, monkeypatch, caplog):
+    launched(tmp_path, limit=7)
+    with caplog.at_level("INFO", "coxless"):
+        launched(tmp_path, limit=7)
+    assert "the training resumes at step 4: the script has ended between two savepoints" in caplog.text
+    assert f"{_RESUME} is exact" in caplog.text
+
+    weights = (path := tmp_path / "savepoint-000000007/model.pt").read_bytes()
+    monkeypatch.setenv("COXLESS_EXACT", "1")
+    with pytest.raises(CoxlessError, match="the resume at step 4 is not exact"):
+        launched(tmp_path, limit=7, scale=3)
+    assert f"{_RESUME} differs from the first run" in caplog.text
+    assert path.read_bytes() == weights
+
+
+@pytest.mark.slow
+def test_repeated_steps_that_cannot_be_compared_are_not_called_exact(tmp_path, caplog):
+    launched(tmp_path, limit=7)
+    for path in tmp_path.glob("savepoint-*/*/fingerprints.*"):
+        path.unlink()
+    with caplog.at_level("INFO", "coxless"):
+        launched(tmp_path, limit=7)
+    assert f"{_RESUME} is not checked" in caplog.text
