@@ -49,7 +49,7 @@ class Verdicts:
         """A rank goes on from an earlier step than that of its checkpoint. Log why, once for each start."""
         if start.earlier_step is None:
             start.earlier_step, last = step, self._history.resumed_at
-            logger.info(
+            logger.warning(
                 "the training %s: the script has ended between two savepoints, so the checkpoint has only the weights "
                 "of step %d. The steps up to it are repeated",
                 f"resumes at step {step}" if step else "begins again",
