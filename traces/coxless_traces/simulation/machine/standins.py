@@ -61,6 +61,23 @@ class Time(Overlay):
         self._scheduler.sleep(seconds)
 
 
+class _TimeOfOneThread(Time):
+    """The world's clock for the real thread that runs the world. Others, such as a real watchdog, keep the real one."""
+
+    def __init__(self, module: ModuleType, scheduler: Scheduler) -> None:
+        super().__init__(module, scheduler)
+        self._thread = _thread.get_ident()
+
+    def monotonic(self) -> float:
+        return super().monotonic() if _thread.get_ident() == self._thread else time.monotonic()
+
+    def time(self) -> float:
+        return super().time() if _thread.get_ident() == self._thread else time.time()
+
+    def sleep(self, seconds: float) -> None:
+        (super().sleep if _thread.get_ident() == self._thread else time.sleep)(seconds)
+
+
 class Threading(Overlay):
     """`threading`, as far as the library uses it."""
 
@@ -197,7 +214,7 @@ def simulated(scheduler: Scheduler, instead: Iterable[tuple[object, object]]) ->
         scheduler: The world.
         instead: Objects that the library knows, each with what takes its place. Of several, the last counts.
     """
-    own_time = Time(time, scheduler)
+    own_time = _TimeOfOneThread(time, scheduler)
     pairs = (
         (time, own_time),
         (time.monotonic_ns, own_time.monotonic_ns),
