@@ -302,7 +302,7 @@ class SlotEngine:
     def save_last_weights(self) -> None:
         """The script has ended: give the last checkpoint its weights, wherever it has left its loops."""
         client, stepped = self._client, self.gradients.steps != self._steps
-        if not client.checkpoint or client.replays or not (self.count or stepped):
+        if not client.checkpoint or client.replays or not (stepped or (self.count and client.step)):
             return
         with self._signals.uninterrupted(), observing("put the last weights into the checkpoint"):
             if not self._things.adapters or self._things.adapters.can_save():

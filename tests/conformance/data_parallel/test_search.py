@@ -131,7 +131,9 @@ def test_the_intact_machine_exits_0():
     result = check("training", "--crashes", "0", "--iterations", "1")
     assert result.exit_code == 0
     assert "training, 2 ranks, 1 iterations, no faults: holds" in result.stdout
-    assert "bounds: 2 ranks, 1 iteration\nfaults: none\n  T1        holds  A committed update" in result.stdout
+    assert (
+        "bounds: 2 ranks, 1 iteration\nfaults: none\n  T1 exactly-once      holds  A committed update" in result.stdout
+    )
 
 
 def test_the_faults_that_happen_by_default_are_named():
