@@ -6,6 +6,7 @@ The gradients are small integers, and shards have 1, 2 or 4 samples. So averagin
 import copy
 import inspect
 import tempfile
+from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple
 
@@ -17,8 +18,10 @@ from torch import nn
 from torch.distributed import HashStore
 
 from coxless.training import DataParallel, average_gradients
+from coxless.training.restart import lease
 from tests.impl.training.joining import TOTAL, train, with_a_joiner
 from tests.impl.training.ranks import Crew, Harbour, together, with_groups
+from tests.impl.training.restart.test_restart import written
 
 BATCH = 4
 DTYPES = (torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.complex64)
@@ -107,12 +110,22 @@ def assert_all_equal(ranks, expected):
         torch.testing.assert_close(numbers(rank.model, rank.trainer.optimizer), expected, rtol=0, atol=0)
 
 
+@contextmanager
+def checkpoint_folder():
+    """A folder that is removed only when no thread writes there. These crews never close their trainers."""
+    with tempfile.TemporaryDirectory() as folder:
+        yield folder
+        written()
+        for each in lease._open.copy():
+            each.close()
+
+
 def through_a_rejoin_and_a_restart(name, kernel, layouts, dtype, **options):
     def make(rank):
         return build(name, kernel, layouts, dtype)
 
     reference = make(0)
-    with tempfile.TemporaryDirectory() as folder:
+    with checkpoint_folder() as folder:
         ranks = with_a_joiner(HashStore(), make, learn, checkpoint=folder, **options)
         assert_all_equal(ranks, plain(*reference, range(TOTAL)))
         assert 0 < len(ranks[2].positions) < TOTAL
