@@ -1,4 +1,4 @@
-"""A kind of store that another package could add: an SQLite file. docs/reference/stores.md shows how to register it."""
+"""A kind of store that another package could add: an SQLite file. docs/clusters.md shows how to register it."""
 
 # mypy: ignore-errors
 

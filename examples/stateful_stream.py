@@ -1,6 +1,6 @@
 """For `DataParallel`: lets a failed step repeat its batch from the StatefulDataLoader of torchdata.
 
-docs/how-to/training.md shows its use.
+docs/training.md shows its use.
 """
 
 # mypy: allow-untyped-defs, allow-untyped-calls

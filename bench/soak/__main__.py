@@ -1,6 +1,6 @@
 """Run a long training under faults, validate its recording, and check the logs of the ranks.
 
-See docs/explanation/testing.md.
+See docs/guarantees.md.
 """
 
 from __future__ import annotations

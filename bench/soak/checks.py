@@ -1,4 +1,4 @@
-"""The properties of docs/explanation/protocol.md, checked on the logs of the ranks.
+"""The properties of docs/protocol.md, checked on the logs of the ranks.
 
 Each check is a pure function of the history, and returns the violations that it finds.
 """

@@ -170,7 +170,7 @@ class Soak:
             return False
         self._store_back = None
         if fault.kind == "store":
-            # The assumption of docs/explanation/protocol.md about store loss: no rank is stopped, about to die, or left
+            # The assumption of docs/protocol.md about store loss: no rank is stopped, about to die, or left
             # out without knowing it.
             for place in self.places:
                 self._thaw(place)

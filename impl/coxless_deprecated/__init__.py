@@ -87,7 +87,7 @@ MOVED_NAMES: Mapping[str, str] = {
 
 _INSTEAD = {
     "never": "use coxless.launcher.supervisor.backoff(0)",
-    "average_buffers": "see docs/start/upgrade.md for averaged buffers",
+    "average_buffers": "see docs/upgrade.md for averaged buffers",
 }
 
 
@@ -142,7 +142,7 @@ class _MovedModuleImporter:
 
     def exec_module(self, module: ModuleType) -> None:
         """Make the module forward its names."""
-        warn(module.__name__, "docs/start/upgrade.md has its successor")
+        warn(module.__name__, "docs/upgrade.md has its successor")
         if module.__name__ == _DISTRIBUTED:  # its functions are called in each step, so it warns only here
             sys.modules[_DISTRIBUTED] = import_module(MOVED_MODULES[_DISTRIBUTED][0])
         vars(module)["__getattr__"] = getattr_of(module.__name__)

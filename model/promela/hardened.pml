@@ -1,4 +1,4 @@
-/* The hardened protocol in Promela, for the model checker Spin. It was written after docs/explanation/protocol.md, independently of the
+/* The hardened protocol in Promela, for the model checker Spin. It was written after docs/protocol.md, independently of the
  * Python model, and shares no code with it. The steps have the same names. compare.py runs both within the same bounds, and
  * compares states, transitions, depth, dead ends and verdict. A difference is a mistake in one of the two.
  *

@@ -29,7 +29,7 @@ RELEASES_DISAGREE = {
     "1f5d0ec": [
         # The same argument has this position under its later name. By position and by either name, calls work.
         "coxless.protocol.RankState: looked_at has moved",
-        # The later default stays: docs/start/upgrade.md.
+        # The later default stays: docs/upgrade.md.
         "coxless.training.DataParallel: bucket_bytes has another default",
         "coxless.training.average_gradients: bucket_bytes has another default",
     ]

@@ -5,7 +5,7 @@
 
 A crew is a set of processes that agree on each iteration. The ranks of a host are a crew of their own, on a store of
 that host. Their first rank, the leader, is also a member of the crew of hosts. `steps.py` says how the two advance
-together, `crew.py` carries that out, and `decision.py` is what the leader tells the others. docs/how-to/deploy.md has
+together, `crew.py` carries that out, and `decision.py` is what the leader tells the others. docs/clusters.md has
 the guarantees.
 """
 

@@ -1,6 +1,6 @@
 """Every metric: its name, its labels, and the events that add to it.
 
-docs/how-to/monitoring.md shows this table.
+docs/operate.md shows this table.
 """
 
 from collections.abc import Iterator, Mapping

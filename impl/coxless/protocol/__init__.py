@@ -7,7 +7,7 @@ the register that forces the slow path, which reads those signatures. *Founding*
 
 There is no socket, thread, clock or randomness here. A driver runs the generators on a real store. The replay harness
 runs the same ones in any order that a trace asks for, and a crash is dropping the generator.
-docs/explanation/protocol.md numbers and names the steps.
+docs/protocol.md numbers and names the steps.
 
 Start with `enter` and `advance` below, then `barrier.py`. `keys.py` and `values.py` say what the store holds. `text.py`
 and `variables.py` read what users wrote, for every layer above. This package may import only `coxless.errors`.

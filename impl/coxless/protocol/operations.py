@@ -1,6 +1,6 @@
 """What a protocol generator may ask of its driver: one store operation, or one question about time.
 
-Each operation carries the name of the step that asks, as in docs/explanation/protocol.md. The driver sends the reply
+Each operation carries the name of the step that asks, as in docs/protocol.md. The driver sends the reply
 back into the generator. If it does not know whether the operation took effect, it throws `ConnectionBroken`.
 """
 

@@ -41,7 +41,7 @@ def fast_path(
 
     The winner leaves out the wake when nobody can be waiting for it. No wait at this barrier began before this rank
     came to the previous one, and no patience has run out since. If somebody waits nevertheless (its connection broke,
-    or its patience was shorter), its own next pause ends that wait. See docs/explanation/protocol.md, step 20, and the
+    or its patience was shorter), its own next pause ends that wait. See docs/protocol.md, step 20, and the
     model's `spared_wakes`.
 
     Args:

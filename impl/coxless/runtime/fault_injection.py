@@ -29,7 +29,7 @@ STEPS = (
     *("sign", "raise_attention", "arrive", "await_full", "propose_same_epoch", "read_register", "read_arrived"),
     *("read_heartbeat", "write_members", "propose_new_epoch", "wake", "restore_members", "restore_register", "won"),
 )
-"""Where a fault can strike: the steps of docs/explanation/protocol.md that have a reply for this process, and `won`."""
+"""Where a fault can strike: the steps of docs/protocol.md that have a reply for this process, and `won`."""
 EVENTS = ("opened", "received", "shared", "bucket", "averaged", "failed", "decided", "applied", "entered")
 """The events of `DataParallel` and `elastic`. A fault can strike there, too."""
 COLLECTIVE = "collective"
@@ -128,7 +128,7 @@ def at(point: str, strike: Strike) -> Observer:
     """An observer that calls `strike` once, at an exact point of the protocol.
 
     Args:
-        point: `step@k` is right after the named step (docs/explanation/protocol.md) at the barrier of iteration k.
+        point: `step@k` is right after the named step (docs/protocol.md) at the barrier of iteration k.
             Iteration 0 is also what comes before a process has seen any iteration: `take_incarnation@0` and
             `create_register@0` strike as it starts. `won@k` is right after this rank has won the decision of iteration
             k, before anybody knows.

@@ -19,5 +19,5 @@ faults.py       whose fault ended a start, and whether another start can help
 vitals.py       what is measured of a rank's health, and what is found
 checkpoints/    committed savepoints on disk
 
-docs/explanation/architecture.md explains it.
+CONTRIBUTING.md explains it.
 """

@@ -135,7 +135,7 @@ def refuse_unfit(store: Store, *, timeout: timedelta = CONNECT_TIMEOUT) -> None:
         raise UnfitStoreError(
             f"{type(base).__name__} is not known to wake its waiters as the protocol needs; use a TCPStore with "
             "use_libuv=True, an EtcdStore, a HashStore or a FileStore, or a PrefixStore over one of them. "
-            f"If it behaves as docs/reference/stores.md asks, call register({type(base).__name__}, StoreKind()) first, "
+            f"If it behaves as docs/clusters.md asks, call register({type(base).__name__}, StoreKind()) first, "
             "with both names from coxless.stores.kinds"
         )
     if isinstance(store, PrefixStore) and not hasattr(store, "clone"):  # which does not tell its prefix

@@ -6,7 +6,7 @@ one as an entry point of the group `coxless.stores`. Its name is the scheme of t
     [project.entry-points."coxless.stores"]
     sqlite = "sqlite_store:SqliteStoreKind"
 
-docs/reference/stores.md shows a whole one. No module of a kind is imported before an address or a store of that kind
+docs/clusters.md shows a whole one. No module of a kind is imported before an address or a store of that kind
 is used.
 """
 
@@ -67,12 +67,12 @@ class StoreKind:
     plain_timeouts = False
     """Whether a wait may end with a plain RuntimeError that says "timeout", and not with a DistStoreError."""
     keeps_whole_contract = True
-    """Whether these stores behave as TCPStore does in every row of the table in docs/reference/stores.md.
+    """Whether these stores behave as TCPStore does in every row of the table in docs/clusters.md.
 
     If so, the conformance tests test every row, and otherwise only what a crew needs."""
 
     def owns(self, store_class: type) -> bool:
-        """Whether stores of this class are of this kind. Such stores have to keep docs/reference/stores.md."""
+        """Whether stores of this class are of this kind. Such stores have to keep docs/clusters.md."""
         return False
 
     def parse(self, address: str) -> Address:

@@ -100,7 +100,7 @@ def warn_if_open(address: str) -> None:
         logger.warning(
             "the store listens on every address of this machine, although %s was asked for, since torch %s cannot do "
             "otherwise (2.8 can): it has no passwords, and whoever reaches it can change everything in it; see "
-            "docs/reference/security.md",
+            "docs/clusters.md",
             address,
             _torch_version(),
         )
@@ -108,7 +108,7 @@ def warn_if_open(address: str) -> None:
         where = "every address of this machine" if wildcard(address) else f"{address}, which is no private address"
         logger.warning(
             "the store listens on %s: it has no passwords, and whoever reaches it can change everything in it; see "
-            "docs/reference/security.md",
+            "docs/clusters.md",
             where,
         )
 

@@ -1,7 +1,7 @@
 """A fault-tolerant stand-in for torch.distributed in DDP scripts: `import coxless.distributed as dist`.
 
 The functions have the names that they have in torch.distributed. They refer to the ranks that take part now.
-It is deprecated: docs/start/upgrade.md shows the same script with `coxless.track`.
+It is deprecated: docs/upgrade.md shows the same script with `coxless.track`.
 
 When a rank dies, the others wait for its restart: in `backward()`, in `all_reduce`, or at the end of the epoch. It gets
 the state and continues in the middle of their epoch, so the result stays the same bit for bit. After

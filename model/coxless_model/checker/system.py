@@ -22,7 +22,7 @@ class Action(NamedTuple):
 
     rank: int
     name: str
-    """A step name of docs/explanation/protocol.md, or an action of the environment: crash, restart, lose_store, ..."""
+    """A step name of docs/protocol.md, or an action of the environment: crash, restart, lose_store, ..."""
     op: tuple[Any, ...] | None
     """The store operation as issued: ("add", key, amount), ("set", key, value), ("append", key, value), ("compare_set",
     key, expected, desired), ("read", key), ("wait", key), ("barrier", key, size), ("barrier_reply", key, size),

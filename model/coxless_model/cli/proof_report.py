@@ -62,7 +62,7 @@ def refusal(error: Exception) -> RenderableType:
         Text(str(error)),
         "",
         Text("hardened: not proved: the model may depend on a size", style=f"bold {COLORS[Verdict.REFUTED]}"),
-        "A step has to treat all members of a list alike. docs/explanation/verification.md lists what it may use.",
+        "A step has to treat all members of a list alike. docs/guarantees.md lists what it may use.",
     )
 
 

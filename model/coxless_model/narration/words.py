@@ -140,7 +140,7 @@ def value(what: Any) -> str:
 
 
 def key(which: Key) -> str:
-    """A short name for a key. docs/explanation/protocol.md has the full ones."""
+    """A short name for a key. docs/protocol.md has the full ones."""
     match which:
         case ("members", Epoch(since=since)) | ("members", (since,)):
             return f"members since iteration {since}"

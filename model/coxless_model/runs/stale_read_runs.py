@@ -2,7 +2,7 @@
 
 These reads are stale in the stronger sense: the answer may be any that the store had at an earlier time
 (stale_reads.py). No violation was found with reads that are never older than the last reply to the reader; those are
-rows of `coxless verify`. docs/reference/stores.md has both.
+rows of `coxless verify`. docs/clusters.md has both.
 """
 
 from collections.abc import Mapping

@@ -2,7 +2,7 @@
 
 In each run one part does not hold, and an iteration is decided twice.
 
-The clause is a condition that the ghost keeps (ghost.py; docs/explanation/protocol.md, "The store-loss clause"). Each
+The clause is a condition that the ghost keeps (ghost.py; docs/protocol.md, "The store-loss clause"). Each
 run continues after the condition has failed (`beyond`), up to the second decision. The runs are scripted, so that their
 steps come in an order that is easy to follow. The checker finds shortest runs for three of the parts by itself:
 

@@ -176,7 +176,7 @@ class Ghost(NamedTuple):
     void: bool = False
     """No live rank could restore the register. From here on nothing is guaranteed.
 
-    This is the store-loss clause in docs/explanation/protocol.md.
+    This is the store-loss clause in docs/protocol.md.
     """
     wrong: tuple["Violation", ...] = ()
     """The promises broken so far."""

@@ -1,4 +1,4 @@
-"""The steps after a lost connection or a store that lost its data (step 22 of docs/explanation/protocol.md).
+"""The steps after a lost connection or a store that lost its data (step 22 of docs/protocol.md).
 
 The steps in hardened.py come here by going to `recover`. Afterwards the process continues with the steps in
 hardened.py.

@@ -2,7 +2,7 @@
 
 Its loop hangs, or the link between two ranks is cut. The answer to both is an *eviction*: a rank that waits at the
 barrier suspects the member although it beats. So the steps in hardened.py know nothing of this file. It says when such
-a suspicion happens, and what the sick member does meanwhile (docs/explanation/protocol.md, "Eviction").
+a suspicion happens, and what the sick member does meanwhile (docs/protocol.md, "Eviction").
 
 The model has no clock. `hang` is the moment at which a loop has been quiet for the timeout, and `cut_link` that at
 which the probes have shown a culprit. Before that, the member is only slow, or its step fails (`failed_votes`).

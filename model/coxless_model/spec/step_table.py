@@ -1,4 +1,4 @@
-"""The steps of the hardened protocol by their names, which are those of docs/explanation/protocol.md."""
+"""The steps of the hardened protocol by their names, which are those of docs/protocol.md."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""The recipe for Accelerate in docs/how-to/frameworks.md, as it stands there, against its original."""
+"""The recipe for Accelerate in docs/frameworks.md, as it stands there, against its original."""
 
 import re
 from pathlib import Path
@@ -13,7 +13,7 @@ from tests.project.tiers.older_torch.marks import needs_elastic
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, needs_elastic]
 
-PAGE = Path(__file__).parents[3] / "docs/how-to/frameworks.md"
+PAGE = Path(__file__).parents[3] / "docs/frameworks.md"
 (WITH_ACCELERATE,) = re.findall(r"## Accelerate\n.*?```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
 
 

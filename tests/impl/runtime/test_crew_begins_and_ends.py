@@ -231,7 +231,7 @@ def test_heartbeats_go_on_after_whatever_a_store_has_raised(monkeypatch: pytest.
 
 
 def test_a_rank_that_chooses_nothing_is_suspected_after_half_a_minute_and_waited_for_at_founding_for_five() -> None:
-    """All ranks have the same defaults, and docs/reference/running.md names them."""
+    """All ranks have the same defaults, and docs/operate.md names them."""
     timing = coxless.join(dist.HashStore(), rank=0, world_size=1).timing
     assert timing == Timing(
         heartbeat_interval=timedelta(seconds=5),

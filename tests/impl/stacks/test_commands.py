@@ -65,7 +65,7 @@ def options(settings):
 
 def documented(command):
     """The line of the row that begins with this command, for two ranks."""
-    page = (ROOT / "docs/how-to/frameworks.md").read_text()
+    page = (ROOT / "docs/frameworks.md").read_text()
     (line,) = re.findall(rf"^\| `{command} [^|]*\| `([^`]*)` \|$", page, re.MULTILINE)
     return line.replace("--ranks 8", "--ranks 2")
 

@@ -35,7 +35,7 @@ def tcp_server() -> Iterator[StoreServer]:
 
 @pytest.fixture(scope="session")
 def sqlite_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The store of docs/reference/stores.md as pip would install it: a folder with a module and an entry point."""
+    """The store of docs/clusters.md as pip would install it: a folder with a module and an entry point."""
     folder = tmp_path_factory.mktemp("site-packages")
     page = PAGE.read_text()
     module = (PAGE.parents[2] / re.findall(r"`(examples/\w+\.py)`", page)[0]).read_text()

@@ -1,4 +1,4 @@
-"""Another package can add a kind of store. Here it is the one of docs/reference/stores.md.
+"""Another package can add a kind of store. Here it is the one of docs/clusters.md.
 
 test_behaviour.py and test_waiting.py run on it, too.
 """
@@ -43,7 +43,7 @@ def test_a_crew_agrees_on_it(sqlite_package: Path, tmp_path: Path) -> None:
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_a_crew_trains_on_it_and_survives_a_kill(sqlite_package: Path, tmp_path: Path) -> None:
-    """With the script of docs/how-to/training.md. Nothing but the path and the address names the store."""
+    """With the script of docs/training.md. Nothing but the path and the address names the store."""
     page = (ROOT / "docs" / "how-to" / "training.md").read_text()
     script, *_ = re.findall(r"```python\n(.*?)```", page.partition("## Write the loop")[2], re.DOTALL)
     loop = "    for step in trainer.steps(200):"
@@ -119,7 +119,7 @@ def test_reading_an_address_in_etcd_imports_neither_torch_nor_grpc() -> None:
 
 
 def test_every_test_that_the_table_names_is_there() -> None:
-    """The table in docs/reference/stores.md promises nothing that is not tested."""
+    """The table in docs/clusters.md promises nothing that is not tested."""
     page = (ROOT / "docs" / "reference" / "stores.md").read_text()
     named = set(re.findall(r"`(test_\w+)`", page))
     there = {

@@ -1,9 +1,9 @@
 """What torch documents for a Store and what the protocol relies on, on every kind of store.
 
-These are the rows of docs/reference/stores.md.
+These are the rows of docs/clusters.md.
 
 Where a store keeps less, the test names it, so that the table cannot promise it. To run these tests on your own store,
-see docs/reference/stores.md.
+see docs/clusters.md.
 """
 
 import json

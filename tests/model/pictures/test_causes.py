@@ -57,7 +57,7 @@ def test_each_flaw_of_the_naive_protocol_has_its_faults_its_mark_and_its_section
     trace = opened_trace(name)
     assert not any(trace.run.states[-1].shared.budgets)
     assert scene(trace.file).cause is not None
-    page = (TRACES.parent / "docs/explanation/naive-protocol.md").read_text(encoding="utf-8")
+    page = (TRACES.parent / "docs/naive-protocol.md").read_text(encoding="utf-8")
     assert f"coxless replay {name}\n" in page and f"naive/{name}.svg" in page
 
 

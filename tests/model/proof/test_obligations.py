@@ -122,7 +122,7 @@ def test_without_a_guard_an_obligation_is_open(guard: str) -> None:
 
 
 def test_the_page_about_the_proof_quotes_this_table_and_names_its_file() -> None:
-    page = (Path(__file__).parents[3] / "docs/explanation/verification.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs/guarantees.md").read_text(encoding="utf-8")
     for guard in ("attention_first", "compare_set", "content_addressed"):
         step, conjunct = OPENED[guard]
         assert f"| `{guard}` | {step} | {conjunct} |" in page

@@ -18,7 +18,7 @@ from tests.project.docs.test_code_blocks import ROOT, blocks
 from tests.project.tiers.polling import until
 
 EXAMPLES = ROOT / "examples/protocol"
-README, TUTORIAL = "README.md", "docs/start/tutorial.md"
+README, TUTORIAL = "README.md", "docs/tutorial.md"
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("COXLESS", "PYTHONUNBUF"))}
 LONG_WAIT = "waiting for rank 1"
 
@@ -92,7 +92,7 @@ def test_the_readme_shows_what_a_kill_and_a_restart_print(tmp_path):
 
 
 def test_the_naive_names_lead_to_members_and_keys_that_exist():
-    page = (ROOT / "docs/explanation/naive-protocol.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/naive-protocol.md").read_text(encoding="utf-8")
     table = page.partition("## What its names have become")[2].partition("\n## ")[0]
     now = " ".join(row.split(" | ")[1] for row in table.splitlines() if row.startswith("| "))
     members = re.findall(r"`(crew|iteration)\.(\w+)", now)

@@ -1,4 +1,4 @@
-"""The examples of docs/how-to/property-tests.md, and the scenario of the README, pass as a user's test files."""
+"""The examples of docs/testing.md, and the scenario of the README, pass as a user's test files."""
 
 import pytest
 

@@ -11,7 +11,7 @@ import pytest
 from tests.project.docs.wheel import activated, install
 
 ROOT = Path(__file__).parents[3]
-PAGE = ROOT / "docs/start/existing-script.md"
+PAGE = ROOT / "docs/scripts.md"
 LOSS = re.compile(r"epoch (\d): loss (\S+)")
 
 

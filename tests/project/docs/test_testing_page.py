@@ -1,4 +1,4 @@
-"""docs/explanation/testing.md names, for each fault, a test that there is."""
+"""docs/guarantees.md names, for each fault, a test that there is."""
 
 import ast
 import re

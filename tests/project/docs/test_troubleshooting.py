@@ -20,7 +20,7 @@ def missing(quotes, source):
 
 
 def test_the_library_has_each_message_that_the_page_quotes():
-    quotes = quoted((ROOT / "docs/how-to/troubleshooting.md").read_text(encoding="utf-8"))
+    quotes = quoted((ROOT / "docs/operate.md").read_text(encoding="utf-8"))
     source = "".join(path.read_text(encoding="utf-8") for path in sorted(ROOT.glob("impl/coxless/**/*.py")))
     assert len(quotes) > 100
     assert missing(quotes, source) == []

@@ -1,4 +1,4 @@
-"""The example of docs/explanation/variables.md keeps the variables that its table names."""
+"""The example of docs/scripts.md keeps the variables that its table names."""
 
 import textwrap
 from argparse import Namespace

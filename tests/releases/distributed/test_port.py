@@ -16,7 +16,7 @@ import torch
 
 ROOT = Path(__file__).parents[3]
 DDP, PORTED = ROOT / "examples/port/ddp.py", ROOT / "examples/port/with_coxless.py"
-PAGE = ROOT / "docs/start/upgrade.md"
+PAGE = ROOT / "docs/upgrade.md"
 UPDATES = 132
 
 
@@ -85,7 +85,7 @@ import os, runpy, sys
 import torch.distributed as dist
 
 # DDP's group stays to the end. If torch's reducer drops the last reference, Gloo's destructor joins its threads with
-# the GIL held, and deadlocks with one that needs the GIL to free a tensor. See docs/how-to/troubleshooting.md.
+# the GIL held, and deadlocks with one that needs the GIL to free a tensor. See docs/operate.md.
 kept, destroy = [], dist.destroy_process_group
 dist.destroy_process_group = lambda: (kept.append(dist.group.WORLD), destroy())
 for name, script in zip("ab", sys.argv[1:]):

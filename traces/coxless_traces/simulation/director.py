@@ -2,7 +2,7 @@
 
 A fault waits where it would break a condition under which the library promises anything: somebody who holds the state
 must stay, and a store that comes back empty must find the ranks that know its data (the store-loss clause in
-docs/explanation/protocol.md).
+docs/protocol.md).
 """
 
 import math

@@ -1,6 +1,6 @@
 """What a test says to the fixtures `crew` and `differential`, and what it gets back.
 
-A fault strikes at a point: a name, `@`, and an iteration. docs/how-to/test-under-faults.md has the points.
+A fault strikes at a point: a name, `@`, and an iteration. docs/testing.md has the points.
 """
 
 from collections.abc import Callable, Collection

@@ -52,7 +52,7 @@ def _of_run(verdict: Verdict, took: str, replay: str) -> Iterator[str]:
     if verdict.void:
         yield (
             "the store lost data that no rank could restore: after that no property is claimed "
-            "(docs/explanation/protocol.md)"
+            "(docs/protocol.md)"
         )
     if verdict.admitted and any(not flaw.harmless and not flaw.open_end for flaw in verdict.flaws):
         yield "the lines named above contradict the run: if nobody has changed them, report it, with this folder"
@@ -82,7 +82,7 @@ def _unexplained(verdict: Verdict, replay: str) -> Iterator[str]:
     if verdict.undetermined:
         yield "  - record a shorter run: the search tries fewer orders there"
     else:
-        yield "  - compare the line with the steps above; docs/explanation/protocol.md describes each step by its name"
+        yield "  - compare the line with the steps above; docs/protocol.md describes each step by its name"
     if replay:
         yield f"  - see how the run came to this line: {replay}"
     impossible = None if verdict.search is None else verdict.search.impossible

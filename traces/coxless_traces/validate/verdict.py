@@ -65,7 +65,7 @@ class Verdict(NamedTuple):
     broken: tuple[str, ...] = ()
     """Properties that the run broke, although the model admits the run."""
     void: bool = False
-    """The store-loss clause (docs/explanation/protocol.md) no longer held at some point. After that point no property
+    """The store-loss clause (docs/protocol.md) no longer held at some point. After that point no property
     is claimed."""
     faults: tuple[Fault, ...] = ()
     """Replies of the store that no order of the operations on their key explains. Nothing is claimed of the

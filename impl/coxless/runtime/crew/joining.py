@@ -55,7 +55,7 @@ def join(
         min_ranks: No iteration is decided with fewer participants. Must be the same on all ranks.
         run_id: The name of the run: the same on all its ranks, and different from that of every other job. None means
             COXLESS_RUN_ID, TORCHELASTIC_RUN_ID or the number of the SLURM job, or else a name that the ranks on this
-            store agree on. docs/reference/running.md says when a store is free for another run.
+            store agree on. docs/operate.md says when a store is free for another run.
         heartbeat_interval: How often this rank sends a heartbeat. See `Timing` for all durations.
         heartbeat_timeout: A member without a new heartbeat for so long is suspected.
         patience: The longest time that a rank waits at a barrier before it checks who is missing.

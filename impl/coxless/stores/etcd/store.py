@@ -1,7 +1,7 @@
 """A `torch.distributed.Store` on etcd v3: for a crew, process group or rendezvous without a single point of failure.
 
 Each operation promises what it does in a TCPStore. One thing is different: `set`, `append` and `multi_set` return only
-when etcd's members have agreed on them. docs/reference/stores.md has the table, and the settings that etcd needs.
+when etcd's members have agreed on them. docs/clusters.md has the table, and the settings that etcd needs.
 
 The client is grpcio's blocking channel with the protocol messages of aetcd. It was by far the fastest candidate: a
 compare-and-set transaction took 0.26 ms, against 0.71 ms with the JSON gateway of etcd3gw. Both packages are maintained

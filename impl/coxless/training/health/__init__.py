@@ -8,7 +8,7 @@
     keep_alive.py  tells the watchdogs that a transfer makes progress
     lookout.py     asks the store while the training thread is stuck in a wait for its GPU
 
-docs/reference/running.md says what users see. Its times scale with `heartbeat_timeout`, the first quarantine and the
+docs/operate.md says what users see. Its times scale with `heartbeat_timeout`, the first quarantine and the
 longest back-off with `heartbeat_interval`.
 
 A rank probes the others when a collective has waited for 2 s, and from the second failed attempt on. Where probes fail

@@ -7,5 +7,5 @@
     steps.py       `transition(state, event)`
 
 A phase names the one effect that is due. `coxless.training.driver` performs it, and reports the outcome as an event.
-`coxless check training` searches the same function. docs/explanation/architecture.md explains it.
+`coxless check training` searches the same function. CONTRIBUTING.md explains it.
 """

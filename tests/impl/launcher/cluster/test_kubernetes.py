@@ -1,4 +1,4 @@
-"""The manifest of docs/how-to/deploy.md fits Kubernetes' schema, and its command places each pod."""
+"""The manifest of docs/clusters.md fits Kubernetes' schema, and its command places each pod."""
 
 import pytest
 from click.testing import CliRunner

@@ -1,4 +1,4 @@
-"""The batch script of docs/how-to/deploy.md, on a real SLURM with three nodes."""
+"""The batch script of docs/clusters.md, on a real SLURM with three nodes."""
 
 import re
 

@@ -99,4 +99,4 @@ def test_plain_python_trains_a_port_as_one_rank_of_the_original(name, torchrun, 
 @pytest.mark.parametrize("name", FILES)
 def test_the_page_shows_the_whole_difference(name):
     changed = [line[0] + line[2:] for line in difflib.ndiff(*map(code_of, scripts(name))) if line[0] in "+-"]
-    assert "\n".join(["```diff", *changed, "```"]) in (EXAMPLES.parents[1] / "docs/how-to/elastic.md").read_text()
+    assert "\n".join(["```diff", *changed, "```"]) in (EXAMPLES.parents[1] / "docs/scripts.md").read_text()

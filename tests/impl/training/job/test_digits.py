@@ -141,7 +141,7 @@ def free_port() -> int:
 @pytest.mark.long
 @pytest.mark.processes
 def test_the_script_runs_under_torchrun_and_torch_says_nothing(tmp_path: Path) -> None:
-    """The line of docs/how-to/deploy.md.
+    """The line of docs/clusters.md.
 
     One rank comes late, so that the other waits in the store until its patience runs out, many times.
     """

@@ -1,4 +1,4 @@
-"""The recipe for torchdata's StatefulDataLoader in docs/how-to/training.md."""
+"""The recipe for torchdata's StatefulDataLoader in docs/training.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The script in docs/how-to/training.md survives a kill, and a job that runs it goes on after the death of all."""
+"""The script in docs/training.md survives a kill, and a job that runs it goes on after the death of all."""
 
 from __future__ import annotations
 

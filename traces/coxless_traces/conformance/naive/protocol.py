@@ -3,7 +3,7 @@
 **It does not work. Do not train with it.** It is here to show how it fails. It has six phases, and its keys carry
 neither iteration nor incarnation. A `set` decides the race. It compares the wall clocks of different hosts. The winner
 has six steps to perform while all others wait for it. traces/*.itf.json are its failures, and tests replay each on a
-real TCPStore. docs/explanation/protocol.md says what replaces each of its parts in the library.
+real TCPStore. docs/protocol.md says what replaces each of its parts in the library.
 """
 
 import time

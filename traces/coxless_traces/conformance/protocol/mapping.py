@@ -181,7 +181,7 @@ def page() -> str:
     notes = "\n".join(f"| {note or '(none)'} | {meaning} |" for note, meaning in VARIANTS.items())
     return f"""# Steps of the model and of the implementation
 
-docs/explanation/protocol.md says what each step is for.
+docs/protocol.md says what each step is for.
 
 ## Steps of a rank
 

@@ -14,7 +14,7 @@ TRANSFER_LIMIT = 20.0
 
 
 def numbers(world: World, place: Place, crew: WatchedCrew) -> bool:
-    """A loop on the bare crew, as in docs/how-to/training.md."""
+    """A loop on the bare crew, as in docs/training.md."""
     state: State | None = None
     trained: State | None = None
     while True:
