@@ -9,7 +9,7 @@ from coxless.protocol.text import printable
 from coxless.tracking.session import Session
 
 
-class Verdict(Enum):
+class ArgumentMeaning(Enum):
     """What the argument means. The value is what the user is told."""
 
     UNCHANGED = ""
@@ -31,21 +31,21 @@ def is_same(path: str, other: str) -> bool:
     return bool(path and other) and os.path.realpath(path) == os.path.realpath(other)
 
 
-def verdict(given: str, last: str | None, is_newest: Callable[[str], bool]) -> Verdict:
+def verdict(given: str, last: str | None, is_newest: Callable[[str], bool]) -> ArgumentMeaning:
     """Judge the argument of a new launch. last: that of the launch before, or None if it is not known."""
     if not given or is_same(given, last or ""):
-        return Verdict.UNCHANGED
+        return ArgumentMeaning.UNCHANGED
     if is_newest(given):
-        return Verdict.NEWEST
-    return Verdict.UNKNOWN if last is None else Verdict.ROLLBACK
+        return ArgumentMeaning.NEWEST
+    return ArgumentMeaning.UNKNOWN if last is None else ArgumentMeaning.ROLLBACK
 
 
 def rolls_back(session: Session, argument: str, given: str, last: str | None, is_newest: Callable[[str], bool]) -> bool:
     """Leave the savepoint if the argument asks for that, and return whether it does."""
     client = session.client
-    found = verdict(given, last, is_newest) if client.is_new_launch else Verdict.UNCHANGED
-    if found is Verdict.ROLLBACK:
+    found = verdict(given, last, is_newest) if client.is_new_launch else ArgumentMeaning.UNCHANGED
+    if found is ArgumentMeaning.ROLLBACK:
         client.roll_back(argument)
     if found.value and not client.rank:
         session.warn("%s=%s %s", argument, printable(given), found.value)
-    return found is Verdict.ROLLBACK
+    return found is ArgumentMeaning.ROLLBACK

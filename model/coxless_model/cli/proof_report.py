@@ -15,14 +15,14 @@ from coxless_model.proof.obligation import Obligation
 from coxless_model.proof.scope import OUTSIDE, TIED
 from coxless_model.proof.solving.counterexample import Counterexample
 from coxless_model.proof.solving.solved import Solved
-from coxless_model.proof.solving.solvers import SOLVERS, Verdict
+from coxless_model.proof.solving.solvers import SOLVERS, ProofStatus
 from coxless_model.proof.state import PROCESS, Record, State
 from coxless_model.proof.ties.chains import CLOSING
 from coxless_model.proof.ties.refinement import ACTION
 from coxless_model.spec import values
 from coxless_model.spec.values import Listed, Member, Signature
 
-COLORS = {Verdict.PROVED: "green", Verdict.REFUTED: "red", Verdict.UNKNOWN: "yellow"}
+COLORS = {ProofStatus.PROVED: "green", ProofStatus.REFUTED: "red", ProofStatus.UNKNOWN: "yellow"}
 IN_TRUTH = ("went", "had", "waited", "floor")
 """What no process sees of itself."""
 FLAGS = ("o", "f", "j")
@@ -33,25 +33,29 @@ TOLD = {"at", "mode", *Record._fields, *(f"next_{name}" for name in Record._fiel
 # --- The answers ------------------------------------------------------------------------------------------------------
 
 
-def verdict_of(whole: Sequence[Solved]) -> Verdict:
+def verdict_of(whole: Sequence[Solved]) -> ProofStatus:
     """Proved if every obligation is."""
     verdicts = {each.verdict for each in whole}
-    return next((worse for worse in (Verdict.REFUTED, Verdict.UNKNOWN) if worse in verdicts), Verdict.PROVED)
+    return next(
+        (worse for worse in (ProofStatus.REFUTED, ProofStatus.UNKNOWN) if worse in verdicts), ProofStatus.PROVED
+    )
 
 
 def summary(whole: Sequence[Solved], mutant: str | None) -> RenderableType:
     verdict = verdict_of(whole)
-    refuted, unknown = (sum(each.verdict is one for each in whole) for one in (Verdict.REFUTED, Verdict.UNKNOWN))
+    refuted, unknown = (
+        sum(each.verdict is one for each in whole) for one in (ProofStatus.REFUTED, ProofStatus.UNKNOWN)
+    )
     said = {
-        Verdict.PROVED: "proved for any number of ranks and iterations",
-        Verdict.REFUTED: f"not proved: {refuted} of {len(whole)} obligations do not hold",
-        Verdict.UNKNOWN: f"undetermined: {unknown} of {len(whole)} obligations are not proved",
+        ProofStatus.PROVED: "proved for any number of ranks and iterations",
+        ProofStatus.REFUTED: f"not proved: {refuted} of {len(whole)} obligations do not hold",
+        ProofStatus.UNKNOWN: f"undetermined: {unknown} of {len(whole)} obligations are not proved",
     }[verdict]
     answers = [answer for each in whole for answer in each.answers.values()]
     solvers = " and ".join(f"{name} {SOLVERS[name].version}" for name in whole[0].answers)
     seconds = sum(answer.seconds for answer in answers)
     size = f"{len(whole)} obligations, each put to {solvers}: {seconds:.1f} s of processor time"
-    tied = [TIED] if mutant is None and verdict is Verdict.PROVED else []
+    tied = [TIED] if mutant is None and verdict is ProofStatus.PROVED else []
     scope = f"Not proved, but searched within bounds: {'; '.join(OUTSIDE)}."
     return Group(Text(f"{mutant or 'hardened'}: {said}", style=f"bold {COLORS[verdict]}"), size, *tied, scope)
 
@@ -61,7 +65,7 @@ def refusal(error: Exception) -> RenderableType:
     return Group(
         Text(str(error)),
         "",
-        Text("hardened: not proved: the model may depend on a size", style=f"bold {COLORS[Verdict.REFUTED]}"),
+        Text("hardened: not proved: the model may depend on a size", style=f"bold {COLORS[ProofStatus.REFUTED]}"),
         "A step has to treat all members of a list alike. docs/guarantees.md lists what it may use.",
     )
 
@@ -73,7 +77,7 @@ def opened(whole: Sequence[Solved]) -> RenderableType:
         those = [each for each in whole if each.obligation.action == action]
         refuted, unknown = (
             ", ".join(each.obligation.conjunct for each in those if each.verdict is verdict)
-            for verdict in (Verdict.REFUTED, Verdict.UNKNOWN)
+            for verdict in (ProofStatus.REFUTED, ProofStatus.UNKNOWN)
         )
         if refuted or unknown:
             lines.add_row(action, refuted, unknown)

@@ -20,13 +20,13 @@ from coxless_model.proof import CONJUNCTS, Obligation, obligations
 from coxless_model.proof.solving.counterexample import counterexample
 from coxless_model.proof.solving.known import KnownAnswers, usual_file
 from coxless_model.proof.solving.solved import NOT_ASKED, OnAnswer, Solved, solve, unsolved
-from coxless_model.proof.solving.solvers import SOLVERS, Verdict
+from coxless_model.proof.solving.solvers import SOLVERS, ProofStatus
 from coxless_model.proof.ties import refinement
 from coxless_model.proof.ties.symbols import Refused
 from coxless_model.runs.configuration import BUDGETS
 from coxless_model.spec.mutants import Mutant
 
-EXIT = {Verdict.PROVED: 0, Verdict.REFUTED: 1, Verdict.UNKNOWN: 3}
+EXIT = {ProofStatus.PROVED: 0, ProofStatus.REFUTED: 1, ProofStatus.UNKNOWN: 3}
 PATIENCE = 5.0
 """Seconds for each attempt to find a small counterexample."""
 
@@ -79,10 +79,10 @@ def prove(context: click.Context, /, what: str, solvers: tuple[str, ...], **opti
         raise click.UsageError(str(error)) from None
     except Refused as error:
         report.to_console(refusal(error))
-        context.exit(EXIT[Verdict.REFUTED])
+        context.exit(EXIT[ProofStatus.REFUTED])
     except KeyboardInterrupt:
         click.echo("Interrupted before the first answer.")
-        context.exit(EXIT[Verdict.UNKNOWN])
+        context.exit(EXIT[ProofStatus.UNKNOWN])
     if options["folder"] is not None:
         _write(options["folder"], asked)
         return
@@ -133,7 +133,7 @@ def _progress(whole: Sequence[Solved]) -> Iterator[OnAnswer]:
 
         def show(each: Solved, solver: str) -> None:
             nonlocal not_proved
-            not_proved += each.answers[solver].verdict is not Verdict.PROVED
+            not_proved += each.answers[solver].verdict is not ProofStatus.PROVED
             bar.update(line, advance=1, description=f"{solver}, {not_proved} not proved")
 
         yield show
@@ -142,9 +142,9 @@ def _progress(whole: Sequence[Solved]) -> Iterator[OnAnswer]:
 def _show(whole: Sequence[Solved], mutant: str | None, picture: Path | None) -> None:
     if disputed := [each for each in whole if each.disputed]:
         report.to_console(disagreement(disputed))
-    if verdict_of(whole) is not Verdict.PROVED:
+    if verdict_of(whole) is not ProofStatus.PROVED:
         report.to_console(opened(whole))
-    refuted = [each.obligation for each in whole if each.verdict is Verdict.REFUTED and not each.disputed]
+    refuted = [each.obligation for each in whole if each.verdict is ProofStatus.REFUTED and not each.disputed]
     if refuted:
         _show_counterexample(refuted[0], mutant, picture)
     report.to_console(summary(whole, mutant))

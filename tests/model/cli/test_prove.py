@@ -16,7 +16,7 @@ from coxless_model.proof import CONJUNCTS, Obligation, obligations, scripts
 from coxless_model.proof.solving.counterexample import counterexample
 from coxless_model.proof.solving.known import KnownAnswers
 from coxless_model.proof.solving.solved import Solved
-from coxless_model.proof.solving.solvers import Answer, Verdict, ask
+from coxless_model.proof.solving.solvers import Answer, ProofStatus, ask
 from coxless_model.proof.steps import STEPS
 
 QUESTION = "(set-logic ALL)\n(declare-const x Int)\n(assert (= (* 2 x) {}))\n(check-sat)\n"
@@ -27,7 +27,7 @@ Answered = Callable[..., None]
 def answered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Answered:
     """The proof has an obligation for each pair of answers: what z3 says, and what cvc5 says."""
 
-    def prepare(*answers: tuple[Verdict, Verdict]) -> None:
+    def prepare(*answers: tuple[ProofStatus, ProofStatus]) -> None:
         asked = [Obligation("arrive", f"part {place}", QUESTION.format(place)) for place in range(len(answers))]
         monkeypatch.setattr(prove, "all_obligations", lambda mutant: asked)
         monkeypatch.setattr(prove, "usual_file", lambda: tmp_path / "proofs")
@@ -44,7 +44,7 @@ def run(*arguments: str) -> Result:
     return CliRunner().invoke(prove.prove, arguments, prog_name="prove", catch_exceptions=False)
 
 
-YES, NO = Verdict.PROVED, Verdict.REFUTED
+YES, NO = ProofStatus.PROVED, ProofStatus.REFUTED
 
 
 def test_it_is_proved_when_both_solvers_have_proved_everything(answered: Answered) -> None:

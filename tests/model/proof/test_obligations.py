@@ -13,7 +13,7 @@ from coxless_model.proof.logic import Not, Or
 from coxless_model.proof.promises import OF_A_DECISION, OF_A_STATE, OF_A_STEP
 from coxless_model.proof.scripts import ACTOR, Question, known_of_names, questions
 from coxless_model.proof.solving.examples import has_small_example
-from coxless_model.proof.solving.solvers import Verdict, ask
+from coxless_model.proof.solving.solvers import ProofStatus, ask
 from coxless_model.proof.state import any_state
 from coxless_model.spec.mutants import MUTANTS
 
@@ -39,7 +39,7 @@ def test_every_obligation_is_discharged() -> None:
         asked = list(those)
         said = answers([each.smt2 for each in asked])
         hard = [each for each, answer in zip(asked, said, strict=True) if answer != "unsat"]
-        open_ = [each.conjunct for each in hard if ask("z3", each.smt2, 5).verdict is not Verdict.PROVED]
+        open_ = [each.conjunct for each in hard if ask("z3", each.smt2, 5).verdict is not ProofStatus.PROVED]
         assert open_ == [], action
     assert len(whole) > 1500
     for each in whole[::7]:  # the shorter form takes nothing for given that the whole one does not

@@ -35,7 +35,7 @@ LONGEST = 600.0
 """Seconds for the same tests without the fault."""
 
 
-class Verdict(Enum):
+class MutantStatus(Enum):
     """The result of trying a fault."""
 
     KILLED = "killed"
@@ -46,7 +46,7 @@ class Result(NamedTuple):
     """A fault that was tried."""
 
     fault: Fault
-    verdict: Verdict
+    verdict: MutantStatus
     seconds: float
     output: str
 
@@ -73,7 +73,7 @@ def tried(fault: Fault, tests: Sequence[str] = (), *, patience: float = PATIENCE
     if code is not None and code > 1:
         raise RuntimeError(f"{fault.name}: the tests did not run (exit code {code})\n{output}")
     # The code is negative if a signal has ended the process. Gloo does so if it receives too much data.
-    return Result(fault, Verdict.SURVIVED if code == 0 else Verdict.KILLED, time.monotonic() - began, output)
+    return Result(fault, MutantStatus.SURVIVED if code == 0 else MutantStatus.KILLED, time.monotonic() - began, output)
 
 
 def _run_with(path: Path, source: str, tests: Sequence[str], seconds: float) -> tuple[int | None, str]:
@@ -89,20 +89,21 @@ def _run_with(path: Path, source: str, tests: Sequence[str], seconds: float) -> 
 
 def table(results: Iterable[Result]) -> Iterator[str]:
     """The results by package, as a Markdown table."""
-    by_package: dict[str, list[Verdict]] = defaultdict(list)
+    by_package: dict[str, list[MutantStatus]] = defaultdict(list)
     for result in results:
         by_package[f"`{result.fault.package}`"].append(result.verdict)
     yield "| package | mutants | killed | survived |"
     yield "|---|---:|---:|---:|"
     every = [verdict for verdicts in by_package.values() for verdict in verdicts]
     for name, verdicts in [*sorted(by_package.items(), key=lambda row: row[0].strip("`")), ("all", every)]:
-        yield f"| {name} | {len(verdicts)} | {verdicts.count(Verdict.KILLED)} | {verdicts.count(Verdict.SURVIVED)} |"
+        killed, survived = verdicts.count(MutantStatus.KILLED), verdicts.count(MutantStatus.SURVIVED)
+        yield f"| {name} | {len(verdicts)} | {killed} | {survived} |"
 
 
 def written(results: Sequence[Result], command: str, minutes: float) -> Iterator[str]:
     """The results as Markdown: the table, and each survivor."""
     yield from (f"{provenance(command)}, in {minutes:.0f} minutes.", "", *table(results))
-    if survivors := [each.fault for each in results if each.verdict is Verdict.SURVIVED]:
+    if survivors := [each.fault for each in results if each.verdict is MutantStatus.SURVIVED]:
         yield from ("", "These survived:", "", *(f"- `{each.place}`: {each.wrong}" for each in survivors))
 
 
@@ -138,7 +139,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         minutes = (time.monotonic() - began) / 60
         lines = written(results, command_line("tests.project.faults"), minutes)
         (given.out / "faults.md").write_text("\n".join(lines) + "\n", encoding="utf-8")
-    return 1 if any(result.verdict is Verdict.SURVIVED for result in results) else 0
+    return 1 if any(result.verdict is MutantStatus.SURVIVED for result in results) else 0
 
 
 if __name__ == "__main__":

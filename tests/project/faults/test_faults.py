@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.project.faults.__main__ import Result, Verdict, table, tried, written
+from tests.project.faults.__main__ import MutantStatus, Result, table, tried, written
 from tests.project.faults.catalogue import FAULTS
 from tests.project.faults.fault import LIBRARY, Fault
 from tests.project.faults.running import NOT_RUN, run
@@ -71,7 +71,7 @@ def test_no_fault_is_there_twice() -> None:
 @pytest.mark.processes
 def test_a_fault_that_its_tests_notice_is_killed():
     result = tried(next(each for each in FAULTS if each.module == "runtime.failure_detector"))
-    assert result.verdict is Verdict.KILLED, result.output
+    assert result.verdict is MutantStatus.KILLED, result.output
 
 
 HARMLESS = (
@@ -92,12 +92,12 @@ def test_a_fault_that_nobody_notices_survives() -> None:
 @pytest.mark.long
 def test_slow_tests_are_not_taken_for_a_hang() -> None:
     result = tried(Fault(*HARMLESS, "nothing", ("impl/protocol/test_values.py",)), patience=0.01)
-    assert result.verdict is Verdict.SURVIVED, result.output
+    assert result.verdict is MutantStatus.SURVIVED, result.output
 
 
 def test_the_report_has_a_row_for_each_package_and_names_each_survivor() -> None:
     places = ("errors", "stores.etcd.store:Store", "training.state.delta.base", "training.state.copies")
-    verdicts = (Verdict.KILLED, Verdict.KILLED, Verdict.KILLED, Verdict.SURVIVED)
+    verdicts = (MutantStatus.KILLED, MutantStatus.KILLED, MutantStatus.KILLED, MutantStatus.SURVIVED)
     results = [Result(Fault(at, "", "", "it is wrong", ()), it, 0, "") for at, it in zip(places, verdicts, strict=True)]
     assert list(written(results, "python -m tests.project.faults", 1))[4:] == [
         "| `coxless` | 1 | 1 | 0 |",

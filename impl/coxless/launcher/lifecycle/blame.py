@@ -14,7 +14,7 @@ from coxless.savepoints.records import Failure, Past, Report, Trial
 _REMEMBERED = 32
 
 
-class Verdict(NamedTuple):
+class FailureAnalysis(NamedTuple):
     """What follows from the failures of one start."""
 
     past: Past
@@ -25,10 +25,10 @@ class Verdict(NamedTuple):
     """Why another start like this one cannot help."""
 
 
-def judge(past: Past, failures: Sequence[Failure], step: int) -> Verdict:
+def judge(past: Past, failures: Sequence[Failure], step: int) -> FailureAnalysis:
     """Judge a start that has lost no machine. step: that of the last committed savepoint."""
     if not failures:
-        return Verdict(past)
+        return FailureAnalysis(past)
     cause = min(failures, key=lambda each: (each.lateness, each.rank))
     kind = cause.identity or cause.reason
     alike = tuple(each for each in failures if (each.identity or each.reason) == kind)
@@ -38,21 +38,21 @@ def judge(past: Past, failures: Sequence[Failure], step: int) -> Verdict:
     what = f"after step {cause.step}, rank {cause.rank} {cause.reason}"
     if trial is not None and trial.failure == kind:
         if set(suspects) <= set(trial.suspects):
-            return Verdict(noted._replace(errors=earlier), cause, broken=alike)
+            return FailureAnalysis(noted._replace(errors=earlier), cause, broken=alike)
         if cause.identity or step == trial.step:
-            return Verdict(noted, cause, hopeless=f"also on another machine, {what}{cause.advice}")
+            return FailureAnalysis(noted, cause, hopeless=f"also on another machine, {what}{cause.advice}")
     repeated, exhausted = cause.identity in past.errors, cause.delay is None
     may_be_broken = (
         cause.lateness < OF_A_COLLECTIVE and 2 * len(suspects) <= past.machines
     )  # else they have only waited
     if (repeated or (exhausted and past.culprit == cause.member)) and may_be_broken:
         if trial is None or step != trial.step:  # trials use up no restart, so they need progress
-            return Verdict(noted._replace(trial=None if trial else Trial(kind, suspects, step)), cause)
+            return FailureAnalysis(noted._replace(trial=None if trial else Trial(kind, suspects, step)), cause)
         if trial.suspects == suspects:  # a broken device need not fail in the same way each time
-            return Verdict(noted._replace(errors=earlier), cause, broken=alike)
+            return FailureAnalysis(noted._replace(errors=earlier), cause, broken=alike)
     if repeated:
-        return Verdict(noted, cause, hopeless=f"for the second time {what}{cause.advice}")
-    return Verdict(noted, cause, hopeless=f"{what}, and has no restart left (--restarts)" * exhausted)
+        return FailureAnalysis(noted, cause, hopeless=f"for the second time {what}{cause.advice}")
+    return FailureAnalysis(noted, cause, hopeless=f"{what}, and has no restart left (--restarts)" * exhausted)
 
 
 def cut_off(reports: Sequence[Report]) -> dict[str, str]:

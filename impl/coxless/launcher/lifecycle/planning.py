@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
-from coxless.launcher.lifecycle.blame import Verdict, cut_off, judge
+from coxless.launcher.lifecycle.blame import FailureAnalysis, cut_off, judge
 from coxless.savepoints import identity
 from coxless.savepoints.entropy import Entropy, needs_restart, word_of
 from coxless.savepoints.faults import OF_A_COLLECTIVE
@@ -207,16 +207,16 @@ def _age(saved: Saved) -> tuple[int, ...]:
     return saved.tick, saved.step, saved.number
 
 
-def _verdict(reports: Sequence[Report], limits: Limits, latest: Saved | None, *, excused: bool) -> Verdict:
+def _verdict(reports: Sequence[Report], limits: Limits, latest: Saved | None, *, excused: bool) -> FailureAnalysis:
     past = past_of(reports)
     ran = [each for each in reports if each.ran and each.past.plans == past.plans]
     past = past._replace(plans=past.plans + 1)
     if excused or len(ran) < past.machines or any(each.leaving for each in ran):
         # Without a machine, the ranks of the others fail in any way. Only a broken one's own error says something.
         cause = next((each.failure for each in ran if each.broken and each.failure), None)
-        return Verdict(past._replace(trial=None), cause=cause)
+        return FailureAnalysis(past._replace(trial=None), cause=cause)
     if refusal := next((each.refusal for each in ran if each.refusal), ""):
-        verdict = Verdict(past, hopeless=refusal)
+        verdict = FailureAnalysis(past, hopeless=refusal)
     else:
         failures = [each.failure for each in ran if each.failure]
         if len(reports) > len(ran):  # the ranks were ended for a new machine, and some have lost their peers first
@@ -229,7 +229,7 @@ def _verdict(reports: Sequence[Report], limits: Limits, latest: Saved | None, *,
     return verdict
 
 
-def _ending(reports: Sequence[Report], verdict: Verdict) -> Ending | None:
+def _ending(reports: Sequence[Report], verdict: FailureAnalysis) -> Ending | None:
     if told := [each.ending for each in reports if each.ending is not None]:
         return min(told, key=lambda each: each.outcome is not Outcome.FINISHED)
     if all(each.leaving for each in reports):
@@ -249,7 +249,7 @@ def _unlike(reports: Sequence[Report]) -> dict[str, str]:
     }
 
 
-def _departures(reports: Sequence[Report], verdict: Verdict) -> dict[str, str]:
+def _departures(reports: Sequence[Report], verdict: FailureAnalysis) -> dict[str, str]:
     broken = {
         each.member: f"its ranks fail at each start, whichever it runs. Last, rank {each.rank} {each.reason}"
         for each in verdict.broken

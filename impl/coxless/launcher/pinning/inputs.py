@@ -54,7 +54,7 @@ class Stage(NamedTuple):
     """The job has savepoints. In any other, neither the end of the set-up is known, nor is the state safe."""
 
 
-class Verdict(Enum):
+class InputAction(Enum):
     """What a restart does about an input."""
 
     GO_ON = auto()
@@ -89,23 +89,23 @@ def is_written(ledger: Ledger, path: str) -> bool:
     return any(str(each) in ledger[Fact.WRITTEN] for name in names for each in (name, *name.parents))
 
 
-def judge(ledger: Ledger, path: str) -> Verdict:
+def judge(ledger: Ledger, path: str) -> InputAction:
     """Compare an input with the disk. Raises OSError."""
     if digest_of(sample_of(path)) == ledger[Fact.INPUT][path]:
-        return Verdict.GO_ON
+        return InputAction.GO_ON
     ledger.refresh()  # after the read: a writer leaves its note first
     if is_written(ledger, path) or path in ledger[Fact.SOURCE]:
-        return Verdict.GO_ON
-    return Verdict.WARN if path in ledger[Fact.VOLATILE] else Verdict.STOP
+        return InputAction.GO_ON
+    return InputAction.WARN if path in ledger[Fact.VOLATILE] else InputAction.STOP
 
 
 def may_go_on(ledger: Ledger, path: str) -> bool:
     """Judge an input, and leave the warning or the refusal for the launcher. Raises OSError."""
-    if (verdict := judge(ledger, path)) is Verdict.WARN:
+    if (verdict := judge(ledger, path)) is InputAction.WARN:
         ledger.add(Fact.WARNING, path, _DIFFERS.format(path))
-    elif verdict is Verdict.STOP:
+    elif verdict is InputAction.STOP:
         ledger.add(Fact.REFUSAL, path, _EDITED.format(path))
-    return verdict is not Verdict.STOP
+    return verdict is not InputAction.STOP
 
 
 def _absolute(path: Any) -> str:
@@ -230,7 +230,7 @@ class Inputs:
 
     def _check(self, path: str) -> None:
         if not self._stage().can_stop:
-            if judge(self._ledger, path) is not Verdict.GO_ON:
+            if judge(self._ledger, path) is not InputAction.GO_ON:
                 self._ledger.add(Fact.WARNING, path, _DIFFERS.format(path))
         elif not may_go_on(self._ledger, path):
             try:  # The script could catch an exception, and go on with its defaults.

@@ -79,7 +79,7 @@ def parse_claim(text: str | None) -> Claim | None:
     return claim if list(map(type, claim)) == list(map(type, Claim())) else None
 
 
-class Verdict(Enum):
+class Availability(Enum):
     """Whether a newcomer may run a rank."""
 
     FREE = auto()
@@ -107,20 +107,24 @@ class Signs(NamedTuple):
     """Seconds since the heartbeat has changed."""
 
 
-def verdict(signs: Signs) -> Verdict:
+def verdict(signs: Signs) -> Availability:
     """Whether the rank is free for a newcomer."""
     claim, note = signs.claim, signs.note
     if signs.dead or signs.evicted:
-        return Verdict.FREE
+        return Availability.FREE
     if signs.answered:
-        return Verdict.BUSY
+        return Availability.BUSY
     if claim is not None and signs.unanswered < min(3 * claim.interval + 2.0, _LONGEST_WAIT):
-        return Verdict.UNKNOWN
+        return Availability.UNKNOWN
     if note is None or (note.quiet >= note.timeout and not note.waits):
-        return Verdict.FREE
+        return Availability.FREE
     if signs.beats > 1:  # one may have been on its way when the process died
-        return Verdict.BUSY
-    return Verdict.UNKNOWN if signs.silent < min(1.5 * note.heartbeat_interval + 1.0, _LONGEST_WAIT) else Verdict.FREE
+        return Availability.BUSY
+    return (
+        Availability.UNKNOWN
+        if signs.silent < min(1.5 * note.heartbeat_interval + 1.0, _LONGEST_WAIT)
+        else Availability.FREE
+    )
 
 
 class Claims:
@@ -149,19 +153,19 @@ class Claims:
         while not cancelled():
             crew = _crew(connection, self._prefix)
             verdicts = [inquiry.look(connection, crew) for inquiry in inquiries]
-            if Verdict.BUSY in verdicts:
-                busy = inquiries[verdicts.index(Verdict.BUSY)]
+            if Availability.BUSY in verdicts:
+                busy = inquiries[verdicts.index(Availability.BUSY)]
                 raise CoxlessError(
                     f"rank {busy.rank} is running already, {busy.where}. No rank was started here. Give each launcher "
                     "ranks of its own (--first-rank or --node-rank), or stop the other one first"
                 )
-            if Verdict.UNKNOWN not in verdicts:
+            if Availability.UNKNOWN not in verdicts:
                 # In the order of the ranks, and no further than the first conflict: so one of two rivals gets all.
                 if all(inquiry.take(connection) for inquiry in inquiries):
                     return
                 self.release(connection)
             elif not warned and time.monotonic() - began > _SOON:
-                warned, waited = True, inquiries[verdicts.index(Verdict.UNKNOWN)]
+                warned, waited = True, inquiries[verdicts.index(Availability.UNKNOWN)]
                 logger.warning("rank %d was running %s: waiting for a sign of life", waited.rank, waited.where)
             time.sleep(_POLL)
 
@@ -207,7 +211,7 @@ class _Inquiry:
             return f"under {(claim or Claim()).who}"
         return f"on host {printable(note.host[:255])} (process {note.pid})"
 
-    def look(self, connection: Connection, crew: CrewView | None) -> Verdict:
+    def look(self, connection: Connection, crew: CrewView | None) -> Availability:
         now = time.monotonic()
         self._ask_launcher(connection, now)
         self._listen_to_process(crew, now)

@@ -130,7 +130,7 @@ class Observation(NamedTuple):
     """Whether its process runs, if that is on this host."""
 
 
-class Verdict(Enum):
+class LeaseStatus(Enum):
     """What another lease means to a newcomer."""
 
     OWN = auto()
@@ -139,17 +139,17 @@ class Verdict(Enum):
     REFUSED = auto()
 
 
-def verdict(own: Lease, seen: Observation) -> Verdict:
+def verdict(own: Lease, seen: Observation) -> LeaseStatus:
     """Judge another lease. Of two jobs that start together, the one with the lower name gets the folder."""
     other = seen.lease
     if other.job == own.job or (other.crew and other.crew == own.crew):
-        return Verdict.OWN
+        return LeaseStatus.OWN
     if seen.alive is False:
-        return Verdict.EXPIRED
+        return LeaseStatus.EXPIRED
     if seen.silent >= min(_LONGEST, other.timeout):
-        return Verdict.REFUSED if seen.alive and other.folder == own.folder else Verdict.EXPIRED
+        return LeaseStatus.REFUSED if seen.alive and other.folder == own.folder else LeaseStatus.EXPIRED
     gives_way = other.stage is Stage.STOPPING or (other.stage is Stage.ACQUIRING and own.job < other.job)
-    return Verdict.REFUSED if seen.renewed and not gives_way else Verdict.WAIT
+    return LeaseStatus.REFUSED if seen.renewed and not gives_way else LeaseStatus.WAIT
 
 
 def new_lease_name() -> str:
@@ -207,14 +207,14 @@ def await_other_leases(folder: Place, own: Lease, progress: Callable[[], None], 
                 changes[name] = lease, renewed, time.monotonic()
             _, renewed, changed_at = changes[name]
             match verdict(own, Observation(lease, renewed, before - changed_at, lease.process.is_alive())):
-                case Verdict.REFUSED:
+                case LeaseStatus.REFUSED:
                     raise FolderTakenError(
                         f"{lease} is using {folder}. Give each job a checkpoint folder of its own, or stop the "
                         "other job first"
                     )
-                case Verdict.EXPIRED:
+                case LeaseStatus.EXPIRED:
                     files.remove_json(folder, name)
-                case Verdict.WAIT:
+                case LeaseStatus.WAIT:
                     awaited = lease
         if awaited is None:
             return

@@ -19,7 +19,7 @@ from coxless.runtime.peers.evictions import WARN_AFTER, EvictionPolicy
 from coxless.training.health.evidence import Evidence
 from coxless.training.health.link_watch import LinkWatch
 from coxless.training.health.quarantine import Quarantine, cannot_connect
-from coxless.training.health.verdict import FailedAttempt, Verdict, patience_with_links, probe_interval, verdict
+from coxless.training.health.verdict import FailedAttempt, Reaction, patience_with_links, probe_interval, verdict
 
 _LONGEST_REASON = 600
 _NEW_WAIT = 1.0
@@ -183,16 +183,16 @@ class Monitor:
             self._evidence.publish(self._report(str(error)))
             reports = self._evidence.reports(iteration)
             match verdict(attempt, reports, self._heartbeat_timeout):
-                case Verdict.HOLD:
+                case Reaction.HOLD:
                     time.sleep(self._tick)
                     continue
-                case Verdict.CUT_OFF:
+                case Reaction.CUT_OFF:
                     accusers = [rank for rank, each in reports.items() if self._crew.rank in unreached(each)]
                     reason = self._watch.reason if self._watch.failed else f"ranks {accusers} cannot reach it"
                     self._step_aside(CUT_OFF, reason, standing.position)
-                case Verdict.FAILING if in_body:
+                case Reaction.FAILING if in_body:
                     self._leave_to_the_others(error, standing.position)
-                case Verdict.FAILING:
+                case Reaction.FAILING:
                     self._step_aside(FAILING, _failing(error, reports, self._own_errors), standing.position)
             return
 

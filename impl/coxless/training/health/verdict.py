@@ -12,7 +12,7 @@ SUSPICIOUS = 3
 _FIRST_BACKOFF = 0.1
 
 
-class Verdict(Enum):
+class Reaction(Enum):
     """What this rank does."""
 
     VOTE = "vote, and try again"
@@ -56,7 +56,7 @@ def probe_interval(waited: float, participants: int, heartbeat_timeout: float) -
     return min(max(heartbeat_timeout / 15, waited / 2), heartbeat_timeout / 3) * max(1.0, participants / 64)
 
 
-def verdict(attempt: FailedAttempt, reports: Mapping[int, HealthReport], heartbeat_timeout: float) -> Verdict:
+def verdict(attempt: FailedAttempt, reports: Mapping[int, HealthReport], heartbeat_timeout: float) -> Reaction:
     """What this rank does, given the reports of the participants, its own among them."""
     rank, ranks, holders = attempt[:3]
     guilty = culprits(ranks, holders, reports)
@@ -66,15 +66,15 @@ def verdict(attempt: FailedAttempt, reports: Mapping[int, HealthReport], heartbe
     if any(cut.values()):
         longest = max(reports[each].cut_for for each in reports if cut.get(each))
         if may_go and (attempt.last or longest >= patience_with_links(not dispensable, heartbeat_timeout)):
-            return Verdict.CUT_OFF
+            return Reaction.CUT_OFF
         # Where nobody can go, attempts come at a pace that a link has time to return in.
         needed = heartbeat_timeout * attempt.number if len(ranks - guilty) < attempt.min_ranks else 0.0
         patient = mine.cut_for < max(needed, patience_with_links(True, heartbeat_timeout))
-        return Verdict.HOLD if mine.unreachable and patient else Verdict.VOTE
+        return Reaction.HOLD if mine.unreachable and patient else Reaction.VOTE
     lasting = attempt.number > 1 and attempt.seconds >= heartbeat_timeout / 2
     if may_go and (attempt.last or (not attempt.in_body and (lasting or (dispensable and attempt.number > 1)))):
-        return Verdict.FAILING
+        return Reaction.FAILING
     unexplained = not guilty and holders <= reports.keys() and len(holders) >= attempt.min_ranks
     if dispensable and unexplained and (attempt.last or lasting or attempt.number >= SUSPICIOUS):
-        return Verdict.FAILING
-    return Verdict.VOTE
+        return Reaction.FAILING
+    return Reaction.VOTE

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from platformdirs import user_cache_path
 
-from coxless_model.proof.solving.solvers import SOLVERS, Answer, Verdict
+from coxless_model.proof.solving.solvers import SOLVERS, Answer, ProofStatus
 
 LARGEST = 32 << 20
 """In bytes. A larger file holds mostly answers to questions that nobody asks any more, and is begun anew."""
@@ -50,14 +50,14 @@ class KnownAnswers:
         for line in lines:
             match line.split(" "):
                 case [name, verdict, seconds, check] if check == digest(name, verdict, seconds):
-                    yield name, Answer(Verdict(verdict), float(seconds))
+                    yield name, Answer(ProofStatus(verdict), float(seconds))
 
     def get(self, solver: str, smt2: str) -> Answer | None:
         return self._answers.get(question(solver, smt2))
 
     def put(self, solver: str, smt2: str, answer: Answer) -> None:
         """Keep the answer. Where the file cannot be written, the next run asks again."""
-        if self._file is None or answer.verdict is Verdict.UNKNOWN:
+        if self._file is None or answer.verdict is ProofStatus.UNKNOWN:
             return
         name, seconds = question(solver, smt2), f"{answer.seconds:.4f}"
         # A run that was killed in the middle of a line leaves no newline: so each line brings one of its own before it.

@@ -17,7 +17,7 @@ from pebble import ProcessExpired, ProcessPool
 from coxless_model.proof.obligation import Obligation
 from coxless_model.proof.solving.examples import has_small_example
 from coxless_model.proof.solving.known import KnownAnswers
-from coxless_model.proof.solving.solvers import Answer, Verdict, ask, proves_at_once
+from coxless_model.proof.solving.solvers import Answer, ProofStatus, ask, proves_at_once
 
 GRACE = 20.0
 """Seconds of processor time beyond its limit at which a solver is killed."""
@@ -31,7 +31,7 @@ SECOND_OPINION = 0.3
 """Seconds for a question that another solver has refuted. No solver can prove it, unless one of them is wrong."""
 MOST_PROCESSES = 8
 """More would not pay: the start of a process takes longer than its share of the work."""
-NOT_ASKED = Answer(Verdict.UNKNOWN, 0.0, "not asked")
+NOT_ASKED = Answer(ProofStatus.UNKNOWN, 0.0, "not asked")
 
 
 class Solved(NamedTuple):
@@ -42,17 +42,17 @@ class Solved(NamedTuple):
     """By the name of the solver. `solve` puts the answers here as they come."""
 
     @property
-    def verdict(self) -> Verdict:
+    def verdict(self) -> ProofStatus:
         """Proved if every solver has proved it."""
         verdicts = {answer.verdict for answer in self.answers.values()}
-        if Verdict.REFUTED in verdicts:
-            return Verdict.REFUTED
-        return Verdict.PROVED if verdicts == {Verdict.PROVED} else Verdict.UNKNOWN
+        if ProofStatus.REFUTED in verdicts:
+            return ProofStatus.REFUTED
+        return ProofStatus.PROVED if verdicts == {ProofStatus.PROVED} else ProofStatus.UNKNOWN
 
     @property
     def disputed(self) -> bool:
         """One solver has proved it, another one has refuted it: one of them is wrong."""
-        return {Verdict.PROVED, Verdict.REFUTED} <= {answer.verdict for answer in self.answers.values()}
+        return {ProofStatus.PROVED, ProofStatus.REFUTED} <= {answer.verdict for answer in self.answers.values()}
 
 
 OnAnswer = Callable[[Solved, str], None]
@@ -91,7 +91,7 @@ def solve(whole: Sequence[Solved], seconds: float, known: KnownAnswers, on_answe
                     each.answers[solver] = answer
                     on_answer(each, solver)
                     continue
-                limit = min(seconds, SECOND_OPINION) if each.verdict is Verdict.REFUTED else seconds
+                limit = min(seconds, SECOND_OPINION) if each.verdict is ProofStatus.REFUTED else seconds
                 asked[pool.schedule(_answer, (solver, each.obligation, limit, limit + GRACE))] = each
             for done in as_completed(asked):
                 each = asked[done]
@@ -117,12 +117,12 @@ def _attempts(solver: str, obligation: Obligation, seconds: float) -> Answer:
     """The cheapest first. Where z3 is lost among examples of every size, a small one may still be there."""
     smt2 = obligation.smt2
     if obligation.shorter and proves_at_once(solver, obligation.shorter, SHORT):
-        return Answer(Verdict.PROVED, 0.0)
+        return Answer(ProofStatus.PROVED, 0.0)
     if solver == "z3":
         answer = ask(solver, smt2, min(seconds, FIRST))
-        if answer.verdict is Verdict.UNKNOWN and has_small_example(smt2, SMALL):
-            return Answer(Verdict.REFUTED, answer.seconds)
-        if answer.verdict is not Verdict.UNKNOWN or seconds <= FIRST:
+        if answer.verdict is ProofStatus.UNKNOWN and has_small_example(smt2, SMALL):
+            return Answer(ProofStatus.REFUTED, answer.seconds)
+        if answer.verdict is not ProofStatus.UNKNOWN or seconds <= FIRST:
             return answer
     return ask(solver, smt2, seconds)
 
@@ -132,8 +132,8 @@ def _result(done: Future[Answer], seconds: float) -> Answer:
         return done.result()
     except ProcessExpired as error:
         if error.exitcode == -signal.SIGPROF:
-            return Answer(Verdict.UNKNOWN, seconds + GRACE, "killed, since it did not keep to its limit")
-        return Answer(Verdict.UNKNOWN, seconds, f"its process ended with exit code {error.exitcode}")
+            return Answer(ProofStatus.UNKNOWN, seconds + GRACE, "killed, since it did not keep to its limit")
+        return Answer(ProofStatus.UNKNOWN, seconds, f"its process ended with exit code {error.exitcode}")
 
 
 def _leave_signals_to_the_parent() -> None:

@@ -13,7 +13,7 @@ import cvc5
 import z3
 
 
-class Verdict(StrEnum):
+class ProofStatus(StrEnum):
     PROVED = "proved"
     """unsat: no state and no step contradict it."""
     REFUTED = "refuted"
@@ -23,7 +23,7 @@ class Verdict(StrEnum):
 
 
 class Answer(NamedTuple):
-    verdict: Verdict
+    verdict: ProofStatus
     seconds: float
     """Processor time."""
     reason: str = ""
@@ -32,7 +32,7 @@ class Answer(NamedTuple):
 
 MOST_WORK = 2**32 - 1
 """A solver would take more for less, or for no limit at all."""
-VERDICTS = {"unsat": Verdict.PROVED, "sat": Verdict.REFUTED, "unknown": Verdict.UNKNOWN}
+VERDICTS = {"unsat": ProofStatus.PROVED, "sat": ProofStatus.REFUTED, "unknown": ProofStatus.UNKNOWN}
 
 
 Session = Callable[[str], str]

@@ -11,10 +11,10 @@ from coxless.savepoints.checkpoints import Folder, ownership
 from coxless.savepoints.checkpoints.ownership import (
     FolderTakenError,
     Lease,
+    LeaseStatus,
     Observation,
     Owner,
     Stage,
-    Verdict,
     read_leases,
     read_owner,
     verdict,
@@ -141,12 +141,12 @@ def test_only_the_first_member_of_a_job_that_ends_together_marks_its_own_folder(
 
 def test_a_lease_is_judged_by_equal_names_and_expires_within_ten_minutes():
     for field, same, other in (
-        ("job", Verdict.OWN, Verdict.REFUSED),
-        ("crew", Verdict.OWN, Verdict.REFUSED),
-        ("folder", Verdict.REFUSED, Verdict.EXPIRED),
+        ("job", LeaseStatus.OWN, LeaseStatus.REFUSED),
+        ("crew", LeaseStatus.OWN, LeaseStatus.REFUSED),
+        ("folder", LeaseStatus.REFUSED, LeaseStatus.EXPIRED),
     ):
         own = OTHER._replace(job="job5", crew="crew5")
         seen = [Observation(OTHER._replace(**{field: f"{field}{n}"}), silent=3.0, alive=True) for n in (4, 5, 6)]
         assert [verdict(own, each) for each in seen] == [other, same, other]
     endless = [Observation(OTHER._replace(timeout=1e9), silent=each) for each in (599.5, 600, 601)]
-    assert [verdict(own, each) for each in endless] == [Verdict.WAIT, Verdict.EXPIRED, Verdict.EXPIRED]
+    assert [verdict(own, each) for each in endless] == [LeaseStatus.WAIT, LeaseStatus.EXPIRED, LeaseStatus.EXPIRED]

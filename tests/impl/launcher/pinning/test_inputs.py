@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from coxless.launcher.pinning.inputs import Verdict, judge
+from coxless.launcher.pinning.inputs import InputAction, judge
 from coxless.launcher.pinning.ledger import Fact
 from coxless.launcher.supervisor import Supervisor, backoff
 from tests.impl.savepoints.jobs import Job
@@ -97,7 +97,10 @@ def test_the_writes_of_a_spawned_worker_are_the_jobs(starts):
     assert starts.start("train.py") == (0, "", "")
     starts.write({"config": "new"})
     (ledger := starts.keeper.ledger).refresh()
-    assert [judge(ledger, os.path.abspath(each)) for each in ("config", "cache")] == [Verdict.STOP, Verdict.GO_ON]
+    assert [judge(ledger, os.path.abspath(each)) for each in ("config", "cache")] == [
+        InputAction.STOP,
+        InputAction.GO_ON,
+    ]
 
 
 @pytest.mark.long

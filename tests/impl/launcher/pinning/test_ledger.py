@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from coxless.launcher.drivers.cluster.gossip import Gossip, listeners
-from coxless.launcher.pinning.inputs import Verdict, digest_of, judge
+from coxless.launcher.pinning.inputs import InputAction, digest_of, judge
 from coxless.launcher.pinning.keeper import LedgerKeeper
 from coxless.launcher.pinning.ledger import Fact, Ledger
 from coxless.launcher.pinning.manifest import LedgerManifest
@@ -86,9 +86,9 @@ def test_what_one_machine_has_written_is_no_edit_on_any(machine):
     ring = [machine(str(place)) for place in range(7)]
     for each in ring:
         (each.folder / "config").write_text("new")
-    assert {judge(each.ledger, str(each.folder / "config")) for each in ring} == {Verdict.STOP}
+    assert {judge(each.ledger, str(each.folder / "config")) for each in ring} == {InputAction.STOP}
     ring[-1].ledger.add(Fact.WRITTEN, str(ring[-1].folder / "config"))
     for place, each in [*enumerate(ring)] * 3:
         each.gossip.spread(listeners(ring, place))
-    assert {judge(each.ledger, str(each.folder / "config")) for each in ring} == {Verdict.GO_ON}
+    assert {judge(each.ledger, str(each.folder / "config")) for each in ring} == {InputAction.GO_ON}
     assert refusal(machine("joiner", config="new", has_run=False), ring[0]) == ""

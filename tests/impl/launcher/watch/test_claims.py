@@ -17,7 +17,7 @@ import coxless
 from coxless.errors import CoxlessError, SupersededError
 from coxless.launcher.rank import Rank
 from coxless.launcher.supervisor import Kind, backoff
-from coxless.launcher.watch.claims import Claim, Signs, Verdict, claim_key, parse_claim, verdict
+from coxless.launcher.watch.claims import Availability, Claim, Signs, claim_key, parse_claim, verdict
 from coxless.launcher.watch.watcher import Watcher
 from coxless.protocol import keys
 from coxless.protocol.notes import ProcessNote
@@ -31,18 +31,21 @@ CLAIM, NOTE = Claim("other", "h1", 17), ProcessNote("1.1-a")
 HOST = socket.gethostname()
 
 CASES = {
-    "nobody has run it": (Signs(), Verdict.FREE),
-    "its launcher answers": (Signs(CLAIM, answered=True), Verdict.BUSY),
-    "its launcher may still answer": (Signs(CLAIM, unanswered=4), Verdict.UNKNOWN),
-    "its launcher is silent, between two processes": (Signs(CLAIM, unanswered=5), Verdict.FREE),
-    "its launcher has died on this machine": (Signs(CLAIM, dead=True, note=NOTE), Verdict.FREE),
-    "it is in quarantine, or evicted": (Signs(CLAIM, answered=True, note=NOTE, evicted=True), Verdict.FREE),
-    "its launcher is frozen, and it trains": (Signs(CLAIM, note=NOTE, beats=2, unanswered=5), Verdict.BUSY),
-    "another kind of launcher runs it": (Signs(note=NOTE, beats=2), Verdict.BUSY),
-    "a heartbeat may still come": (Signs(note=NOTE, beats=1, silent=8), Verdict.UNKNOWN),
-    "its last heartbeat came late": (Signs(note=NOTE, beats=1, silent=9), Verdict.FREE),
-    "it hangs with its launcher": (Signs(CLAIM, note=NOTE._replace(quiet=600), beats=2, unanswered=5), Verdict.FREE),
-    "the store names an absurd interval": (Signs(CLAIM._replace(interval=1e99), unanswered=120), Verdict.FREE),
+    "nobody has run it": (Signs(), Availability.FREE),
+    "its launcher answers": (Signs(CLAIM, answered=True), Availability.BUSY),
+    "its launcher may still answer": (Signs(CLAIM, unanswered=4), Availability.UNKNOWN),
+    "its launcher is silent, between two processes": (Signs(CLAIM, unanswered=5), Availability.FREE),
+    "its launcher has died on this machine": (Signs(CLAIM, dead=True, note=NOTE), Availability.FREE),
+    "it is in quarantine, or evicted": (Signs(CLAIM, answered=True, note=NOTE, evicted=True), Availability.FREE),
+    "its launcher is frozen, and it trains": (Signs(CLAIM, note=NOTE, beats=2, unanswered=5), Availability.BUSY),
+    "another kind of launcher runs it": (Signs(note=NOTE, beats=2), Availability.BUSY),
+    "a heartbeat may still come": (Signs(note=NOTE, beats=1, silent=8), Availability.UNKNOWN),
+    "its last heartbeat came late": (Signs(note=NOTE, beats=1, silent=9), Availability.FREE),
+    "it hangs with its launcher": (
+        Signs(CLAIM, note=NOTE._replace(quiet=600), beats=2, unanswered=5),
+        Availability.FREE,
+    ),
+    "the store names an absurd interval": (Signs(CLAIM._replace(interval=1e99), unanswered=120), Availability.FREE),
 }
 
 

@@ -2,19 +2,19 @@
 
 import pytest
 
-from coxless.integrations.rollback import Verdict, verdict
+from coxless.integrations.rollback import ArgumentMeaning, verdict
 from tests.impl.savepoints.jobs import Job
 
 
 @pytest.mark.parametrize(
     ("given", "last", "expected"),
     [
-        ("old", "", Verdict.ROLLBACK),
-        ("old", "older", Verdict.ROLLBACK),
-        ("./old/", "old", Verdict.UNCHANGED),
-        ("", "old", Verdict.UNCHANGED),
-        ("newest", "old", Verdict.NEWEST),
-        ("old", None, Verdict.UNKNOWN),
+        ("old", "", ArgumentMeaning.ROLLBACK),
+        ("old", "older", ArgumentMeaning.ROLLBACK),
+        ("./old/", "old", ArgumentMeaning.UNCHANGED),
+        ("", "old", ArgumentMeaning.UNCHANGED),
+        ("newest", "old", ArgumentMeaning.NEWEST),
+        ("old", None, ArgumentMeaning.UNKNOWN),
     ],
 )
 def test_only_a_new_argument_that_is_not_the_newest_checkpoint_rolls_back(given, last, expected):

@@ -19,7 +19,7 @@ from coxless.runtime.peers.evictions import is_hung
 from coxless.training.group.epoch_group import make_gloo, open_group
 from coxless.training.group.pending_work import Background
 from coxless.training.health import quarantine
-from coxless.training.health.verdict import FailedAttempt, Verdict, backoff, probe_interval, verdict
+from coxless.training.health.verdict import FailedAttempt, Reaction, backoff, probe_interval, verdict
 from tests.fuzz.reach import reached, reaches
 
 HEARTBEAT_TIMEOUT = 30.0
@@ -117,23 +117,23 @@ def cut_off(seconds):
 @pytest.mark.parametrize(
     ("failed", "reports", "expected"),
     [
-        (attempt(2), cut_off(5), Verdict.HOLD),
-        (attempt(0), cut_off(5), Verdict.HOLD),
-        (attempt(2), cut_off(15), Verdict.CUT_OFF),
-        (attempt(0), cut_off(15), Verdict.VOTE),
-        (attempt(2, holders=(0, 1)), cut_off(5), Verdict.CUT_OFF),
-        (attempt(2, min_ranks=3), cut_off(59), Verdict.HOLD),
-        (attempt(2, min_ranks=3), cut_off(61), Verdict.VOTE),
-        (attempt(2), reports_of(3, failing=[2]), Verdict.VOTE),
-        (attempt(2, seconds=15), reports_of(3, failing=[2]), Verdict.FAILING),
-        (attempt(2, seconds=15, in_body=True), reports_of(3, failing=[2]), Verdict.VOTE),
-        (attempt(2, last=True, in_body=True), reports_of(3, failing=[2]), Verdict.FAILING),
-        (attempt(2, last=True, min_ranks=3), reports_of(3, failing=[2]), Verdict.VOTE),
-        (attempt(2, holders=(0, 1)), reports_of(3, failing=[2]), Verdict.FAILING),
-        (attempt(2, holders=(0, 1)), reports_of(3), Verdict.VOTE),
-        (attempt(2, holders=(0, 1), number=3), reports_of(3), Verdict.FAILING),
-        (attempt(2, holders=(0, 1), number=3), {2: HealthReport()}, Verdict.VOTE),
-        (attempt(2, last=True), reports_of(3), Verdict.VOTE),
+        (attempt(2), cut_off(5), Reaction.HOLD),
+        (attempt(0), cut_off(5), Reaction.HOLD),
+        (attempt(2), cut_off(15), Reaction.CUT_OFF),
+        (attempt(0), cut_off(15), Reaction.VOTE),
+        (attempt(2, holders=(0, 1)), cut_off(5), Reaction.CUT_OFF),
+        (attempt(2, min_ranks=3), cut_off(59), Reaction.HOLD),
+        (attempt(2, min_ranks=3), cut_off(61), Reaction.VOTE),
+        (attempt(2), reports_of(3, failing=[2]), Reaction.VOTE),
+        (attempt(2, seconds=15), reports_of(3, failing=[2]), Reaction.FAILING),
+        (attempt(2, seconds=15, in_body=True), reports_of(3, failing=[2]), Reaction.VOTE),
+        (attempt(2, last=True, in_body=True), reports_of(3, failing=[2]), Reaction.FAILING),
+        (attempt(2, last=True, min_ranks=3), reports_of(3, failing=[2]), Reaction.VOTE),
+        (attempt(2, holders=(0, 1)), reports_of(3, failing=[2]), Reaction.FAILING),
+        (attempt(2, holders=(0, 1)), reports_of(3), Reaction.VOTE),
+        (attempt(2, holders=(0, 1), number=3), reports_of(3), Reaction.FAILING),
+        (attempt(2, holders=(0, 1), number=3), {2: HealthReport()}, Reaction.VOTE),
+        (attempt(2, last=True), reports_of(3), Reaction.VOTE),
     ],
     ids=[
         "the culprit waits out a short cut",

@@ -10,7 +10,7 @@ import pytest
 
 import coxless_model
 from coxless_model.proof.solving.examples import has_small_example
-from coxless_model.proof.solving.solvers import Verdict, ask
+from coxless_model.proof.solving.solvers import ProofStatus, ask
 from coxless_model.proof.ties.refinement import questions
 from coxless_model.proof.ties.source import MODULES, source_of
 from coxless_model.proof.ties.symbols import Refused
@@ -174,14 +174,16 @@ def test_what_symbols_understand_the_solver_refutes(step: str, old: str, new: st
     """This also shows that the paths through `close` are not proved because their conditions contradict themselves."""
     asked = [each for each in questions(steps=(step,), changed=changed(old, new)) if each.conjunct.startswith(outcome)]
     scripts = (each.written().smt2 for each in asked)
-    assert any(ask("z3", smt2, 0.2).verdict is not Verdict.PROVED and has_small_example(smt2, 1) for smt2 in scripts)
+    assert any(
+        ask("z3", smt2, 0.2).verdict is not ProofStatus.PROVED and has_small_example(smt2, 1) for smt2 in scripts
+    )
 
 
 @pytest.mark.long
 def test_a_change_that_keeps_the_meaning_is_still_proved() -> None:
     same = changed(f'all(flags[member] == "o" {VOTES}', f'not any(flags[member] != "o" {VOTES}')
     asked = [each.written().smt2 for each in questions(steps=(HEARTBEAT,), changed=same)]
-    assert {ask("z3", smt2, 5).verdict for smt2 in asked} == {Verdict.PROVED}
+    assert {ask("z3", smt2, 5).verdict for smt2 in asked} == {ProofStatus.PROVED}
 
 
 @pytest.mark.long
