@@ -519,7 +519,7 @@ class _Node:
     # --- While they run
 
     def _beat(self, connection: Connection, node: int) -> None:
-        seat, next_key = nodes.Seat(connection, node), nodes.key_of((node + 1) % self._me.nodes)
+        own_key, next_key = nodes.NodeKey(connection, node), nodes.key_of((node + 1) % self._me.nodes)
         of_the_next: set[str | None] = set()
         strangers: dict[str, set[int]] = {}
         ended = False
@@ -533,14 +533,14 @@ class _Node:
                 with contextlib.suppress(*_STORE_ERRORS):
                     if (store := self.store) != self._connected_to:
                         connection, self._connected_to = self._connect(timedelta(seconds=2)), store
-                        seat = nodes.Seat(connection, node)
+                        own_key = nodes.NodeKey(connection, node)
                     connection.mend(nodes.BEAT)
                     if nodes.MET not in self._me.flags:
                         of_the_next.add(text := connection.read(next_key))
                         self._me = self._me.flagged(
                             nodes.MET, len(of_the_next) > 1 and bool(nodes.Launcher.parse(text))
                         )
-                    seat.write(self._farewell() if ended else self._me)
+                    own_key.write(self._farewell() if ended else self._me)
                     if node < _SPARE_WATCHERS and not ended and self._me.beat % _BEATS_PER_LOOK == 0:
                         self._name_useless_spares(connection, strangers)
                 if ended:

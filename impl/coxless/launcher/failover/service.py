@@ -62,8 +62,8 @@ class Options(NamedTuple):
     auth_token: AuthToken | None = None
 
 
-class Seat(NamedTuple):
-    """What a member of the crew knows of the job."""
+class JobView(NamedTuple):
+    """What a launcher knows of the job while it is a member of the launchers' crew."""
 
     roster: Roster = Roster()
     nonces: tuple[str, ...] = ()
@@ -79,7 +79,7 @@ class Failover:
 
     def __init__(self, options: Options, say: Callable[[str], None]) -> None:
         """Raises OSError if it cannot listen."""
-        self.seat: Seat | None = None
+        self.job_view: JobView | None = None
         """None while this launcher is not in the crew."""
         self.has_arrived = False
         """Whether this launcher has reached a store, and looks for no other job."""
@@ -103,7 +103,7 @@ class Failover:
         self._founding: Term | None = None
         """The first term of a new job, if this launcher runs the store at the endpoint."""
         self._founded_at, self._searched = -math.inf, threading.Event()
-        self._is_leaving = self._has_ended = self._was_seated = False
+        self._is_leaving = self._has_ended = self._was_member = False
         self._beat: tuple[tuple[str, int], Beat] | None = None
         """The host's latest, with its store."""
         self._silence, self._looks, self._thawed_at = 0.0, 0, -math.inf
@@ -150,7 +150,7 @@ class Failover:
     def last_members(self) -> tuple[str, ...] | None:
         """The tokens of the voters, if this launcher has left a crew. Its store admits no others then."""
         term = self.voter.term
-        return term.members if term is not None and self._was_seated and self.seat is None else None
+        return term.members if term is not None and self._was_member and self.job_view is None else None
 
     @property
     def obstacle(self) -> str:
@@ -182,9 +182,9 @@ class Failover:
     def arrive(self) -> str:
         """Wait a moment for news of the job. Returns why `store` cannot be used yet; "" if it may be tried."""
         if self.is_displaced:
-            self.seat, self.has_arrived, self.has_trained, self.is_spare = None, False, False, False
+            self.job_view, self.has_arrived, self.has_trained, self.is_spare = None, False, False, False
             self.voter.me = self.voter.me._replace(first_rank=0, ranks=0, nonce="")
-            self.access.is_barred = self._is_leaving = self._has_ended = self._was_seated = False
+            self.access.is_barred = self._is_leaving = self._has_ended = self._was_member = False
         self.has_arrived &= self.is_spare  # a launcher without a place is not bound to a job that has ended
         self._closed.wait(max(0.0, self._founded_at + _FOR_CALLERS - time.monotonic()))
         self._searched.wait(max(0.0, self._founded_at + 4 * _FOR_CALLERS - time.monotonic()))
@@ -235,8 +235,8 @@ class Failover:
 
     def leave(self, *, job_goes_on: bool) -> None:
         """This launcher has left the crew. If it is the host and the job goes on, the others move the store."""
-        self._was_seated |= self.seat is not None
-        self.seat, self._is_leaving, self._has_ended = None, job_goes_on, not job_goes_on
+        self._was_member |= self.job_view is not None
+        self.job_view, self._is_leaving, self._has_ended = None, job_goes_on, not job_goes_on
         self.wake()
 
     def hand_over(self, cancelled: Callable[[], bool]) -> None:
@@ -275,13 +275,13 @@ class Failover:
         return (self._silence - (self.slowness.for_host if self.is_host else 0.0)) / self._options.timeout - 1
 
     def _standing(self) -> Standing:
-        if (seat := self.seat) is None:
+        if (job_view := self.job_view) is None:
             return Standing()
-        return Standing(Role.FOLLOWER if self._hears_host() else Role.CANDIDATE, self._options.run, seat.identity)
+        return Standing(Role.FOLLOWER if self._hears_host() else Role.CANDIDATE, self._options.run, job_view.identity)
 
     def _directions(self) -> discovery.Directions | None:
         term = self.voter.term
-        if term is None or self.seat is None:
+        if term is None or self.job_view is None:
             return None
         me = self.voter.me if self._options.auth_token is None else discovery.without_secret(self.voter.me)
         return discovery.Directions(term.store, me, self.obstacle[: discovery.LONGEST_OBSTACLE])
@@ -343,13 +343,13 @@ class Failover:
         state = resigns, self._candidate.obstacle, last.serial + 1 if last else 0
         store.put(board.BEAT, Beat(self._options.token, term.job, term.position, *state))
 
-    def _is_replacement(self, store: Board, beat: Beat, seat: Seat | None) -> bool:
+    def _is_replacement(self, store: Board, beat: Beat, job_view: JobView | None) -> bool:
         """Whether the first launcher of another job has this job's line, and has not trained yet."""
         if (founder := store.get(Founder, board.FOUNDER)) is None:  # it runs 0.5.0
             return True
-        identity = (seat.identity if seat else None) or self.identity
+        identity = (job_view.identity if job_view else None) or self.identity
         fits = founder.run == self._options.run and not refusal(identity, founder.line)
-        if fits and not (founder.has_trained and seat):
+        if fits and not (founder.has_trained and job_view):
             return True
         if self._stranger != beat.job:
             self._stranger = beat.job
@@ -361,7 +361,7 @@ class Failover:
             is_free = term is None or self._options.token not in term.members or beat.member == term.host
             is_news = is_free and not self.has_trained and beat.member != self._options.token
             is_news = is_news and (
-                term is None or self.identity is None or self._is_replacement(store, beat, self.seat)
+                term is None or self.identity is None or self._is_replacement(store, beat, self.job_view)
             )
         else:
             is_news = beat.position > term.position
@@ -373,12 +373,17 @@ class Failover:
             self._beat, self._silence = (term.server, beat), 0.0
 
     def _apply(self, store: Board, term: Term) -> None:
-        seat, me = self.seat, self.voter.me
-        if seat and seat.nonces and seat.server == term.server and term.needs_successor(seat.roster, seat.nonces):
-            store.put(board.CREW, Application(term.job, seat.roster, seat.nonces))
-        if seat and me.nonce and not term.lists([me.nonce]):  # the store may have lost the introduction
+        job_view, me = self.job_view, self.voter.me
+        if (
+            job_view
+            and job_view.nonces
+            and job_view.server == term.server
+            and term.needs_successor(job_view.roster, job_view.nonces)
+        ):
+            store.put(board.CREW, Application(term.job, job_view.roster, job_view.nonces))
+        if job_view and me.nonce and not term.lists([me.nonce]):  # the store may have lost the introduction
             store.put(board.PEER.format(me.nonce), me)
-        offers = self.is_spare and seat is None and self.voter.witness is None and me.member != term.host
+        offers = self.is_spare and job_view is None and self.voter.witness is None and me.member != term.host
         if offers and (term.spare or me).member == me.member:
             store.put(board.SPARE, None if self._is_leaving else Offer(me, self._looks))
 
@@ -421,11 +426,11 @@ class Failover:
 
     def _campaign(self, term: Term) -> None:
         me, timeout, candidate = self._options.token, self._options.timeout, self._candidate
-        seat, crew, overdue = self.seat, self._crew, self._overdue()
+        job_view, crew, overdue = self.job_view, self._crew, self._overdue()
         has_thawed = time.monotonic() - self._thawed_at < 4 * timeout + CALL_TIMEOUT
         # Machines that had gone on after the first start would have recorded a term with the folder's owner.
         has_just_begun = not term.roster.owner and time.monotonic() - self._read_folder_at < timeout / 2
-        has_state = (seat is None or seat.has_state) and not (has_just_begun and (self.is_host or overdue > 1))
+        has_state = (job_view is None or job_view.has_state) and not (has_just_begun and (self.is_host or overdue > 1))
         due = Survey(term, me, {}, overdue, has_state=has_state, has_thawed=has_thawed)
         due = due._replace(slack=self.slowness.for_host / timeout)
         place = term.members.index(me) if me in term.members else 0
@@ -441,10 +446,10 @@ class Failover:
             poll = candidate.survey(term)
             if self._has_resigned():
                 due = due._replace(overdue=(time.monotonic() - poll.began) / timeout)
-            is_newcomer = seat is not None and not self.has_trained and me not in term.members
+            is_newcomer = job_view is not None and not self.has_trained and me not in term.members
             if is_newcomer and due.overdue >= 0 and poll.is_deserted:  # it arrives again, and looks for the job
                 self.access.is_barred = True
-            elif seat is not None and due.overdue >= 0:
+            elif job_view is not None and due.overdue >= 0:
                 candidate.campaign(due)
             elif not self.has_arrived and poll.is_deserted and not self._finder.is_awaited:  # that job has ended
                 self._adopt(self._founding)
@@ -466,16 +471,16 @@ class Failover:
             with suppress(*STORE_ERRORS):
                 if self._founding is not None:
                     self._answer_callers(endpoint, term)
-                elif (seat := self.seat) is not None and (self.is_host or misses_host):
+                elif (job_view := self.job_view) is not None and (self.is_host or misses_host):
                     beat = endpoint.get(Beat, board.BEAT)
-                    if beat is not None and self._has_to_hear_of(term, endpoint, beat, seat):
+                    if beat is not None and self._has_to_hear_of(term, endpoint, beat, job_view):
                         endpoint.put(board.CALLER, self.voter.me)
                     elif beat is not None and beat.job == term.job and beat.position > term.position:
                         self._hear(endpoint, term, beat)  # two forced terms may have no voter in common
         endpoint.close()
 
-    def _has_to_hear_of(self, term: Term, endpoint: Board, beat: Beat, seat: Seat) -> bool:
-        return beat.position < term.position if beat.job == term.job else self._is_replacement(endpoint, beat, seat)
+    def _has_to_hear_of(self, term: Term, endpoint: Board, beat: Beat, job_view: JobView) -> bool:
+        return beat.position < term.position if beat.job == term.job else self._is_replacement(endpoint, beat, job_view)
 
     def _answer_callers(self, endpoint: Board, term: Term) -> None:
         if term.server != (self._options.token, 0):
@@ -487,9 +492,9 @@ class Failover:
 
     def _search(self) -> None:
         while not self._closed.is_set():
-            if not (self.has_arrived or self.seat):
+            if not (self.has_arrived or self.job_view):
                 self._search_once()
-            if self.seat is None and not self._is_leaving and not self._hears_host():
+            if self.job_view is None and not self._is_leaving and not self._hears_host():
                 self._finder.offer_to_join()
             self._searched.set()
             self._closed.wait(4 * _TICK)
@@ -506,8 +511,8 @@ class Failover:
     def _watch_folder(self) -> None:
         """A host may have been replaced without a word, and a member that was left out needs to see the leases."""
         while not self._closed.wait(self._options.timeout if self.is_host else self._options.timeout / 8):
-            term, witness, seat = self.voter.term, self.voter.witness, self.seat
-            if term is None or witness is None or seat is None or not (term.roster.owner or seat.roster.owner):
+            term, witness, job_view = self.voter.term, self.voter.witness, self.job_view
+            if term is None or witness is None or job_view is None or not (term.roster.owner or job_view.roster.owner):
                 continue
             if self.is_host or not term.roster.owner:
                 with suppress(OSError):

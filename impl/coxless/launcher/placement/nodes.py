@@ -123,8 +123,8 @@ class Watch:
         return sum(text is not None for text in self.values.values())
 
 
-class Seat:
-    """The key that a launcher has taken."""
+class NodeKey:
+    """The store key of a node rank, which its launcher keeps up to date until a successor takes it."""
 
     def __init__(self, connection: Connection, node: int) -> None:
         self._connection, self._key = connection, key_of(node)

@@ -14,9 +14,9 @@ from typing import IO, Self, TextIO, cast
 from coxless.launcher.output import OnLine, OutputForwarder, print_line
 from coxless.launcher.terminal.display import Display, is_foreground, size_of
 from coxless.launcher.terminal.keyboard import END_OF_INPUT, Keyboard
+from coxless.launcher.terminal.pane import Pane
 from coxless.launcher.terminal.prompts import unread_bytes
 from coxless.launcher.terminal.rows import LiveRow
-from coxless.launcher.terminal.seat import Seat
 from coxless.launcher.terminal.streams import STDERR, STDIN, STDOUT, Streams
 from coxless.protocol.variables import variable
 
@@ -46,9 +46,9 @@ class Console:
         self._keyboard = Keyboard() if mode and os.isatty(0) else None
         self._has_pipe, self._shares_stdin = stat.S_ISFIFO(mode), stat.S_ISFIFO(mode) or stat.S_ISREG(mode)
         self._unread, self._stdin_was_read = 0, False
-        self._seats: dict[Streams, Seat] = {}
+        self._panes: dict[Streams, Pane] = {}
         self._labels: set[int] = set()
-        self._focus: Seat | None = None
+        self._focus: Pane | None = None
         self._focus_until = -math.inf
         self._has_input = True
         self._lock, self._closed, self._opened = threading.Lock(), threading.Event(), ExitStack()
@@ -63,8 +63,8 @@ class Console:
     def __exit__(self, *_: object) -> None:
         self._closed.set()
         with self._opened, self.released():
-            for seat in self._all():
-                seat.close()
+            for pane in self._all():
+                pane.close()
 
     # --- For the supervisor. Only `print_line` and `released` wait for the terminal.
 
@@ -112,7 +112,7 @@ class Console:
                 self._keyboard.release()
             yield
 
-    def _add(self, rank: int, label: int) -> Seat:
+    def _add(self, rank: int, label: int) -> Pane:
         self._watch_stdin()
         if self._stdin_was_read and label in self._labels:
             self._stdin_was_read = False
@@ -122,21 +122,21 @@ class Console:
             )
         self._labels.add(label)
         on_terminal = (STDIN, *self.on_terminal) if self._keyboard else self.on_terminal
-        seat = Seat(rank, label, Streams(on_terminal, inherits_stdin=self._shares_stdin))
-        self._resize(seat)
-        self._seats[seat.streams] = seat
-        return seat
+        pane = Pane(rank, label, Streams(on_terminal, inherits_stdin=self._shares_stdin))
+        self._resize(pane)
+        self._panes[pane.streams] = pane
+        return pane
 
-    def _all(self) -> list[Seat]:
-        return sorted(self._seats.copy().values(), key=lambda each: each.label)
+    def _all(self) -> list[Pane]:
+        return sorted(self._panes.copy().values(), key=lambda each: each.label)
 
     def _prefix(self, rank: int) -> str:
         return f"{self._stamp()}[rank {rank}] "
 
-    def _resize(self, seat: Seat) -> None:
-        if seat.on_terminal is not None:
+    def _resize(self, pane: Pane) -> None:
+        if pane.on_terminal is not None:
             size = size_of(0 if self._display is None else self._display.fileno())
-            seat.resize(size.lines, max(size.columns - len(self._prefix(seat.label)), _NARROWEST))
+            pane.resize(size.lines, max(size.columns - len(self._prefix(pane.label)), _NARROWEST))
 
     def _watch_stdin(self) -> None:
         if self._shares_stdin:
@@ -153,28 +153,28 @@ class Console:
 
     def _tick(self, now: float) -> None:
         self._watch_stdin()
-        for seat in self._all():
-            if seat.streams.has_ended:
-                self._seats.pop(seat.streams).close()
+        for pane in self._all():
+            if pane.streams.has_ended:
+                self._panes.pop(pane.streams).close()
                 continue
-            self._resize(seat)
+            self._resize(pane)
             if self._keyboard or self._has_pipe:
-                seat.look(now, piped=self._has_pipe)
-        seats = self._all()
+                pane.look(now, piped=self._has_pipe)
+        panes = self._all()
         draws = self._display is not None and is_foreground(self._display.fileno())
         if self._keyboard is not None:  # before the prompt is shown, which may ask for a password
-            self._pass_keys(self._keyboard, seats, now, echoes=not draws)
-        for seat in seats:
-            self._announce(seat, now)
-            for output in seat.outputs:
-                output.is_displayed = draws and output is seat.on_terminal
-                output.shows_prompt = seat.is_at_prompt and not output.is_displayed
+            self._pass_keys(self._keyboard, panes, now, echoes=not draws)
+        for pane in panes:
+            self._announce(pane, now)
+            for output in pane.outputs:
+                output.is_displayed = draws and output is pane.on_terminal
+                output.shows_prompt = pane.is_at_prompt and not output.is_displayed
         if self._display is not None:
-            self._display.show(self._live_rows(seats, now) if draws else [])
+            self._display.show(self._live_rows(panes, now) if draws else [])
 
-    def _announce(self, seat: Seat, now: float) -> None:
+    def _announce(self, pane: Pane, now: float) -> None:
         """Say that a rank waits, where the user may not see its prompt or cannot answer it."""
-        if seat.is_announced or not seat.is_at_prompt or now - seat.waits_since < _ANNOUNCE_AFTER:
+        if pane.is_announced or not pane.is_at_prompt or now - pane.waits_since < _ANNOUNCE_AFTER:
             return
         if self._has_pipe:
             self._stdin_was_read, hint = True, " from the launcher's stdin, which is a pipe"
@@ -184,17 +184,17 @@ class Console:
             hint = ""
         else:
             return
-        seat.is_announced = True
-        logger.warning("rank %d waits for input%s", seat.label, hint)
+        pane.is_announced = True
+        logger.warning("rank %d waits for input%s", pane.label, hint)
 
-    def _pass_keys(self, keyboard: Keyboard, seats: list[Seat], now: float, *, echoes: bool) -> None:
+    def _pass_keys(self, keyboard: Keyboard, panes: list[Pane], now: float, *, echoes: bool) -> None:
         """echoes: the rank's own echo is not shown, so the real terminal has to."""
         if not self._has_input:
-            for seat in seats:
-                if seat.is_at_prompt:
-                    seat.type(END_OF_INPUT)
+            for pane in panes:
+                if pane.is_at_prompt:
+                    pane.type(END_OF_INPUT)
         may_read = self._has_input and is_foreground(0)
-        self._move_focus(seats if may_read else [], now)
+        self._move_focus(panes if may_read else [], now)
         if (focus := self._focus) is not None:
             keyboard.take(focus.line_modes() if echoes else 0)
             if focus.waits and (keys := keyboard.read()):
@@ -202,42 +202,42 @@ class Console:
             return
         keyboard.release()
         # The kernel does not show a wait in `select`, and other kernels than Linux show none. Go by the output there.
-        asking = (seat for seat in seats if any(each.has_open_line() for each in seat.outputs))
+        asking = (pane for pane in panes if any(each.has_open_line() for each in pane.outputs))
         if may_read and keyboard.has_line() and (asker := next(asking, None)) is not None:
             asker.type(keyboard.read())
 
-    def _move_focus(self, seats: list[Seat], now: float) -> None:
+    def _move_focus(self, panes: list[Pane], now: float) -> None:
         """Keep the keys with one rank while it asks for more, and then give them to the lowest that waits."""
         old = self._focus
-        if old is None or old not in seats or not (old.is_at_prompt or now < self._focus_until):
-            waiting = [each for each in seats if each.is_at_prompt] or [each for each in seats if each.waits]
+        if old is None or old not in panes or not (old.is_at_prompt or now < self._focus_until):
+            waiting = [each for each in panes if each.is_at_prompt] or [each for each in panes if each.waits]
             self._focus = next(iter(waiting), None)
         if self._focus is not None and self._focus.is_at_prompt:
             self._focus_until = now + _KEEPS_FOCUS
         if old is not None and old is not self._focus and old.on_terminal is not None:
             old.on_terminal.wrap_at(0)
 
-    def _live_rows(self, seats: list[Seat], now: float) -> list[LiveRow]:
+    def _live_rows(self, panes: list[Pane], now: float) -> list[LiveRow]:
         """The rows of all ranks with their prefixes. The rank that gets the keys comes last, and has the cursor."""
         rows = []
-        for seat in sorted(seats, key=lambda each: each is self._focus):
-            prefix = [("", each) for each in self._prefix(seat.label)]
-            has_cursor = seat is self._focus and now < self._focus_until
-            for cells, x in seat.on_terminal.live() if seat.on_terminal else ():
+        for pane in sorted(panes, key=lambda each: each is self._focus):
+            prefix = [("", each) for each in self._prefix(pane.label)]
+            has_cursor = pane is self._focus and now < self._focus_until
+            for cells, x in pane.on_terminal.live() if pane.on_terminal else ():
                 rows.append(LiveRow(prefix + cells, len(prefix) + x if has_cursor and x is not None else None))
         return rows
 
 
 class _Forwarder(OutputForwarder):
-    def __init__(self, on_line: OnLine, add_seat: Callable[[int, int], Seat]) -> None:
+    def __init__(self, on_line: OnLine, add_pane: Callable[[int, int], Pane]) -> None:
         super().__init__(on_line)
-        self._add_seat = add_seat
+        self._add_pane = add_pane
 
     def connect(self, rank: int, environment: Mapping[str, str]) -> Streams:
-        seat = self._add_seat(rank, int(variable("RANK", environment) or rank))
-        for output in seat.outputs:
+        pane = self._add_pane(rank, int(variable("RANK", environment) or rank))
+        for output in pane.outputs:
             self._add(output)
-        return seat.streams
+        return pane.streams
 
 
 def _file_mode(stream: IO[str] | None) -> int:

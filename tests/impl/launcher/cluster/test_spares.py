@@ -83,17 +83,17 @@ def test_a_spare_ends_as_the_job_does(now, code) -> None:
 def test_one_spare_gets_a_key_and_its_former_holder_leaves_it_alone() -> None:
     old, new, rival = (Launcher.here(2, 1) for _ in range(3))
     with contextlib.closing(Connection(HashStore())) as connection:
-        seat, key = nodes.Seat(connection, 0), nodes.key_of(0)
-        seat.write(old)
+        own_key, key = nodes.NodeKey(connection, 0), nodes.key_of(0)
+        own_key.write(old)
         assert [nodes.take(connection, 0, str(old), each) for each in (new, rival)] == [True, False]
-        seat.write(old)
-        seat.write(Left(old.token, 1))
+        own_key.write(old)
+        own_key.write(Left(old.token, 1))
         assert connection.read(key) == str(new)
         connection.delete(key)  # as by a restart of the store
-        seat.write(old)
+        own_key.write(old)
         assert connection.read(key) is None
-        nodes.Seat(connection, 0).write(Left(new.token, nodes.NOT_STARTED))
-        seat.write(old)
+        nodes.NodeKey(connection, 0).write(Left(new.token, nodes.NOT_STARTED))
+        own_key.write(old)
         assert connection.read(key) == str(old)
 
 

@@ -70,7 +70,7 @@ def crew(monkeypatch, driver):
 def failover(clock, driver, tmp_path):
     clock.drive(voter)
     made = Mock(
-        seat=None, is_displaced=False, is_host=False, obstacle="", voter=Voter("m3", "", tmp_path, None, Mock())
+        job_view=None, is_displaced=False, is_host=False, obstacle="", voter=Voter("m3", "", tmp_path, None, Mock())
     )
     made.voter.me = PEERS[3]
     made.voter.adopt(term_of(4))
@@ -81,7 +81,7 @@ def failover(clock, driver, tmp_path):
 def choose(failover, **fields):
     """The next term, for the launcher's present crew."""
     term = failover.voter.term
-    failover.voter.adopt(term._replace(number=term.number + 1, roster=failover.seat.roster, **fields))
+    failover.voter.adopt(term._replace(number=term.number + 1, roster=failover.job_view.roster, **fields))
 
 
 @pytest.fixture
@@ -126,20 +126,20 @@ def test_a_crew_that_has_met_before_the_first_term_follows_a_move(driver, failov
         failover.voter.adopt(term_of(generation=generation))
         with outcome:
             mandate.check()
-            assert failover.seat.server == ("m0", 0)
+            assert failover.job_view.server == ("m0", 0)
 
 
 def test_the_failover_learns_the_minimum_and_once_the_job_trains_its_folder_and_state(driver, failover):
     mandate = Mandate(driver, failover)
-    assert (failover.seat.roster, failover.seat.has_state, failover.has_trained) == (
+    assert (failover.job_view.roster, failover.job_view.has_state, failover.has_trained) == (
         Roster(least=4, owner="job"),
         True,
         True,
     )
-    assert [mandate.enter(iteration(n), "g") or len(failover.seat.nonces) for n in range(4)] == [4, 4, 4, 0]
+    assert [mandate.enter(iteration(n), "g") or len(failover.job_view.nonces) for n in range(4)] == [4, 4, 4, 0]
     driver.state = driver.state.with_ring(start=None)
     mandate.update()
-    assert not (failover.seat.roster.owner or failover.seat.has_state or failover.has_trained)
+    assert not (failover.job_view.roster.owner or failover.job_view.has_state or failover.has_trained)
     assert failover.wake.call_count == 3
 
 

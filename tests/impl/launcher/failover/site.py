@@ -92,7 +92,7 @@ class Site:
         made = self.newcomer(n, **options)
         made.voter.me, made.has_arrived, made.has_trained = PEERS[n], True, True
         made.voter.adopt(copied(term))
-        made.seat = service.Seat(term.roster, (), term.server, has_state=True)
+        made.job_view = service.JobView(term.roster, (), term.server, has_state=True)
         return made
 
     def publish(self, term, serial=0, resigned=False, obstacle=""):

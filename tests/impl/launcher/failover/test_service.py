@@ -111,7 +111,7 @@ def test_a_crew_applies_only_in_the_store_in_which_it_has_met(site, clock, surve
     me, roster = site.member(1, term), Roster("crew6", "g5", 8)
     for server in (("m0", 0), ("m1", 1), ("m1", 0)):
         assert not surveys and board.CREW not in site.stores[FIRST_STORE]
-        me.seat = me.seat._replace(roster=roster, nonces=("n0", "n1"), server=server)
+        me.job_view = me.job_view._replace(roster=roster, nonces=("n0", "n1"), server=server)
         clock.sleep(2)
     assert surveys[-1].crew == (roster, PEERS[:2]) and surveys[-1].overdue == pytest.approx(0.17, abs=0.025)
     site.down[FIRST_STORE] = StoreUnreachableError
@@ -123,7 +123,7 @@ def test_a_crew_applies_only_in_the_store_in_which_it_has_met(site, clock, surve
 
 def test_an_application_is_void_in_a_later_term(site, clock, surveys):
     me = site.member(0, TERM)
-    me.seat = me.seat._replace(roster=Roster("crew6", "g5", 8), nonces=("n0",))
+    me.job_view = me.job_view._replace(roster=Roster("crew6", "g5", 8), nonces=("n0",))
     clock.wait_for(lambda: surveys)
     site.down[FIRST_STORE] = StoreUnreachableError
     me.voter.adopt(term_of(number=6))
@@ -214,7 +214,7 @@ def test_a_host_learns_from_the_folder_that_it_was_replaced(site, clock, folder,
 
 def test_a_job_counts_as_just_begun_only_while_the_folder_shows_no_term(site, clock, folder, surveys):
     me = site.member(1, TERM, folder=folder, timeout=3.0)
-    me.seat = me.seat._replace(roster=TERM.roster._replace(owner="owner"))
+    me.job_view = me.job_view._replace(roster=TERM.roster._replace(owner="owner"))
     assert clock.seconds_until(lambda: surveys and not surveys[-1].has_state) == pytest.approx(6.25, abs=0.03)
     me.voter.witness.read = Mock(side_effect=OSError)
     clock.wait_for(lambda: surveys[-1].has_state)

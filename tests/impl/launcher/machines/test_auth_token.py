@@ -21,7 +21,7 @@ from coxless.launcher.auth_token import AuthToken, Mismatch, NotAdmittedError, T
 from coxless.launcher.contacts import Listing, check_token
 from coxless.launcher.drivers.cluster.node import Node
 from coxless.launcher.failover.discovery import ask_member
-from coxless.launcher.failover.service import Failover, Options, Seat
+from coxless.launcher.failover.service import Failover, JobView, Options
 from coxless.launcher.rank_process import whole_environment
 from coxless.launcher.supervisor import Supervisor
 from coxless.launcher.wire import ANY_LAUNCHER, Wire, greet
@@ -286,7 +286,7 @@ def endpoint(opened):
 def test_discovery_tells_no_secret_and_leads_only_the_right_token_to_the_job(endpoint, jobs, own, mismatch):
     member = endpoint.failover("member", jobs)
     member.found(str(endpoint.where), str(endpoint.where))
-    member.seat = Seat()
+    member.job_view = JobView()
     directions = until(lambda: ask_member(endpoint.where), "an answer")
     assert (member.voter.me.secret in str(directions)) == (jobs is None)
     until(endpoint.failover("right", jobs).finds_job, "the job is found")

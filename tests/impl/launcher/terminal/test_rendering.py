@@ -12,8 +12,8 @@ from tqdm import tqdm
 
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.terminal.display import Display, layout
+from coxless.launcher.terminal.pane import Output
 from coxless.launcher.terminal.rows import Rows
-from coxless.launcher.terminal.seat import Output
 from tests.impl.launcher.terminal.emulator import Screen
 
 

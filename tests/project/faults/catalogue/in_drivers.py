@@ -59,7 +59,7 @@ FAULTS: tuple[Fault, ...] = (
         "the crew of another job gets a term",
         (f"{STORE}test_the_host_admits_the_introduced_members_of_its_own_job",)),
     Fault("launcher.failover.service:Failover._apply",
-        "seat.server == term.server", "True",
+        "job_view.server == term.server", "True",
         "the crew of an old store gets a term",
         (f"{SERVICE}test_a_crew_applies_only_in_the_store_in_which_it_has_met",)),
     Fault("launcher.failover.service:Failover._adopt",

@@ -89,7 +89,7 @@ FAULTS: tuple[Fault, ...] = (
         "not self._draws_frames", "True",
         "the bars of rich leave stale lines after a slow step",
         (f"{RENDERING}test_after_each_slow_step_the_screen_is_that_of_the_program_alone",)),
-    Fault("launcher.terminal.seat:Output._bars_to_log",
+    Fault("launcher.terminal.pane:Output._bars_to_log",
         "now < self._log_at", "False",
         "a progress bar floods a log",
         (f"{RENDERING}test_a_log_gets_a_long_bar_soon_and_then_every_five_minutes",)),

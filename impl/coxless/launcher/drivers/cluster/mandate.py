@@ -10,7 +10,7 @@ import xxhash
 from coxless.errors import CoxlessError, SupersededError
 from coxless.launcher.drivers.driver import Driver
 from coxless.launcher.failover import board
-from coxless.launcher.failover.service import Failover, Seat
+from coxless.launcher.failover.service import Failover, JobView
 from coxless.launcher.failover.terms import Roster, Term
 from coxless.launcher.lifecycle.events import QuorumLost
 from coxless.runtime.iteration import Iteration
@@ -78,9 +78,9 @@ class Mandate:
             has_trained and not limits.start_over,
         )
         had_trained, failover.has_trained = failover.has_trained, has_trained
-        before, failover.seat = (
-            failover.seat,
-            Seat(roster, self._nonces, self._server, state.ring.past.identity, has_state),
+        before, failover.job_view = (
+            failover.job_view,
+            JobView(roster, self._nonces, self._server, state.ring.past.identity, has_state),
         )
         is_news = has_trained != had_trained  # until the store has it, a launcher of an earlier job calls this one
         if is_news or before is None or (before.roster.digest, before.roster.owner) != (roster.digest, owner):

@@ -90,8 +90,8 @@ def _encoded(lines: list[str]) -> list[bytes]:
     return [line.encode() for line in lines]
 
 
-class Seat:
-    """The console's view of one process."""
+class Pane:
+    """The console's part for one rank's process: its output, its pseudo-terminal, and whether it waits for input."""
 
     def __init__(self, rank: int, label: int, streams: Streams) -> None:
         """rank: as the supervisor counts. label: its number in the job."""
