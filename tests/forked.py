@@ -20,8 +20,8 @@ import threading
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from coxless.launcher.pinning.process import pinning
 from coxless.launcher.rank_process import with_parent_death_signal
+from coxless.launcher.source_snapshot.process import source_snapshot
 from coxless.launcher.standby import ROLE
 from coxless.savepoints.messages import ADDRESS
 from coxless.savepoints.seeding import take_seed
@@ -137,7 +137,7 @@ def _run(command: Sequence[str], others: bool) -> None:
         atexit.register(gc.unfreeze)
     how, *arguments = command
     sys.argv = ["-c"]  # the script is run from the disk
-    pinning().begin_rank()
+    source_snapshot().begin_rank()
     if how == "-m":
         sys.path.insert(0, os.getcwd())
         sys.argv = arguments

@@ -20,8 +20,8 @@ from typing import NoReturn
 from coxless._internal.import_hook import ImportHook
 from coxless.errors import CoxlessError
 from coxless.integrations.unprotected import watch
-from coxless.launcher.pinning.process import pinning
-from coxless.launcher.pinning.script import execute, new_main, report_as_python
+from coxless.launcher.source_snapshot.process import source_snapshot
+from coxless.launcher.source_snapshot.script import execute, new_main, report_as_python
 
 _TRAINERS = {
     "transformers.trainer": ("transformers", (), "train"),
@@ -68,7 +68,7 @@ def _prepare_file(script: str, module: ModuleType) -> Callable[[], None]:
     if pkgutil.get_importer(path) is not None:  # a zip file
         sys.path[: not sys.flags.safe_path] = [path]
         return partial(_run_module, "__main__", sets_argv=False)
-    text, real_path = pinning().edited_script(path) or (Path(path).read_bytes(), os.path.realpath(path))
+    text, real_path = source_snapshot().edited_script(path) or (Path(path).read_bytes(), os.path.realpath(path))
     if not sys.flags.safe_path:
         sys.path[0] = os.path.dirname(real_path)
     code = pkgutil.read_code(io.BytesIO(text)) or compile(text, path, "exec", dont_inherit=True)

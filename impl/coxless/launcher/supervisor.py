@@ -34,13 +34,13 @@ from coxless.launcher.events import COLD, Event, Exited, Kind, RestartPolicy, ba
 from coxless.launcher.failover.service import Failover
 from coxless.launcher.lifecycle.events import Fatal
 from coxless.launcher.output import OnLine, OutputForwarder, print_line, without_colors
-from coxless.launcher.pinning.keeper import LedgerKeeper
-from coxless.launcher.pinning.manifest import LedgerManifest
 from coxless.launcher.rank import Rank
 from coxless.launcher.rank_process import RankProcess, rank_environment, whole_environment
 from coxless.launcher.run_folder import LEDGER_FILE, RESCUE_FOLDER, STANDBY_FOLDER, clean_up, lacks_last_checkpoint
 from coxless.launcher.seeds import first_entropy, hash_variable, is_own_python
 from coxless.launcher.signals import STOPPING, handling, suspend
+from coxless.launcher.source_snapshot.keeper import LedgerKeeper
+from coxless.launcher.source_snapshot.manifest import LedgerManifest
 from coxless.launcher.standby.keeper import Keeper, check_command
 from coxless.launcher.standby.keeper import Standby as Standby  # public, but `import *` binds what it always has
 from coxless.launcher.terminal.console import Console
@@ -179,7 +179,7 @@ class Supervisor:
         """`coxless run` sets it, since it starts that process before its own imports."""
         self._standby = standby
         self._keeper: Keeper | None = None
-        self._pins: LedgerKeeper | None = None
+        self._snapshot: LedgerKeeper | None = None
         self._savepoints: SavepointKeeper | None = None
         self._group: RankGroup | None = None
         """From when the script is known to keep savepoints."""
@@ -236,7 +236,7 @@ class Supervisor:
             self._forwarder = (self._console.forwarder if self._console else OutputForwarder)(self._forward)
             self._folder = Path(tempfile.mkdtemp(prefix="coxless-run-"))
             if on_linux:
-                self._pins = LedgerKeeper(self._folder / LEDGER_FILE, wrappers_of(self.command))
+                self._snapshot = LedgerKeeper(self._folder / LEDGER_FILE, wrappers_of(self.command))
                 place = self._numbers, self.world_size, self.store_address, self.run_id
                 rescue, arguments = self._folder / RESCUE_FOLDER, arguments_of(self.command)
                 settings = self._settings
@@ -250,7 +250,7 @@ class Supervisor:
                     failover=self._failover,
                     auth_token=token,
                     entropy=first_entropy(None if is_told else settings.checkpoint()),
-                    manifest=LedgerManifest(self._pins.ledger, project_of(self.command)),
+                    manifest=LedgerManifest(self._snapshot.ledger, project_of(self.command)),
                 )
                 self._savepoints = SavepointKeeper(job)
             if self._standby is not None:
@@ -287,7 +287,7 @@ class Supervisor:
         if self._keeper is not None and self._restarts_warm and not self._closed:
             pids = [state.process.pid for state in self._ranks.values() if state.process is not None]
             self._keeper.check(pids, trains=self._group is not None and self._group.is_calm)
-        if self._pins is not None and not self._closed and (refusal := self._pins.poll()) and self._savepoints:
+        if self._snapshot is not None and not self._closed and (refusal := self._snapshot.poll()) and self._savepoints:
             self._savepoints.driver.dispatch(Fatal(refusal))
         held = self._keeper is not None and self._keeper.worth_waiting
         if (group := self._protected()) is not None:
@@ -476,8 +476,8 @@ class Supervisor:
             finished = self._outcome() == ALL_ENDED_WELL
             self._savepoints.close(lambda: self._stops > 1, finished=finished)
             unsaved = self._savepoints.rescued
-        if self._pins is not None:
-            self._pins.close()
+        if self._snapshot is not None:
+            self._snapshot.close()
         if self._marker is not None:
             # Nobody reads marks in a store server that is about to end. But a mark that is being written needs it
             # until then.
@@ -619,21 +619,21 @@ class Supervisor:
             return {}
         return {SEED: rank_seed(self._savepoints.entropy, self._number_of(rank))}
 
-    def _pinning_of(self, rank: int) -> dict[str, str]:
+    def _snapshot_variables(self, rank: int) -> dict[str, str]:
         """As with the seed, the Pythons of another program get it only in a job with savepoints."""
-        if self._pins is None or not (self._group or is_own_python(self.command)):
+        if self._snapshot is None or not (self._group or is_own_python(self.command)):
             return {}
         restarted = self._ranks[rank].restarts.count > 0
-        return self._pins.variable(restarted=restarted, has_savepoints=self._group is not None)
+        return self._snapshot.variable(restarted=restarted, has_savepoints=self._group is not None)
 
     def _sample_environments(self) -> list[dict[str, str]]:
         """Two processes of each rank: they differ in every variable in which any two processes may."""
         moves, alone = self._moves, self.world_size == len(self._ranks)
         later = ANY_LATER_STORE if moves or (self._savepoints is not None and alone) else None
         varying = _PER_PROCESS + _PER_PLAN * moves
-        pinning = self._pinning_of(self._first_rank)
+        snapshot = self._snapshot_variables(self._first_rank)
         return [
-            whole_environment(self._environment_of(rank, store) | pinning | dict.fromkeys(varying, life))
+            whole_environment(self._environment_of(rank, store) | snapshot | dict.fromkeys(varying, life))
             for rank in self._ranks
             for life, store in (("0", self.store_address), ("1", later or self.store_address))
         ]
@@ -642,13 +642,13 @@ class Supervisor:
         assert self._forwarder is not None and self._folder is not None
         forwarder, folder = self._forwarder, self._folder
         keeper = self._keeper if self._restarts_warm or not self._ranks[rank].restarts.count else None
-        if self._pins is not None and self._group is not None and (refusal := self._pins.check_programs()):
+        if self._snapshot is not None and self._group is not None and (refusal := self._snapshot.check_programs()):
             raise CoxlessError(refusal)
 
         def start(end_file: Path) -> RankProcess:
             store = (self._group and self._group.store) or self.store_address
             environment = {END_FILE: str(end_file), **self._environment_of(rank, store), **self._seed_of(rank)}
-            environment |= self._pinning_of(rank)
+            environment |= self._snapshot_variables(rank)
             process = RankProcess(self._number_of(rank), self.command, environment, forwarder, folder, keeper)
             if keeper is None:
                 process.origin = _NO_STANDBY if self._standby is None else _NO_DEFAULT_STANDBY

@@ -11,7 +11,7 @@ from coxless._internal.observers import observing
 from coxless._internal.pytorch.timeouts import Timeouts
 from coxless._internal.state.values import Values
 from coxless.errors import StateMismatchError
-from coxless.launcher.pinning.process import pinning
+from coxless.launcher.source_snapshot.process import source_snapshot
 from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings
 from coxless.savepoints import trees
 from coxless.savepoints.calls import GetExpected, Loaded, Timeout
@@ -353,7 +353,7 @@ class SlotEngine:
             ).entries
         self._phase(lambda part: part.verify(resume), observes="verify the restored state")
         self._phase(lambda part: part.amend(resume))
-        resume.context.amended += [f"the file {path!r}" for path in pinning().changed_inputs()]
+        resume.context.amended += [f"the file {path!r}" for path in source_snapshot().changed_inputs()]
         self._resume, self._resumes_checkpoint = None, client.is_new_launch and not client.replays
         self.count, self._steps, self.gradients.pending = 1, self.gradients.steps, False
         self.gradients.has_stepped |= client.step > 0

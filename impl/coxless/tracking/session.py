@@ -12,8 +12,8 @@ from coxless._internal.pytorch.state_dicts import read_state
 from coxless._internal.pytorch.switches import switches
 from coxless._internal.state.values import Values
 from coxless.errors import StateMismatchError
-from coxless.launcher.pinning.inputs import Stage
-from coxless.launcher.pinning.process import pinning
+from coxless.launcher.source_snapshot.inputs import Stage
+from coxless.launcher.source_snapshot.process import source_snapshot
 from coxless.protocol.variables import variable
 from coxless.runtime.launchers import be_represented, refuse_member
 from coxless.savepoints.messages import IN_LOOP, IN_TRAINING, PAST_SET_UP
@@ -75,7 +75,7 @@ class Session:
         """The savepoint's trainings that the script has come to."""
         self._has_begun = self._has_engine = False
         self._switches = {each: each.value for each in switches().values()}
-        pinning().stage = partial(_stage_of, weakref.ref(client))
+        source_snapshot().stage = partial(_stage_of, weakref.ref(client))
         self._installed = ExitStack()
         self._files = extended(Files)(client)
         self._installed.enter_context(atomic_saves(self._files.wrote))

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from coxless.launcher.pinning import PINNING
+from coxless.launcher.source_snapshot import SOURCE_SNAPSHOT
 from coxless.launcher.standby import ROLE
 from coxless.protocol.variables import path_variable
 from coxless.savepoints.seeding import SEED
@@ -28,8 +28,8 @@ def hooked(environment: Mapping[str, str], folder: Path, role: Mapping[str, obje
 
 
 def with_seeding(environment: Mapping[str, str], folder: Path) -> Mapping[str, str]:
-    """The environment in which Python applies `SEED` and `PINNING`, if one is set."""
+    """The environment in which Python applies `SEED` and `SOURCE_SNAPSHOT`, if one is set."""
     with suppress(OSError):  # on a full disk the rank starts unseeded, and its launcher warns
-        if (SEED in environment or PINNING in environment) and ROLE not in environment:
+        if (SEED in environment or SOURCE_SNAPSHOT in environment) and ROLE not in environment:
             return hooked(environment, folder, {})
     return environment

@@ -124,7 +124,7 @@ class Preamble:
         if not file or file.startswith(("<", *OURS)) or (module != "__main__" and file.startswith(self._installed)):
             return False
         try:
-            text = "".join(linecache.getlines(file)) or Path(file).read_bytes()  # the cache has the pinned text
+            text = "".join(linecache.getlines(file)) or Path(file).read_bytes()  # the cache has the snapshot
             self._effects[file] = first_effect(text, is_main=module == "__main__")
         except (OSError, SyntaxError, ValueError, RecursionError):  # compiled, or in an archive
             self._effects[file] = 1

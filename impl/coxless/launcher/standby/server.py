@@ -16,8 +16,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from coxless.launcher.pinning import PINNING
-from coxless.launcher.pinning.process import pinning
+from coxless.launcher.source_snapshot import SOURCE_SNAPSHOT
+from coxless.launcher.source_snapshot.process import source_snapshot
 from coxless.launcher.standby import journal
 from coxless.launcher.standby.cautious import CautiousPreloader
 from coxless.launcher.standby.gate import ColdStart, Gate, VariableGate
@@ -92,9 +92,9 @@ def serve(
         preloader.generators.close()
         _renew()
         take_seed()
-        pinning().begin_rank()
+        source_snapshot().begin_rank()
         if request["journal"]:
-            unseeded = journal.changed(launched, {SEED: None, PINNING: None})
+            unseeded = journal.changed(launched, {SEED: None, SOURCE_SNAPSHOT: None})
             marks: journal.Marks = "all late" if automatic else "nothing"
             journal.keep_journal(request["journal"], unseeded, marks, skip=[each.name for each in learned])
         imported = {key: each._replace(environment=each.environment | own) for key, each in preloader.done.items()}

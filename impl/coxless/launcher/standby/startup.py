@@ -5,7 +5,7 @@ import os
 import sys
 from importlib import import_module
 
-from coxless.launcher.pinning.process import pinning
+from coxless.launcher.source_snapshot.process import source_snapshot
 from coxless.launcher.standby import ROLE
 from coxless.savepoints.seeding import take_seed
 
@@ -22,9 +22,9 @@ def begin() -> None:
         os.environ["PYTHONPATH"] = os.pathsep.join(rest)
     take_seed()
     if "channel" in role:
-        pinning().begin_standby()
+        source_snapshot().begin_standby()
     else:
-        pinning().begin_rank()
+        source_snapshot().begin_rank()
     try:
         import_module("sitecustomize")  # the one that the hook hides; `site` deals with its errors
     finally:

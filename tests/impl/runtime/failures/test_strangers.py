@@ -300,7 +300,8 @@ def test_a_log_keeps_what_came_last_and_stays_small(tmp_path: Path) -> None:
 
 UNSAFE = {"pickle", "cPickle", "dill", "cloudpickle", "marshal", "shelve"}
 ONLY_WRITE = {"from marshal import dumps", "from pickle import Pickler"}  # for checksums
-RUN_THE_SCRIPT = {"launcher/pinning/process.py", "launcher/pinning/script.py"}  # as read from this machine's disk
+# They run it as read from this machine's disk.
+RUN_THE_SCRIPT = {"launcher/source_snapshot/process.py", "launcher/source_snapshot/script.py"}
 CALLS = {
     "eval",
     "exec",

@@ -12,7 +12,7 @@ WATCH = "impl/launcher/watch/"
 LIKE_COLD = "impl/launcher/standby/test_like_cold.py::"
 DEFAULT = "impl/launcher/standby/test_default.py::"
 FALLBACKS = "impl/launcher/standby/test_fallbacks.py::"
-PINNING = "impl/launcher/pinning/"
+SNAPSHOT = "impl/launcher/source_snapshot/"
 SUPERVISOR = "impl/launcher/test_supervisor.py::"
 SUPERVISOR_SIGNALS = "impl/launcher/test_supervisor_signals.py::"
 
@@ -140,19 +140,19 @@ FAULTS: tuple[Fault, ...] = (
         "handlers.items()}",
         "after the run, a program that has used a Supervisor cannot be interrupted as before",
         (f"{SUPERVISOR_SIGNALS}test_sigterm_reaches_a_rank_and_not_its_workers",)),
-    # --- launcher.pinning
-    Fault("launcher.pinning.sources:Sources._code",
+    # --- launcher.source_snapshot
+    Fault("launcher.source_snapshot.sources:Sources._code",
         "text != on_disk or _may_have_stale_cache(path)", "False",
         "a restart runs a module that was edited for the next experiment",
-        (f"{PINNING}test_sources.py::test_a_restart_and_its_workers_run_and_show_the_sources_of_the_first_start",)),
-    Fault("launcher.pinning.inputs:judge",
+        (f"{SNAPSHOT}test_sources.py::test_a_restart_and_its_workers_run_and_show_the_sources_of_the_first_start",)),
+    Fault("launcher.source_snapshot.inputs:judge",
         "is_written(ledger, path)", "False",
         "a job stops for a file that it has written itself",
-        (f"{PINNING}test_ledger.py::test_what_one_machine_has_written_is_no_edit_on_any",)),
-    Fault("launcher.pinning.process:Pinning.begin_rank",
+        (f"{SNAPSHOT}test_ledger.py::test_what_one_machine_has_written_is_no_edit_on_any",)),
+    Fault("launcher.source_snapshot.process:SourceSnapshot.begin_rank",
         "inputs.check_deleted()", "pass",
         "a restart trains with the script's defaults, since its config is gone",
-        (f"{PINNING}test_inputs.py::test_the_launcher_ends_the_job_before_the_restart_has_used_the_file",)),
+        (f"{SNAPSHOT}test_inputs.py::test_the_launcher_ends_the_job_before_the_restart_has_used_the_file",)),
     # --- launcher.standby
     Fault("launcher.standby.cautious:CautiousPreloader.load",
         "why or each.late", "why",

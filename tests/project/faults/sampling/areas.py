@@ -25,7 +25,7 @@ _LAUNCHER = Area(
         "impl/launcher/drivers",
         "impl/launcher/health/test_[!j]*.py",
         "impl/launcher/machines/test_[!lo]*.py",
-        "impl/launcher/pinning/test_ledger.py",
+        "impl/launcher/source_snapshot/test_ledger.py",
         "impl/launcher/test_rendezvous.py",
         "impl/savepoints/checkpoints",
         "impl/savepoints/test_decisions.py",

@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 import xxhash
 
 from coxless._internal.introspection.frames import function_of, line_of, module_of, stack
-from coxless.launcher.pinning.ledger import Fact, Launch, Ledger, modified
 from coxless.launcher.run_folder import STANDBY_FOLDER
+from coxless.launcher.source_snapshot.ledger import Fact, Launch, Ledger, modified
 from coxless.launcher.standby.files import stamp
 
 _WHOLE, _SAMPLE = 1 << 20, 1 << 16

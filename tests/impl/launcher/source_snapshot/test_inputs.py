@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from coxless.launcher.pinning.inputs import InputAction, judge
-from coxless.launcher.pinning.ledger import Fact
+from coxless.launcher.source_snapshot.inputs import InputAction, judge
+from coxless.launcher.source_snapshot.ledger import Fact
 from coxless.launcher.supervisor import Supervisor, backoff
 from tests.impl.savepoints.jobs import Job
 
@@ -20,8 +20,8 @@ SCRIPT = """
 import argparse, configparser, contextlib, json, os, runpy, shutil, sys, tarfile, tempfile, tomllib
 from pathlib import Path
 import library
-from coxless.launcher.pinning import inputs
-from coxless.launcher.pinning.process import pinning
+from coxless.launcher.source_snapshot import inputs
+from coxless.launcher.source_snapshot.process import source_snapshot
 
 judge = inputs.may_go_on
 inputs.may_go_on = lambda *arguments: judge(*arguments) or True
@@ -30,7 +30,7 @@ for phase in json.loads(sys.argv[1]):
     for name, code in phase.items():
         os.chdir(os.path.join(home, name))
         exec(code)
-    pinning().stage = lambda: inputs.Stage(replays=False, in_loop=True)
+    source_snapshot().stage = lambda: inputs.Stage(replays=False, in_loop=True)
 """
 READ, EDIT = "Path('c').read_text()", "echo 'a = 2' > c"
 STOP, WARN, GO_ON = [Fact.REFUSAL], [Fact.WARNING], []

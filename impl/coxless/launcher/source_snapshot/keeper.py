@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from coxless.launcher.pinning import PINNING
-from coxless.launcher.pinning.inputs import digest_of, may_go_on, sample_of
-from coxless.launcher.pinning.ledger import Fact, Launch, Ledger
+from coxless.launcher.source_snapshot import SOURCE_SNAPSHOT
+from coxless.launcher.source_snapshot.inputs import digest_of, may_go_on, sample_of
+from coxless.launcher.source_snapshot.ledger import Fact, Launch, Ledger
 from coxless.protocol.text import printable
 
 logger = logging.getLogger(__name__)
@@ -33,8 +33,10 @@ class LedgerKeeper:
                     self._programs.append(path)
 
     def variable(self, *, restarted: bool, has_savepoints: bool) -> dict[str, str]:
-        """`PINNING` for a process that starts now."""
-        return {PINNING: json.dumps(Launch(str(self._file), self._began, time.time(), restarted, has_savepoints))}
+        """`SOURCE_SNAPSHOT` for a process that starts now."""
+        return {
+            SOURCE_SNAPSHOT: json.dumps(Launch(str(self._file), self._began, time.time(), restarted, has_savepoints))
+        }
 
     def check_programs(self) -> str:
         """Compare the programs with the disk, and `poll`."""

@@ -10,7 +10,7 @@ from textwrap import dedent
 import pytest
 
 import coxless
-from coxless.launcher.pinning.keeper import LedgerKeeper
+from coxless.launcher.source_snapshot.keeper import LedgerKeeper
 from coxless.launcher.standby.hook import with_seeding
 
 

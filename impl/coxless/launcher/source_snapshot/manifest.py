@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from coxless.launcher.drivers.cluster.gossip import Note
-from coxless.launcher.pinning.inputs import digest_of, is_written, sample_of
-from coxless.launcher.pinning.ledger import Fact, Ledger
-from coxless.launcher.pinning.sources import text_of
+from coxless.launcher.source_snapshot.inputs import digest_of, is_written, sample_of
+from coxless.launcher.source_snapshot.ledger import Fact, Ledger
+from coxless.launcher.source_snapshot.sources import text_of
 
 _MARKS = (Fact.VOLATILE, Fact.WRITTEN)
 _NOT_THE_SAME = "{} is not the same on all machines of the job"
@@ -58,7 +58,7 @@ class LedgerManifest:
             self._ledger.add(Fact.WARNING, path, _NOT_THE_SAME.format(path))
 
     def join(self, notes: Sequence[Note]) -> str:
-        """Compare each file on which the job's machines agree, and pin the sources. Returns a refusal, or ""."""
+        """Compare each file on which the job's machines agree, and snapshot the sources. Returns a refusal, or ""."""
         self.learn(notes)
         digests = defaultdict[tuple[str, str], set[str]](set)
         for note in notes:

@@ -1,4 +1,4 @@
-"""Runs the pinned text of a script as Python would run its file."""
+"""Runs the saved text of a script as Python would run its file."""
 
 import builtins
 import os
@@ -9,21 +9,21 @@ from importlib.util import spec_from_file_location
 from types import CodeType, ModuleType
 
 from coxless._internal.introspection.frames import module_of
-from coxless.launcher.pinning.ledger import Fact
-from coxless.launcher.pinning.sources import Sources, text_of
+from coxless.launcher.source_snapshot.ledger import Fact
+from coxless.launcher.source_snapshot.sources import Sources, text_of
 
 
-def pin_script(sources: Sources, file: str) -> tuple[bytes, str] | None:
-    """Pin a script. If it is not what the launch began with, returns that text and the real path that it had."""
+def save_script(sources: Sources, file: str) -> tuple[bytes, str] | None:
+    """Save a script. If it is not what the launch began with, returns that text and the real path that it had."""
     path, ledger = os.path.abspath(file), sources.ledger
     on_disk = text_of(path) if os.path.isfile(path) else None
     if on_disk is not None and b"\0" not in on_disk:  # no archive, and no bytecode
         ledger.add(Fact.SOURCE, path, on_disk.decode("latin-1"))
-    if (text := sources.pinned(path)) is None:
+    if (text := sources.saved_text(path)) is None:
         return None
-    pinned = text, ledger.add(Fact.SCRIPT, path, real := os.path.realpath(path))
+    saved = text, ledger.add(Fact.SCRIPT, path, real := os.path.realpath(path))
     sources.show(file, text, is_edited=text != on_disk)
-    return None if pinned == (on_disk, real) else pinned
+    return None if saved == (on_disk, real) else saved
 
 
 def new_main() -> ModuleType:
@@ -56,7 +56,7 @@ def report_as_python(run: Callable[[], None]) -> None:
     sys.exit(1)
 
 
-class PinnedScript:
+class SavedScript:
     """The importer of a script's path. Python asks for one before it opens the file, and then runs its `__main__`."""
 
     def __init__(self, file: str, text: bytes, real_path: str) -> None:
@@ -73,5 +73,5 @@ class PinnedScript:
 
 
 if __name__ == "__main__":
-    __name__ = "coxless.launcher.pinning.script"  # else its frames would count as the script's
+    __name__ = "coxless.launcher.source_snapshot.script"  # else its frames would count as the script's
     report_as_python(sys.path_importer_cache.pop(sys.path[0]).run)  # type: ignore[union-attr]

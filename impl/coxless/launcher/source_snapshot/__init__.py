@@ -7,5 +7,5 @@ process.py   installs both in a rank and in its spawned workers
 keeper.py    the launcher's side, and manifest.py its comparison with other machines
 """
 
-PINNING = "COXLESS_PINNING"
-"""The variable with a rank's `Launch`. The script does not see it."""
+SOURCE_SNAPSHOT = "COXLESS_PINNING"
+"""The environment variable with a rank's `Launch`. The script does not see it."""

@@ -13,7 +13,7 @@ from importlib.util import cache_from_source, decode_source, spec_from_file_loca
 from pathlib import Path
 from types import CodeType, ModuleType
 
-from coxless.launcher.pinning.ledger import Fact, Launch, Ledger, modified
+from coxless.launcher.source_snapshot.ledger import Fact, Launch, Ledger, modified
 from coxless.launcher.standby.files import stamp
 
 _EDITED = "{} has changed. The job goes on with the text that it began with, and a new launch takes the edit"
@@ -29,7 +29,7 @@ def text_of(path: str) -> bytes | None:
 
 
 class Sources:
-    """The pinned sources of a process."""
+    """Serves the imports of a process from the saved texts of the user's modules."""
 
     def __init__(self, launch: Launch, ledger: Ledger, installed: tuple[str, ...], replays: Callable[[], bool]) -> None:
         """installed: folders that are not the user's. replays: whether the rank repeats its set-up after a fault."""
@@ -46,19 +46,19 @@ class Sources:
         for folder in [each for each in sys.path_importer_cache if self._is_users(os.path.abspath(each))]:
             del sys.path_importer_cache[folder]
 
-    def pinned(self, path: str) -> bytes | None:
+    def saved_text(self, path: str) -> bytes | None:
         """The text that has to run for a file; None if that is whatever the disk has."""
         if (text := self.ledger[Fact.SOURCE].get(path)) is None:
             return None
         is_regenerated = path in self.ledger[Fact.VOLATILE] and modified(path) > self.launch.start
         return None if is_regenerated else text.encode("latin-1")
 
-    def pin(self, path: str, text: bytes) -> bytes:
-        """Pin a file's text, unless another process was first. Returns the text to run."""
+    def save(self, path: str, text: bytes) -> bytes:
+        """Save a file's text, unless another process was first. Returns the text to run."""
         if path not in self.ledger[Fact.SOURCE] and modified(path) > self.launch.began:
             self.ledger.add(Fact.VOLATILE, path)  # the set-up may have generated it
         self.ledger.add(Fact.SOURCE, path, text.decode("latin-1"))
-        return text if (pinned := self.pinned(path)) is None else pinned
+        return text if (saved := self.saved_text(path)) is None else saved
 
     def show(self, file: str, text: bytes, *, is_edited: bool) -> None:
         """Have tracebacks and `inspect` see the text that runs."""
@@ -84,12 +84,12 @@ class Sources:
             linecache.cache.pop(file, None)
             return self._get_code(loader, name)
         self.ledger.refresh()
-        on_disk, text, code = text_of(path), self.pinned(path), None
+        on_disk, text, code = text_of(path), self.saved_text(path), None
         if text is None:
-            code = self._get_code(loader, name)  # first, so that a file with a syntax error is not pinned
+            code = self._get_code(loader, name)  # first, so that a file with a syntax error is not saved
             if on_disk is None:
                 return code
-            text = self.pin(path, on_disk)
+            text = self.save(path, on_disk)
         self._loaded.add(path)
         self.show(file, text, is_edited=text != on_disk)
         if text != on_disk or _may_have_stale_cache(path):
@@ -101,7 +101,7 @@ class Sources:
             self.ledger.add(Fact.WARNING, path, _REINSTALLED.format(name))
 
     def has_files_in(self, folder: str) -> bool:
-        """Whether a pinned file lies below this folder."""
+        """Whether a saved file lies below this folder."""
         return any(each.startswith(folder + os.sep) for each in list(self.ledger[Fact.SOURCE]))
 
     def _finder(self, entry: str) -> FileFinder:
