@@ -158,7 +158,7 @@ class JobLockstep:
 
     def _learn(self, who: int, *_: Any) -> None:
         launcher = self._launchers[who]
-        self._end_pull(who)
+        self._deliver_result(who)
         if launcher.state.group.phase is GroupPhase.DUE:
             launcher.wait(lambda: launcher.poll() is GroupPhase.RUNNING, "start the rank")
             launcher.driver.journal("resume", rank=0, saved=launcher.state.latest)
@@ -186,10 +186,13 @@ class JobLockstep:
         launcher = self._launchers[who]
         launcher.result = launcher.node.pull(launcher.task(do.Pull))
 
-    def _end_pull(self, who: int, *_: Any) -> None:
+    def _deliver_result(self, who: int, *_: Any) -> None:
+        """Hand a launcher the result that was held back for it: of a pull, a decision or a plan."""
         result, self._launchers[who].result = self._launchers[who].result, None
         assert result is not None
         result()
+
+    _end_pull = _deliver_result  # the model's action of that name
 
     def _fail_pull(self, who: int, *_: Any) -> None:
         self._launchers[who].dispatch(on.TaskFailed("the connection is closed"))
@@ -337,14 +340,14 @@ class JobLockstep:
         leader.result = lambda: leader.dispatch(leader.node.planned(plan))
         compare("the plan", in_model_terms(plan, _saved), job.plan)
 
-    _read_plan = _end_pull
+    _read_plan = _deliver_result
 
     def _round(self, members: Sequence[int], *, ok: bool) -> None:
         for who in members:
             self._vote(who, ok=ok)
         self._iterate(members, ())
         for who in members:
-            self._end_pull(who)
+            self._deliver_result(who)
 
     def _fetch(self, who: int, part: int, job: model.Job) -> None:
         launcher, task = self._launchers[who], self._launchers[who].task(do.Pull)
@@ -366,7 +369,7 @@ class JobLockstep:
         A failed write is tried again before they leave.
         """
         for who in job.present:
-            self._end_pull(who)
+            self._deliver_result(who)
         if job.present != job.members:
             self._end_after_a_loss(job)
             return
@@ -399,7 +402,7 @@ class JobLockstep:
             compare(f"whether machine {who} {what}", vote.ok or vote.runs, True)
         self._iterate(members, ())
         for who in members:
-            self._end_pull(who)
+            self._deliver_result(who)
 
     def _compare_exit(self, who: int, job: model.Job) -> None:
         state, plan = self._launchers[who].state, self._before.plan
@@ -423,7 +426,7 @@ class JobLockstep:
             self._votes[who] = launcher.task(do.Vote)
         self._iterate(job.members, ())
         for who, launcher in zip(job.present, survivors, strict=True):
-            self._end_pull(who)
+            self._deliver_result(who)
             _end_writes(launcher)
             launcher.task(do.Vote if launcher.state.ring.phase is Phase.RETRYING else do.Leave)
         kept = max(filter(None, map(_newest, (self._folder / "checkpoints", survivors[0].rescue))), default=None)
