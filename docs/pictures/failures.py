@@ -85,7 +85,7 @@ def pages(app: Sphinx) -> Iterator[tuple[str, dict[str, Any], str]]:
     """The name, the content and the template of each page."""
     pictures = Path(app.outdir) / FOLDER
     pictures.mkdir(parents=True, exist_ok=True)
-    back = '<a href="../explanation/verification.html#counterexamples">All counterexamples</a>'
+    back = '<a href="../index.html#failure-traces">All failure traces</a>'
     for each in GALLERIES:
         runs = "".join(_failure(file, pictures) for file in each.files())
         body = (

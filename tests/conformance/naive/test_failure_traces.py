@@ -82,7 +82,7 @@ def test_the_command_prints_every_row_of_the_mapping() -> None:
 
 
 def test_the_page_of_the_protocol_names_every_step_of_the_mapping() -> None:
-    page = (Path(__file__).parents[3] / "docs" / "explanation" / "protocol.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs" / "protocol.md").read_text(encoding="utf-8")
     steps = page.partition("\n## Steps\n")[2].partition("\n## ")[0]
     assert [row.step for row in STEPS if f"`{row.step}`" not in steps] == []
     assert re.findall(r"^(\d+)\. ", steps, re.MULTILINE) == [str(number) for number in range(1, 23)]
