@@ -2,6 +2,17 @@
 
 The first step after each savepoint is recorded for that. Each entry goes to the launcher at once, since the fault may
 strike in that very step.
+
+A resume is compared with the first run in:
+
+- the data: each loader's dataset fingerprint, and the batches by which it comes to its position;
+- the set-up: samples of the tensors, arrays, long lists and label maps that the loop can reach;
+- the restored state: the attributes of tracked objects and, unless a whole step is repeated, each bit of the weights
+  and the optimizers' state;
+- the first step: the first batches of each loader, the loop counters, the learning rates, and the norms of the
+  optimizers' state and of the gradients. If the gradients are equal, so must be the new weights.
+
+`fingerprint.py` has the tolerances. A failure of the check itself is logged, and never ends a job.
 """
 
 import math
