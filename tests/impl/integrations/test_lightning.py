@@ -255,7 +255,8 @@ def test_an_unmodified_lightning_cli_leaves_the_same_files_after_a_kill_and_gets
 @pytest.mark.long
 def test_the_script_of_the_manual_survives_a_kill_and_leaves_one_best_model(crew, tmp_path):
     manual = (Path(__file__).parents[3] / "docs/frameworks.md").read_text()
-    (script := tmp_path / "train.py").write_text(re.findall(r"```python\n(.*?)```", manual, re.DOTALL)[0])
+    (shown,) = re.findall(r"### Lightning\n.*?```python\n(.*?)```", manual, re.DOTALL)
+    (script := tmp_path / "train.py").write_text(shown)
     text = script.read_text().replace(
         "        return self.loss(batch)", "        reached('train', self.global_step)\n        return self.loss(batch)"
     )

@@ -278,7 +278,8 @@ def test_a_resume_with_another_batch_size_is_refused_with_both_plans(later_job, 
 @processes
 @long
 def test_the_manuals_script_leaves_the_files_of_its_original(torchrun, crew, tmp_path):
-    (script,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs/frameworks.md").read_text(), re.DOTALL)
+    manual = (ROOT / "docs/frameworks.md").read_text()
+    (script,) = re.findall(r"### transformers\n.*?```python\n(.*?)```", manual, re.DOTALL)
     for name, run, text in [("usual", torchrun, re.sub("from coxless.*# was: ", "", script)), ("ported", crew, script)]:
         (folder := tmp_path / name).mkdir()
         (folder / "train.py").write_text(text)

@@ -100,7 +100,7 @@ def test_a_script_that_resumes_exactly_gets_no_finding(lint, script):
 
 def test_the_manuals_loop_resumes_and_its_finding_is_as_printed(lint):
     page = (Path(__file__).parents[4] / "docs/scripts.md").read_text()
-    code = re.search("```python\n(.*?)```", page, re.DOTALL)[1]
+    (code,) = re.findall("## Explicit state\n.*?```python\n(.*?)```", page, re.DOTALL)
 
     def script(track, fault):
         model, optimizer, loader = parts()
