@@ -1,7 +1,23 @@
 """Savepoints: in-memory checkpoints that survive a rank's crash, because the launcher owns their host memory.
 
-Each rank copies its state into a buffer, called a slot. This package has the code that ranks and launchers share. The
-rank's side is in `tracking`, and the launcher's in `launcher`.
+An ordinary script has process groups that cannot lose a rank, so its state has to outlive its processes. The launcher
+makes two buffers for each rank with `memfd_create`, called *slots*. All ranks have to save at the same *boundary*, the
+place between two steps of a tracked loop. A *tick* names a boundary: it counts the loops that have ended, and the
+boundaries since then. So ranks with uneven inputs have equal ticks again in the next loop.
+
+1. At each boundary a rank writes its tick to a shared page, and reads from which tick on a savepoint is due.
+2. When the interval is over, the launcher picks the tick after the highest one of any rank. There each rank asks for a
+   slot, copies its state, and trains on. It waits for the others only once, to learn which tensors they have in common.
+3. When all have written and the checksums of those tensors agree, the launcher votes yes in one iteration of the
+   protocol, which the job's launchers run. If a rank has passed the tick or has died, the launcher votes no.
+4. Only after the commit is the other slot free for the next savepoint.
+5. After a fault the launcher kills all ranks, names the first cause, and starts them with a new store for their
+   rendezvous. `track` gets the committed slots, and leads the script back into its loops.
+
+A restart costs seconds, but this design needs no abortable process group and no vote at each step.
+
+This package has the code that ranks and launchers share. The rank's side is in `tracking`, and the launcher's in
+`launcher`.
 
 machine.py      the ledger: which slot is written, when a savepoint is committed, and which one is resumed
 entropy.py      what makes each start's set-up draw the same; seeding.py and trackers.py apply it in a rank
@@ -18,6 +34,4 @@ identity.py     whether a launcher's command is that of the job
 faults.py       whose fault ended a start, and whether another start can help
 vitals.py       what is measured of a rank's health, and what is found
 checkpoints/    committed savepoints on disk
-
-CONTRIBUTING.md explains it.
 """

@@ -1,5 +1,9 @@
 """The rank's side of savepoints (in-memory checkpoints): the engine behind `coxless.track` and the Trainers.
 
+The decorator (`reentry`) and the Trainers (`integrations`) use the same engine, which asks `adapters` where a library
+keeps its state. By itself the engine saves only what the script names. `inference` subclasses its extension points to
+find the rest, and an import contract keeps the engine free of that package.
+
 track.py        `coxless.track`, for a script's own loops. Start here
 marked.py       the same for the loop of a framework, or of a library with `coxless.savepoint`
 session.py      what both need of the launcher

@@ -1,5 +1,12 @@
 """The I/O side of the launcher: feeds events to the state machine in `launcher.lifecycle`, and runs its effects.
 
+    thread              reports                                           performs
+    the supervisor      a process has ended or stands still; SIGTERM      start or kill a rank
+    one for each rank   a rank asks for a slot, or has copied its state   grant a slot
+    the crew's          a decision, a plan, the progress of a transfer    vote, pull, report, load
+    the messenger       a notice of another launcher                      send a notice
+    one for each write  progress, success, failure                        write a checkpoint
+
 keeper.py       what the supervisor uses: the starts of the job, and its end. Start here
 driver.py       holds the state and the slots, dispatches events, and performs effects
 wakeup.py       ends the supervisor's sleep at a fault

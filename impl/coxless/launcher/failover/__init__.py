@@ -3,6 +3,11 @@
 The store's data is not replicated. The launchers only agree, by Paxos, on a sequence of terms. A term names the store
 and the launchers that meet in it, and a crew may commit only while it is the crew of its term.
 
+The voters of one term choose the next by single-decree Paxos. The checkpoint folder is a further acceptor, as in Disk
+Paxos. Whenever the crew's members change, the store's launcher proposes a term for them, and the crew waits for it. So
+a store that is cut off cannot shrink the job and go on. A commit needs no ballot, since it needs a yes of every voter
+anyway. After a move, the launchers form a new crew in the empty store, and plan from what they have in memory.
+
 terms.py        a term, and the quorums that may choose the next one. Start here
 paxos.py        the acceptor and the proposer
 election.py     when a launcher proposes a term, or why it has to wait

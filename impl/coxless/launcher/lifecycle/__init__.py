@@ -1,7 +1,29 @@
 """The launcher's decisions in a job with savepoints, as a pure state machine: no I/O, and time is an event.
 
-The launchers mirror savepoints in a ring; a single machine is a ring of one. `launcher/drivers/driver.py` holds the
-state, and performs the effects.
+`transition(state, event)` returns the next state and a list of effects. `launcher/drivers/driver.py` holds the state,
+and performs the effects. `coxless.savepoints` explains slots and ticks.
+
+The launchers of a job run the protocol as one crew, and each votes for its own ranks. They form a ring, in which each
+keeps a *mirror*, a copy of the savepoint of the machine before it. A single machine has no mirror, and its commits do
+not wait for the store. A *start* is one run of all ranks, from the top of the script or of its elastic function.
+
+1. When a savepoint is due, the first launcher sets a *fence*: each rank waits at its next boundary until the highest
+   tick of all machines is known. These calls go down a tree, so no launcher makes more than eight at once.
+2. A launcher whose ranks have written pulls the slots of the same tick from the launcher before it, and then votes yes.
+   So no launcher is ahead of its predecessor, and in a ring this means that all have saved the same tick. The savepoint
+   counts if no member has left in that iteration.
+3. A launcher whose ranks have ended votes that it holds no state. That vote ends the start, as does any change of the
+   members.
+4. Each launcher then puts a report into the store: the parts that it has, how its ranks have failed, and whom it cannot
+   reach. From these the first launcher computes a *plan*: start, wait, commit a candidate, read a checkpoint, or end.
+5. Each launcher fetches the parts that the plan gives it, and votes. Only after the commit does it drop a part, leave,
+   or start its ranks. Otherwise all report again.
+
+A *candidate* is a savepoint that all machines have written, but not yet mirrored. It outlives its start. If the job
+goes on, a plan mirrors and commits it. If the job ends, each machine writes its part without a mirror.
+
+Since the crew makes every decision, a lost call between launchers can only delay or fail a savepoint. The plan is the
+only message whose size grows with the number of machines.
 
 transition.py   `transition(state, event)`. Start here, with state.py, events.py and effects.py
 rounds.py       answers the ranks at their boundaries, and says when a savepoint is due

@@ -3,6 +3,14 @@
 A `for` loop cannot be unwound, so a collective inside the body must return its true result or not at all. When one
 fails, the body is suspended in it while the crew advances. A rank that comes back begins the same attempt, takes the
 results of the earlier collectives from the log of a suspended rank, and joins the one that failed.
+
+The wait lasts at most `--rejoin-timeout`. Without `coxless run` only sums wait, for a minute. If the rank stays away:
+
+- `evaluate` and `once` complete without it, and the step is repeated.
+- `sum` and `mean` save the state, and raise `IncompleteSumError`.
+- The gradient average leaves each rank its own gradients, and the step is repeated.
+
+Inside `with step:` nothing is suspended: the failure leaves the block, and the step is repeated at once.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The calls that a script has completed.
 
 A rank that comes back runs its script from the top. The journal answers each call that the crew has completed, until
-the script reaches the one that the crew is in.
+the script reaches the one that the crew is in. There the rank receives the state. The journal comes from a peer or from
+a checkpoint.
 """
 
 from __future__ import annotations
