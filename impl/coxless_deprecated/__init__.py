@@ -90,6 +90,23 @@ _INSTEAD = {
     "average_buffers": "see docs/upgrade.md for averaged buffers",
 }
 
+_INSTEAD_OF_MODULE = {
+    **{f"coxless.{name}": "import its names from coxless" for name in ("crew", "iteration", "records")},
+    **{
+        f"coxless.training.{name}": "import its names from coxless.training"
+        for name in ("average", "background", "groups", "sharding", "transfer")
+    },
+    **dict.fromkeys(_STATUS, "use the command `coxless status`"),
+    _DISTRIBUTED: "use torch.distributed with coxless.track, as docs/upgrade.md shows",
+    **{
+        old: "use coxless.track. The other names are internal now, and their own warnings say where they are"
+        for old in MOVED_MODULES
+        if old.startswith(_ELASTIC)
+    },
+    "coxless.savepoints.cluster": f"import planning from {_LIFECYCLE}",
+}
+"""The advice for a module whose successor is not the first of its homes in MOVED_MODULES."""
+
 
 def warn(what: str, instead: str, *, stacklevel: int = 3) -> None:
     """Warn of a deprecated use. By default the warning points at the caller of the function that calls this."""
@@ -142,10 +159,11 @@ class _MovedModuleImporter:
 
     def exec_module(self, module: ModuleType) -> None:
         """Make the module forward its names."""
-        warn(module.__name__, "docs/upgrade.md has its successor")
-        if module.__name__ == _DISTRIBUTED:  # its functions are called in each step, so it warns only here
+        old = module.__name__
+        warn(old, _INSTEAD_OF_MODULE.get(old) or f"use {MOVED_MODULES[old][0]}")
+        if old == _DISTRIBUTED:  # its functions are called in each step, so it warns only here
             sys.modules[_DISTRIBUTED] = import_module(MOVED_MODULES[_DISTRIBUTED][0])
-        vars(module)["__getattr__"] = getattr_of(module.__name__)
+        vars(module)["__getattr__"] = getattr_of(old)
 
 
 sys.meta_path.append(_MovedModuleImporter())  # last, so it sees only imports that would fail

@@ -29,7 +29,7 @@ RELEASES_DISAGREE = {
     "1f5d0ec": [
         # The same argument has this position under its later name. By position and by either name, calls work.
         "coxless.protocol.RankState: looked_at has moved",
-        # The later default stays: docs/upgrade.md.
+        # The later default stays: see 0.2.0 in CHANGELOG.md.
         "coxless.training.DataParallel: bucket_bytes has another default",
         "coxless.training.average_gradients: bucket_bytes has another default",
     ]
@@ -86,6 +86,24 @@ def test_an_old_name_is_the_new_object_and_warns(old, new):
 def test_the_warning_names_a_public_successor(old, home):
     with pytest.warns(DeprecationWarning, match=f"import it from {home}$"):
         pkgutil.resolve_name(f"coxless.{old}")
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize(
+    ("old", "advice"),
+    [
+        ("coxless.supervisor", "use coxless.launcher.supervisor"),
+        ("coxless.crew", "import its names from coxless"),
+        ("coxless.training.sharding", "import its names from coxless.training"),
+        ("coxless.distributed", "use torch.distributed with coxless.track, as docs/upgrade.md shows"),
+    ],
+)
+def test_the_import_of_an_old_module_names_its_successor(old, advice, monkeypatch):
+    """With `-W error` this is the only warning that the user sees."""
+    importlib.import_module(old)
+    monkeypatch.delitem(sys.modules, old)
+    with pytest.warns(DeprecationWarning, match=f"^{old} is deprecated: {advice}$"):
+        importlib.import_module(old)
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -27,6 +27,7 @@ the state and continues in the middle of their epoch, so the result stays the sa
   epoch. Write a checkpoint of your own under another name, and rename it: a restarted rank may read it at any time.
 - **Other functions** of torch.distributed are missing: leave `barrier()` out. A library that calls them itself, such as
   torchmetrics, sees a single process. Combine its results with `all_reduce`.
+- **Sharded models** and crews of hosts are not supported.
 
 A variable that adds up the training loss lacks batches on a restarted rank. Sum over the ranks in each update instead,
 and keep the total::
