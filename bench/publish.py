@@ -1,7 +1,12 @@
 """Publishes new results: `python -m bench.publish`.
 
 Each benchmark writes out/bench/NAME.md. This command copies the new ones to bench/results/, and writes the figures
-of the README. `make pages` then puts them into the manual. So nobody types a figure.
+of the README. `make pages` then puts them into the manual. So nobody types a figure. Commit your code before you
+measure, since a result names its commit.
+
+A result is copied only if bench/results/ has a file of its name. To add a benchmark, let it write out/bench/NAME.md,
+beginning with `bench.provenance`, and copy that file to bench/results/ once. Then describe its method in
+bench/README.md, link the result there, and run `make pages`.
 """
 
 import json

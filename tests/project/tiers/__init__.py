@@ -1,4 +1,23 @@
-"""The three tiers of tests, as a pytest plug-in. CONTRIBUTING.md says what belongs where.
+"""The three tiers of tests, as a pytest plug-in.
+
+The marks of a test decide its tier:
+
+    none, or `quick` beside one of the next row           `make test`
+    `processes`, or `slow` for more than half a second    `make test-gate`
+    `long`, whatever its other marks                      the campaign of its folder, which must have one
+    `long_after_first`                                    the campaign, but for the first case of its parameters
+
+- The budgets are checked against durations.json, and not against the clock. A new test with `slow` or `processes` fails
+  the gate until you run it with `--record-durations`. On 2 idle cores, `make test test-gate OPTIONS=--record-durations`
+  records all anew.
+- A test of `make test` uses only the packages of the dependency group `quick`. Otherwise mark it `slow`, or add its
+  file to `NEED_FULL_INSTALL` in selection.py.
+- To skip a test for a missing program or package, say that it "is not installed". The gate and the campaigns fail on
+  those words.
+- Give an upper bound on real time to the fixture `wall_clock_bound`. Only `pytest --timing` and its campaign check it.
+- Wait for a condition with `until` of polling.py. Sleep only where the passing of time is the fault.
+- A property test asserts what its examples reach, with `@reaches` of tests/fuzz/reach.py.
+  `pytest --hypothesis-profile long` tries many more examples, and other ones each time.
 
 selection.py  the tier of a test
 durations.py  the recorded durations, and the budgets

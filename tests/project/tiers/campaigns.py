@@ -1,6 +1,18 @@
 """Runs the campaigns, and records the commit at which each part has passed: `make test-long AREA=models`.
 
-AREA names campaigns, or single parts such as `models/proof`.
+AREA names campaigns, or single parts such as `models/proof`. `.ci/install --campaigns` installs Spin, Chromium, SLURM,
+rclone and Azurite for them.
+
+    processes  fault matrices and soaks on real processes, the released programs, bounds on real time
+    models     searches and replays at larger bounds, the simulation, fresh seeds, the proof and Spin
+    mutation   the gate's tests against each mutant of the catalogue
+    platforms  object stores, SLURM, other stacks, torch's CUDA builds, a browser, a newer etcd
+
+`processes/project` needs an idle machine. `platforms/versions` downloads the etcd of Debian 13. `platforms/gpu`
+installs two CUDA builds of torch, and runs tests/gpu on a stand-in for CUDA. After that, pytest itself runs those tests
+with `COXLESS_STAND_IN=.venv/cuda-2.16.0/bin/python`.
+
+A pass is recorded in campaigns.json if `git status` shows no other change. Commit that file.
 
 Exit code: 0 all have passed, 1 not so, 2 a wrong name.
 """
@@ -187,7 +199,11 @@ def listing():
 
 
 def main(arguments=None):
-    parser = argparse.ArgumentParser(prog="python -m tests.project.tiers.campaigns", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.project.tiers.campaigns",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("names", nargs="*", metavar="AREA", help=f"of {', '.join(CAMPAIGNS)} (all), or a part")
     parser.add_argument("--list", action="store_true", help="print the last pass of each part, and run nothing")
     given = parser.parse_args(arguments)
