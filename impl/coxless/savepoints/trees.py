@@ -49,7 +49,10 @@ class Flattened:
         own = local(tensor)
         dense = own.layout is torch.strided and not (own.is_meta or own.is_quantized or own.is_nested)
         if not dense or (type(own) not in (Tensor, nn.Parameter) and hasattr(own, "__tensor_flatten__")):
-            raise TypeError(f"the {type(own).__name__} at {path[:200]} ({own.layout}, {own.device}) has no plain bytes")
+            raise TypeError(
+                f"the {type(own).__name__} at {path[:200]} ({own.layout}, {own.device}) has no plain bytes, so no "
+                "savepoint can hold it: keep a plain dense tensor in its place"
+            )
         name = self._names.setdefault(_identity(tensor), path)
         self.tensors.setdefault(name, tensor)
         return {_TENSOR: name}

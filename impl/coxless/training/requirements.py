@@ -19,7 +19,7 @@ from coxless._internal.pytorch.private import has_scheduler, notes_of
 
 _WRAPPERS = {
     "FullyShardedDataParallel": "each rank holds only a part of its parameters, so no rank could give the whole state "
-    "to another one",
+    "to another one. Leave the model unsharded, or protect it by savepoints, with coxless.track",
     "DistributedDataParallel": "it averages the gradients itself, over a process group that does not survive. Give the "
     "model without it",
     "SyncBatchNorm": "it needs a process group of torch.distributed. Without one, it is a BatchNorm that goes by the "

@@ -35,7 +35,8 @@ from coxless.tracking.session import Session
 
 _REBUILT = (
     "A hook has replaced an optimizer, a scheduler or a parameter, as StochasticWeightAveraging and ModelPruning do. "
-    "A new start could not build that, so no more savepoints are taken: a fault repeats all steps since the last one."
+    "A new start could not build that, so no more savepoints are taken: a fault repeats all steps since the last one. "
+    "To keep the savepoints, leave that hook out."
 )
 _UNFIT_METRIC = (
     "The metric %r is logged with sync_dist_group, or is no attribute of the module or of a callback. So savepoints "
