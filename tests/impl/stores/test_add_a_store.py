@@ -44,7 +44,7 @@ def test_a_crew_agrees_on_it(sqlite_package: Path, tmp_path: Path) -> None:
 @pytest.mark.usefixtures("quick_processes")
 def test_a_crew_trains_on_it_and_survives_a_kill(sqlite_package: Path, tmp_path: Path) -> None:
     """With the script of docs/training.md. Nothing but the path and the address names the store."""
-    page = (ROOT / "docs" / "how-to" / "training.md").read_text()
+    page = (ROOT / "docs" / "training.md").read_text()
     script, *_ = re.findall(r"```python\n(.*?)```", page.partition("## Write the loop")[2], re.DOTALL)
     loop = "    for step in trainer.steps(200):"
     assert loop in script

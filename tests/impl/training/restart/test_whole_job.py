@@ -19,7 +19,7 @@ from tests.impl.training.restart.test_checkpoints import positions
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("quick_processes")]
 
-HOW_TO = Path(__file__).parents[4] / "docs" / "how-to"
+PAGE = Path(__file__).parents[4] / "docs" / "training.md"
 ENDLESS = 10**6
 KILL = """
         if step.position == 20 and step.index == 1 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
@@ -27,15 +27,15 @@ KILL = """
         rows ="""
 
 
-def code(page: str, number: int) -> str:
-    """One of the blocks of a page."""
-    blocks: list[str] = re.findall(r"```python\n(.*?)```", (HOW_TO / page).read_text(), re.DOTALL)
+def code(number: int) -> str:
+    """One of the page's blocks that name this file as their test."""
+    blocks: list[str] = re.findall(r"test_whole_job.py -->\n```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
     return blocks[number]
 
 
 def start(folder: Path, total: int, **changes: str) -> subprocess.Popen[str]:
     """Two ranks under `coxless run`."""
-    script = code("training.md", 0)
+    script = code(0)
     for old, new in {"steps(200)": f"steps({total})", **changes}.items():
         assert old in script
         script = script.replace(old, new)
@@ -98,7 +98,7 @@ def test_a_job_that_is_killed_as_a_whole_goes_on_to_the_bits_of_one_that_was_not
     expected = undisturbed(store, reached + 75)
     names = {"torch": torch, "model": torch.nn.Linear(8, 1)}
     monkeypatch.chdir(tmp_path)
-    exec(code("training.md", 3), names)
+    exec(code(1), names)
     assert all(map(torch.equal, names["model"].parameters(), expected.parameters()))
 
 
