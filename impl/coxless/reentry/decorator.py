@@ -75,6 +75,15 @@ def elastic(
     RuntimeError in a future made by `then`, and in the first backward pass with `static_graph`. If the script catches
     it, the next collective raises again, and the step does not count. Gloo cannot cancel a `recv` from any rank, and
     may miss a closed connection: training goes on, but that group's threads and sockets stay until its timeout.
+    `split_group`, `shrink_group` and collectives in a loader's worker are unavailable.
+
+    NCCL's results are confirmed over Gloo. Those of DDP, FSDP2, `SyncBatchNorm` and the backward pass overlap with
+    compute, and are confirmed before a savepoint, another collective or `torch.save`. Waiting for any other collective
+    blocks the calling thread. A rank whose GPU stays busy for 30 s after an abort is restarted.
+
+    A model that is built outside the function already has its trained weights when the function is called again. A
+    change of rank or world size recompiles `torch.compile` code. Under torchrun only a checkpoint survives a kill, and
+    no events are recorded for `coxless report`.
 
     Args:
         function: The training function. It creates its process group and does all the work, including the final save.

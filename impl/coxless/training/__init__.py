@@ -3,6 +3,19 @@
 `DataParallel` does the whole step (average, vote, advance, apply or retry); its building blocks can be used on their
 own: abortable process groups (`open_group`), averaging (`average_gradients`), the state transfer (`broadcast_state`),
 sharding (`shard`).
+
+docs/limits.md has the silent limits. These show as an error or a wait:
+
+- A rank that dies after the last loop needs `coxless run`, and a checkpoint folder or a state of at most 256 MiB.
+  Otherwise the code after the `with` block fails with `UnfinishedJobError`.
+- The ranks hold the lease on the checkpoint folder. While the three lowest and the writer are all dead, a second job
+  can take the folder, and the first saves nothing more there.
+- A hung rank is not evicted if it has the only copy of the state, or after its last loop.
+- A link fault that the probes miss, as on InfiniBand, shows only at the collective timeout. The probes need IPv4 or a
+  host name, and were tested with three hosts.
+
+On a GPU, a step waits for the device three times. With NCCL, `backward()` runs on the training thread, so a model that
+spans GPUs loses its parallel backward pass.
 """
 
 from typing import TYPE_CHECKING

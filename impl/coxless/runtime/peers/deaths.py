@@ -3,6 +3,10 @@
 Each rank holds an idle connection to a few others. If one is closed and no new one is answered, the rank reports that
 in the store. To the protocol a report is a suspicion. It is a guess, unlike a supervisor's mark `dead`: the suspect's
 next heartbeat voids it, and as with an eviction, only a rank that holds the state closes a barrier because of it.
+
+Without `coxless run`, only the heartbeat timeout tells of a machine that vanishes, of a rank that dies before its first
+step or together with all its watchers, and of one that native code has forked. The same holds where no connection gets
+through on Gloo's interface, and between the hosts of a crew of hosts.
 """
 
 import logging

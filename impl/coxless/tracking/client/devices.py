@@ -1,4 +1,9 @@
-"""Copies from a device into a slot: page-locking, and the waits for the device."""
+"""Copies from a device into a slot: page-locking, and the waits for the device.
+
+A savepoint waits for all streams, and a resume does so before and after it restores the state. The checksums need
+32 MiB on the device for a moment. A background thread page-locks the host copies after the second step. The pause
+that the log reports leaves out the first wait, the page-locking and the one copy of frozen weights.
+"""
 
 import logging
 from collections.abc import Iterable, Iterator

@@ -2,6 +2,10 @@
 
 A loop that the script has left cannot resume at that place, and only the script can tell an early stop from a time
 limit. So a resume takes the earlier state and repeats the last steps, while the files for users get the last weights.
+
+The last weights are not saved, with a warning, after `os._exit`, a `sys.exit` within an elastic function, or a change
+of the world size that no savepoint has followed. They are saved after `sys.exit(1)`, which can delay the restart by
+10 s and their copy.
 """
 
 from collections.abc import Mapping, Sequence
