@@ -11,6 +11,7 @@ from coxless_traces import Library
 from coxless_traces.cli import replay_command
 from coxless_traces.conformance.processes import run
 from coxless_traces.conformance.processes.plan import plan
+from coxless_traces.conformance.protocol.lockstep import in_this_process
 
 
 @pytest.fixture
@@ -110,15 +111,22 @@ def test_a_scenario_whose_result_depends_on_a_race_is_refused_before_any_process
         run.run_on_processes(None, *faults(Scenario(2).advance()).advance()._finished())
 
 
-def test_the_command_and_the_library_refuse_what_they_cannot_run(tmp_path):
+def test_the_command_schedules_each_operation_of_a_scenario_that_a_race_would_decide(tmp_path, monkeypatch):
+    """Release 0.6.0 replayed every scenario with --processes."""
+    monkeypatch.setattr(replay_command, "in_processes", lambda address: in_this_process)
     racing = Scenario(2).advance().lose_reply(0, of="propose_same_epoch").advance()
     done = CliRunner().invoke(replay_command.replay, ["--processes", str(racing.save(tmp_path / "a.itf.json"))])
-    assert done.exit_code == 2 and "this scenario cannot run on real processes" in done.output
+    assert done.exit_code == 0, done.output
+    assert "one store operation at a time, since rank 0 has a fault at the step 'propose_same_epoch'" in done.output
+    assert "steps, no difference" in done.output
+
+
+def test_the_library_refuses_what_it_cannot_run(tmp_path):
     with Library("memory") as library:
         with pytest.raises(ValueError, match="starts a TCPStore of its own"):
             library.replay(Scenario(1).advance(), processes=True)
         with pytest.raises(ValueError, match="takes a Scenario"):
-            library.replay(tmp_path / "a.itf.json", processes=True)
+            library.replay(Scenario(1).advance().save(tmp_path / "a.itf.json"), processes=True)
 
 
 @pytest.mark.long

@@ -34,7 +34,7 @@ from coxless_traces.conformance.drivers import DRIVERS
 from coxless_traces.conformance.mirrors.plans import plan_differences
 from coxless_traces.conformance.naive.replay import Differs, NaiveReplay
 from coxless_traces.conformance.naive.same_schedule import Harm, hardened_on
-from coxless_traces.conformance.processes.plan import MOST_PROCESSES, plan
+from coxless_traces.conformance.processes.plan import MOST_PROCESSES, CannotRunFreelyError, plan
 from coxless_traces.conformance.protocol import mapping as table
 from coxless_traces.conformance.protocol.crew_replica import CrewLockstep
 from coxless_traces.conformance.protocol.damage import DECIDED_TWICE, Decisions
@@ -99,8 +99,8 @@ def replay(
     One of `failover` runs on their voters.
 
     With --processes, a saved `Scenario` runs freely on a TCPStore that the command starts: each rank calls
-    `coxless.join`, and each iteration is compared with the model's. A scenario whose result a race would decide is
-    refused. For any other trace or store, the processes take one store operation at a time.
+    `coxless.join`, and each iteration is compared with the model's. If a race would decide its result, and for any
+    other trace or store, the processes take one store operation at a time.
 
     Exit code: 0 they agree, 1 they differ, 2 wrong usage, or a trace or store that cannot be used, 130 Ctrl-C.
     """
@@ -164,20 +164,27 @@ def _replay_any(trace: Opened, asked: _Asked) -> int:
         raise WrongInput(
             f"{source} has {len(run.states[0].ranks)} ranks, and --processes takes {MOST_PROCESSES}: leave it out"
         )
-    if asked.forks is not None and trace.file.title == TITLE:
+    if asked.forks is not None and trace.file.title == TITLE and _can_run_freely(trace):
         return _run_scenario(trace, asked.forks, quiet=asked.quiet)
     return _REPLAYS[name](trace, asked)
+
+
+def _can_run_freely(opened: Opened) -> bool:
+    """Whether the scenario has one result on processes that run without a scheduler. If not, it prints why."""
+    assert isinstance(opened.system, Hardened)
+    try:
+        plan(opened.system, opened.run)
+    except CannotRunFreelyError as error:
+        click.echo(f"The processes take one store operation at a time, since {error.why}.")
+        return False
+    return True
 
 
 def _run_scenario(opened: Opened, forks: ForkServer, *, quiet: bool) -> int:
     from coxless_traces.conformance.processes.run import run_on_processes  # it imports much of the launcher
 
-    source, _, system, run = opened
+    _, _, system, run = opened
     assert isinstance(system, Hardened)
-    try:
-        plan(system, run)
-    except ValueError as error:
-        raise WrongInput(f"{source}: {error}") from None
     _introduce(opened)
     failure = run_on_processes(forks, system, run, (lambda _: None) if quiet else click.echo)
     agreed = f"{run.states[-1].shared.ghost.decided} iterations on real processes, no difference"

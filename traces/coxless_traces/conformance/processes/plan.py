@@ -61,7 +61,7 @@ def plan(system: Hardened, trace: Trace) -> dict[int, Event]:
     if system.setting.variants:
         raise ValueError(f"the library cannot follow a changed protocol ({system.name}): test it on the model alone")
     if system.setting.ranks > MOST_PROCESSES:
-        raise _refusal(f"it has {system.setting.ranks} ranks, and the limit is {MOST_PROCESSES}")
+        raise CannotRunFreelyError(f"it has {system.setting.ranks} ranks, and the limit is {MOST_PROCESSES}")
     planner = _Planner(system)
     for number, (before, action, after) in enumerate(trace.steps, start=1):
         if (event := planner.follow(before, action, after)) is not None:
@@ -69,8 +69,12 @@ def plan(system: Hardened, trace: Trace) -> dict[int, Event]:
     return planner.events
 
 
-def _refusal(why: str) -> ValueError:
-    return ValueError(f"this scenario cannot run on real processes: {why}. Replay it without processes")
+class CannotRunFreelyError(ValueError):
+    """The scenario needs a scheduler: on processes that run freely, it has no single result or is too large."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__(f"this scenario cannot run on real processes: {why}. Replay it without processes")
+        self.why = why
 
 
 class _Planner:
@@ -115,7 +119,7 @@ class _Planner:
         elif p.at == "wake" and (k == 1 or rank not in self._joining[k - 1]):
             self._advances[k - 1].killed_as_winner.add(rank)
         else:
-            raise _refusal(
+            raise CannotRunFreelyError(
                 f"a race decides whether rank {rank} comes to the step {p.at!r}, before which it crashes. "
                 "A participant can crash between two advances, or before 'arrive', 'propose_same_epoch' or 'wake'"
             )
@@ -130,7 +134,7 @@ class _Planner:
         elif "reply lost" in action.note and action.name == "arrive" and takes_part:
             advance.cut.add(action.rank)
         else:
-            raise _refusal(
+            raise CannotRunFreelyError(
                 f"rank {action.rank} has a fault at the step {action.name!r} ({action.note}). "
                 "Only a participant that is not suspected can fail its step, or lose a reply, and only that of 'arrive'"
             )
@@ -138,14 +142,14 @@ class _Planner:
     def _refuse_races(self, k: int) -> None:
         advance, lost = self._advances[k], k in self._store_lost
         if lost and k > 0 and self._joining[k]:
-            raise _refusal(
+            raise CannotRunFreelyError(
                 f"rank {min(self._joining[k])} asks to join in iteration {k}, in which the store is lost, "
                 "and a race decides whether the others notice it. Put an advance() between the two"
             )
         if lost and k == 0:
-            raise _refusal("the store is lost before the job is founded. Call advance() first")
+            raise CannotRunFreelyError("the store is lost before the job is founded. Call advance() first")
         if advance.killed_on_arrival and (lost or advance.failing or advance.cut):
-            raise _refusal(
+            raise CannotRunFreelyError(
                 f"rank {min(advance.killed_on_arrival)} crashes at the barrier of iteration {k}, and with the other "
                 "faults there a race decides whether it is listed. Put an advance() between them"
             )
