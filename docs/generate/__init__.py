@@ -6,15 +6,18 @@ A page asks for one with two comments, and `python -m docs.generate` fills the l
     <!-- end -->
 
 `result NAME` is bench/results/NAME.md, `api NAME ...` the docstrings of dotted names, and `commands` all options.
-`overhead`, `summary` and `goodput` are headline figures from those results.
+`overhead`, `summary` and `goodput` are headline figures from those results. `docstrings TITLE PATH ...` is the section
+`TITLE:` of the module docstrings in those files or folders. The other kinds are the functions of tables.py.
 """
 
 import re
 from collections.abc import Callable
 from pathlib import Path
 
+from docs.generate import tables
 from docs.generate.api import api
 from docs.generate.commands import commands
+from docs.generate.docstrings import docstrings
 from docs.generate.figures import goodput, overhead, summary
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -29,6 +32,15 @@ WRITERS: dict[str, Callable[..., str]] = {
     "result": result,
     "api": api,
     "commands": commands,
+    "docstrings": docstrings,
+    "events": tables.events,
+    "metrics": tables.metrics,
+    "flag_variables": tables.flag_variables,
+    "exit_codes": tables.exit_codes,
+    "models": tables.models,
+    "torchrun_flags": tables.torchrun_flags,
+    "schemas": tables.schemas,
+    "sizes": tables.sizes,
     "overhead": overhead,
     "summary": summary,
     "goodput": goodput,

@@ -24,23 +24,23 @@ def _section(root: click.Context, name: str) -> Iterator[str]:
     context = click.Context(command, root, name, **command.context_settings)
     yield f"## coxless {name}"
     yield f"```text\ncoxless {name} {' '.join(command.collect_usage_pieces(context))}\n```"
-    yield from _paragraphs(command.help)
+    yield from paragraphs(command.help)
     records = filter(None, (each.get_help_record(context) for each in command.params))
-    if rows := [(f"`{flags}`", _inline(meaning)) for flags, meaning in records if meaning]:
+    if rows := [(f"`{flags}`", inline(meaning)) for flags, meaning in records if meaning]:
         lines = (" | ".join(cell.replace("|", r"\|") for cell in row) for row in rows)
         yield "| option | meaning |\n|---|---|\n" + "\n".join(f"| {line} |" for line in lines)
-    yield from _paragraphs(command.epilog)
+    yield from paragraphs(command.epilog)
 
 
-def _paragraphs(text: str | None) -> Iterator[str]:
+def paragraphs(text: str | None) -> Iterator[str]:
     for paragraph in filter(None, inspect.cleandoc(text or "").split("\n\n")):
         if paragraph.startswith("\b"):  # click's mark for lines that are not wrapped
             yield "```text" + paragraph.removeprefix("\b") + "\n```"
         else:
-            yield textwrap.fill(_inline(paragraph), 110, break_on_hyphens=False, break_long_words=False)
+            yield textwrap.fill(inline(paragraph), 110, break_on_hyphens=False, break_long_words=False)
 
 
-def _inline(text: str) -> str:
+def inline(text: str) -> str:
     """Plain text as one line of Markdown, with its flags as code."""
     parts = " ".join(text.split()).split("`")
     parts[::2] = (re.sub(r"--\w[\w-]*", r"`\g<0>`", re.sub(r"\*|<(?=\w)", r"\\\g<0>", part)) for part in parts[::2])

@@ -16,6 +16,16 @@ There are two ways to train.
 To read the code, start with `protocol/`, which decides and does no I/O. Then read `runtime/`, which runs it on one of
 the `stores/`. The layers above are `training/` and `hosts/` for the first way, and `savepoints/`, `launcher/` and
 `tracking/` for the second.
+
+Public:
+    - Every name in the `__all__` of a package, with its arguments and its members that do not begin with `_`.
+    - Every dotted name in the README and the manual, outside their tables of results, and everything that a script in
+      `examples` imports.
+    - The commands with their options and exit codes, the environment variables, and the extras.
+    - The file formats, state dicts and checkpoints.
+
+    These stay backward compatible from release to release, except that a wrong result may be corrected. A name that
+    moves stays as a deprecated alias. Everything else, such as other modules and the wording of messages, can change.
 """
 
 from importlib import import_module

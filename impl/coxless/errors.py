@@ -17,7 +17,7 @@ class CoxlessError(RuntimeError):
 class IterationTimeoutError(CoxlessError, TimeoutError):
     """The next iteration was not agreed on before the deadline. The message names the missing ranks and the reason.
 
-    Nothing is lost: the next call of `advance` continues to wait.
+    Nothing is lost: the next call of `advance` continues to wait. `coxless status` shows why the others do not come.
     """
 
 

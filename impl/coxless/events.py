@@ -2,6 +2,12 @@
 
 An event is a log record as any other, with two more attributes: `record.event`, its name, and `record.details`, a dict.
 If COXLESS_EVENTS names a file, the event is also a line of JSON there. Many processes may write to one file.
+
+Format:
+    `coxless run --events FILE`, or `COXLESS_EVENTS=FILE` under another launcher, appends one JSON object for each
+    event. It has `time`, `event`, `rank`, `pid`, `message` and the event's own fields. Several processes may share the
+    file. In a job with savepoints the launcher writes the events about savepoints and checkpoints, with a `rank` of
+    null. The ranks also log their events, mostly at INFO, in records with the attributes `event` and `details`.
 """
 
 import json

@@ -39,7 +39,7 @@ def coxless(line, code=0):
 def test_the_registry_has_every_model_and_the_manual_has_the_registry():
     assert set(MODELS) == set(protocols()) and set(DRIVERS) == {"hardened", "naive", *JOBS}
     assert {term for each in MODELS.values() for term in each.terms.values()} == set(JOB_HELP)
-    page = (Path(__file__).parents[2] / "docs/operate.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs/reference/commands.md").read_text(encoding="utf-8")
     for name, model in MODELS.items():
         assert re.search(rf"^\| `{name}`.*\| `{'`, `'.join(model.commands)}` \|$", page, re.MULTILINE), name
 

@@ -1,4 +1,9 @@
-"""Pauses the cyclic garbage collector."""
+"""Pauses the cyclic garbage collector.
+
+Patches:
+    - The garbage collector is off, for all threads, while a savepoint is copied or parsed. Temporary objects would
+      trigger full collections.
+"""
 
 import gc
 import sys

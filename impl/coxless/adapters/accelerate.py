@@ -1,4 +1,9 @@
-"""Accelerate: the `Accelerator`, and its wrappers of optimizers and schedulers."""
+"""Accelerate: the `Accelerator`, and its wrappers of optimizers and schedulers.
+
+Patches:
+    - `save_state` of a tracked `Accelerator` that numbers its checkpoints: it replaces the folder of a lost step, which
+      Accelerate would refuse to write twice.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,16 @@
 """The `coxless` command, with `serve`, `run` and `status`.
 
 Other packages add commands by entry points "coxless.commands".
+
+Exit codes:
+    - 0: all is well. So it is for a spare that was never needed, for `hypothesis` and `fuzz` if no run has failed in
+      their time, and for `validate` if it could check only the protocol and prints `training not checked`.
+    - 1: a violation, a difference or a failure. A search stops at its first violation, and leaves the other properties
+      `undetermined`.
+    - 2: wrong usage, unreadable input, or an extra or a program that is not installed.
+    - 3: a limit of time, states or memory came first. A search of all states looks at the clock only every few thousand
+      states, so it can overrun `--seconds`.
+    - 130: Ctrl-C has ended `run`, `cover`, `hypothesis`, `fuzz` or `replay`.
 """
 
 import importlib.metadata

@@ -1,6 +1,10 @@
 """Tells from their memory that the global generators of Python and numpy have not changed.
 
 A stream has them read twice for each batch, and `get_state` makes an object for each of their 624 words.
+
+Patches:
+    - The raw memory of the global RNGs of `random` and numpy is read while a tracked loader runs, to see cheaply that
+      nothing has drawn from them. A probe checks their layout first.
 """
 
 import functools

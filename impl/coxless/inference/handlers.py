@@ -1,6 +1,10 @@
 """Keeps what the script's signal handlers assign out of the savepoints.
 
 A flag such as `stop = True` belongs to the process that got the signal. Restored, it would stop the next job too.
+
+Patches:
+    - What a signal handler has assigned is taken back during a savepoint, except on the tracked state. Each call of a
+      handler is searched for that, so give a sampling profiler SIGPROF, which is left alone.
 """
 
 from collections.abc import Callable, Iterator

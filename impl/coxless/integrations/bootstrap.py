@@ -2,6 +2,13 @@
 
 `coxless run --savepoints` starts each rank with `python -m coxless.integrations.bootstrap [-m] SCRIPT ARGUMENTS`. No
 framework is imported before the script does it: the script may first set variables that the import reads.
+
+That cannot work behind `--no-python`, or in a process that the script spawns. There the script has to import its
+Trainer from `coxless.integrations`.
+
+Patches:
+    - A finder in `sys.meta_path` and a hook on optimizers, with `--savepoints`: they protect a Trainer when it is
+      imported, and warn if the script has none.
 """
 
 import io

@@ -1,4 +1,9 @@
-"""What both Trainers do to keep the batches of a sampler with another number of ranks."""
+"""What both Trainers do to keep the batches of a sampler with another number of ranks.
+
+Patches:
+    - Both Trainers: the sampler of a single rank gets `process_index` and `num_processes`, so that more ranks can
+      divide its batches later.
+"""
 
 import json
 from typing import Any, NoReturn

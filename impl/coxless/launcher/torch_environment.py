@@ -1,4 +1,31 @@
-"""Environment variables for the processes of a job. They must be set before a process imports torch or gRPC."""
+"""Environment variables for the processes of a job. They must be set before a process imports torch or gRPC.
+
+Variables:
+    A rank's children inherit these. Your own values win, except for `PYTHONUNBUFFERED` and `TORCH_NCCL_BLOCKING_WAIT`.
+
+    - `TORCH_CPP_LOG_LEVEL=ERROR`, by `import coxless` if that comes before torch: torch would log every wait that times
+      out. At this level `coxless run`, `status` and `doctor` also hide their own C++ errors.
+    - `GRPC_VERBOSITY=ERROR`, by `import coxless`: gRPC, which etcd needs, would print a line at each fork.
+    - `TORCH_NCCL_*` and `NCCL_*`, by `DataParallel` and the decorator: a communicator has to be abortable.
+    - `RES_OPTIONS`, only in a process that serves the store: a silent name server would stall it.
+
+    `coxless run` sets these for its ranks:
+
+    - torchrun's variables. As there, `init_process_group` connects to the launcher's store, so a script must not choose
+      its own `MASTER_PORT` or `tcp://` address. The file in `TORCHELASTIC_ERROR_FILE` is deleted when the run ends.
+    - Not `TORCH_NCCL_ASYNC_ERROR_HANDLING=1`. Leave it unset, or a rank computes on with the stale result of a
+      collective that has timed out.
+    - `MALLOC_MMAP_THRESHOLD_=33554432` and `MALLOC_TRIM_THRESHOLD_=67108864`, unless you have tuned glibc's allocator:
+      it would give back the gradients of a model on the CPU after each step.
+    - `PYTHONHASHSEED`: a set has the same order in each start.
+    - `PYTHONUNBUFFERED=1`: a killed rank loses no output.
+    - `OMP_NUM_THREADS=1`, with several ranks on a machine: each would use all cores.
+    - `GLOO_SOCKET_IFNAME=lo`, if the store is on a loopback address: the host name may have no address. Set it yourself
+      if the script's Gloo has to reach another machine.
+    - For its own use: `COXLESS_CHILD_REPORTS`, `COXLESS_END_FILE`, `COXLESS_JOB_RUN_ID`, `COXLESS_JOB_STORE`,
+      `COXLESS_MEMBER_FILE`, `COXLESS_METRICS`, `COXLESS_PINNING`, `COXLESS_RANK_CPUS`, `COXLESS_RESCUE`,
+      `COXLESS_SAVEPOINTS`, `COXLESS_SEED`, `COXLESS_STANDBY` and `COXLESS_USES_SAVEPOINTS`.
+"""
 
 import os
 from collections.abc import Mapping, MutableMapping

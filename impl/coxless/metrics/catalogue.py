@@ -1,6 +1,14 @@
 """Every metric: its name, its labels, and the events that add to it.
 
-docs/operate.md shows this table.
+docs/reference/metrics.md is generated from this module.
+
+Usage:
+    `coxless run --metrics-port PORT` serves the metrics of its ranks. Under another launcher, each rank calls
+    `coxless.metrics.serve(port)` with a port of its own, or adds `coxless.metrics.collector.CrewCollector` to a
+    registry. All need the extra `metrics`.
+
+    Counters survive the restart of a rank, except for its last second. A restarted launcher counts from 0. In a job
+    with savepoints, `coxless_updates_total` stays at 0.
 """
 
 from collections.abc import Iterator, Mapping

@@ -1,6 +1,22 @@
 """The settings of a rank, from arguments and environment variables, and their validation.
 
 A bad value raises one clear error before anything uses the store.
+
+Variables:
+    A blank variable counts as unset, and a bad value is an error that names it. Durations are in seconds, a switch is
+    `1`, and the names in `COXLESS_RESET` are joined by `;`. The variable of a flag overrides the script's argument,
+    except for `wait=` of `elastic`.
+
+    - `COXLESS_AUTH_TOKEN`, `COXLESS_AUTH_TOKEN_PATH`: the job's token, or a file that holds it. An empty one is an
+      error.
+    - `COXLESS_TRACE`: the folder for a recording.
+    - `COXLESS_TRACE_LIMIT`: the most bytes of one file of a recording, such as `500000` or `1.5GiB`; by default `64M`.
+    - `COXLESS_FAULT`: **kills or freezes the rank** at a fault point, for tests: `arrive@40`, or `stop@arrive@40`.
+    - `COXLESS_ETCD`: the etcd program for tests.
+    - `MASTER_ADDR`, `MASTER_PORT`, `RANK`, `WORLD_SIZE`: `coxless.join` reads them as torchrun sets them.
+    - `PET_*`, `SLURM_NODEID`, `SLURM_STEP_NUM_NODES` and the like, `JOB_COMPLETION_INDEX`: they tell `coxless run`
+      which machine this is.
+    - `GLOO_SOCKET_IFNAME`: the network interface for Gloo, and for the probes of the links between ranks.
 """
 
 import logging

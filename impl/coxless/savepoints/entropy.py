@@ -1,4 +1,11 @@
-"""The job's entropy, from which each start derives the same hash seed and the same initial generators."""
+"""The job's entropy, from which each start derives the same hash seed and the same initial generators.
+
+Without it, an unseeded `random_split` or the order of a `set` would differ after a restart. All launchers know the
+entropy, and each checkpoint records it. It seeds `PYTHONHASHSEED`, and for each rank `random`, `numpy.random` and
+torch's default generators. The script's own seeds win. Ranks that have started before their launcher knew the job's
+entropy start once more. Behind `--no-python`, it reaches a Python only with `--savepoints`, and if `PYTHONPATH` is
+kept.
+"""
 
 import hashlib
 

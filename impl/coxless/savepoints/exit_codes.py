@@ -2,6 +2,14 @@
 
 Only a parent can wait for a process. So the process writes its code to a pipe when it exits, and a pipe that is closed
 without one means that a signal has killed it.
+
+From `track` on, that code counts, whatever the wrapper would return. A process that calls `os.exec*` behind a wrapper
+counts as killed. A restart runs the whole wrapper again. A stop sends SIGTERM to the wrapper, and if that ends it, to
+the rest of its process group.
+
+Patches:
+    - `os._exit`, and a function for glibc's `on_exit`, only behind a wrapper such as a shell: the launcher learns the
+      exit code.
 """
 
 import ctypes

@@ -3,6 +3,36 @@
 A slot is a file, usually one in memory. Its header is void while it is written. A tensor that is equal on several ranks
 lies in the slot of one of them, its *owner*, and the others' indexes only name it. Frozen weights lie in a second
 file, the *base*, which many savepoints share.
+
+Format:
+    A slot holds one rank's state, and nothing in it is pickled. Its header has unsigned little-endian numbers.
+
+    | offset | bytes | content |
+    |---:|---:|---|
+    | 0 | 12 | The text "coxless slot". The whole header is zero while the slot is written. |
+    | 12 | 4 | The format: 1. |
+    | 16 | 8 | The number of the savepoint. |
+    | 24 | 8 | The offset of the index. |
+    | 32 | 8 | The length of the index, with which the file ends. |
+    | 40 | 16 | The key of the frozen base, or zeros. |
+    | 56 | 8 | The size of that base. |
+    | 4096 | | The bytes of the tensors, each at a multiple of 64. The index follows. |
+
+    The index is the JSON array `[tree, tensors, weights]`. `tree` is a string that encodes the rank's state, with names
+    in place of tensors. `weights` maps the keys of the `state_dict` to such names. `tensors` has an array for each
+    tensor, with these items:
+
+    - `name`: an adapter's tensors are named `(adapter) KEY`. `earlier training RANK ADDRESS` is a whole slot of an
+      earlier training of the script, with the number 0.
+    - `dtype`, `shape`, `stride`: as in PyTorch, such as `"float32"`, of a dense layout. For a DTensor, of its local
+      shard.
+    - `device`: where the rank had it.
+    - `owner`: the rank whose slot has its bytes. A tensor that is equal on several ranks lies in only one slot.
+    - `offset`: of its bytes, or `null` if the owner's index has it. From 2^48 on they lie in the base, 2^48 lower.
+    - `dtensor`: `null`, or an object with the whole tensor's `shape` and `stride`, its `mesh` as nested arrays of
+      ranks, and its `placements`: `["Shard", dim]`, `["_StridedShard", dim, split factor]`, `["Replicate"]` or
+      `["Partial", op]`. With `["FlatShard"]` the ranks have consecutive pieces of the flattened tensor, and there is no
+      `stride`.
 """
 
 import json

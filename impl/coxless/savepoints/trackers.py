@@ -3,6 +3,14 @@
 A run's key follows from the rank's seed, the run's project and name, and the number of such runs before it. W&B takes
 the key as the run's id. MLflow chooses ids itself, so the key is a tag there. Nothing has to be saved, and so a fault
 before the first savepoint keeps the run too. If any of this fails, the script's call is made as it was written.
+
+The script's own run id, a sweep of W&B, and a `resume=` other than "allow" win. MLflow cannot change a parameter, so an
+edited one goes to the tag `coxless.changed.NAME`. W&B's config takes the values of the latest start, and a deleted run
+is followed by a new one. Offline, W&B writes one folder for each start, all with the same id.
+
+Patches:
+    - `wandb.init`, and `create_run`, `log_param` and `log_batch` of `MlflowClient`: each start continues the runs of
+      the first, which it knows by their names. MLflow's run gets the tag `coxless.run`.
 """
 
 import functools

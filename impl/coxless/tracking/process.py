@@ -1,4 +1,9 @@
-"""Tells the launcher how the script ends, so that it can name the first cause of a failure."""
+"""Tells the launcher how the script ends, so that it can name the first cause of a failure.
+
+Patches:
+    - `sys.excepthook`, and a function for `atexit`: the launcher learns the first cause of a failure, and only that
+      rank's traceback is printed.
+"""
 
 import atexit
 import io

@@ -1,4 +1,13 @@
-"""Signals to a rank: SIGTERM waits for a savepoint, and the script's handlers never run within one."""
+"""Signals to a rank: SIGTERM waits for a savepoint, and the script's handlers never run within one.
+
+Patches:
+    - The handler of SIGTERM: a savepoint comes first, so the script's handler runs one step later. A fork has the
+      default action again.
+    - The script's handlers of other signals, and that of Ctrl-C, wait while a savepoint is written. `signal.getsignal`
+      returns a wrapper.
+    - `torch.utils.data._utils.signal_handling._set_worker_signal_handlers`: a loader's workers ignore SIGTERM until the
+      last savepoint is taken.
+"""
 
 import os
 import signal

@@ -5,6 +5,14 @@ nobody changed the file, and that the model still does what it did. They agree i
 has. So a new field in the model needs no new version; a field that is renamed, or changes its meaning, does.
 
 Everything here works on encoded values (itf.py).
+
+Format:
+    A trace is a run of the model in Apalache's [ITF](https://apalache-mc.org/docs/adr/015adr-trace.html). The file's
+    `#meta` has the configuration, and each state's `#meta` has the action that led to it.
+
+    A trace is refused unless it is a run of the model, and violates the built-in `property` that it names, if any. An
+    earlier `coxless-format` is migrated in memory. A trace of `mirrors` from 0.4.0 is checked against the model of that
+    release, and `replay` compares only its plans.
 """
 
 import json

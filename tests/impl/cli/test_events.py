@@ -158,8 +158,8 @@ def test_a_file_that_cannot_be_written_is_said_once(
 
 @pytest.mark.slow
 def test_the_documentation_has_every_event_and_the_code_tells_no_other() -> None:
-    page = (ROOT / "docs" / "reference" / "formats.md").read_text(encoding="utf-8")
-    assert dict(re.findall(r"^\| `(\w+)` \| (.*) \|$", page.partition("## Events")[2], re.MULTILINE)) == EVENTS
+    page = (ROOT / "docs" / "reference" / "events.md").read_text(encoding="utf-8")
+    assert dict(re.findall(r"^\| `(\w+)` \| (.*) \|$", page, re.MULTILINE)) == EVENTS
     assert SCHEMA["properties"]["event"]["enum"] == list(EVENTS)
     kinds = set(Kind) - {Kind.SAVEPOINTS}  # that one carries the name that `_report` was given
     told: set[Any] = {Event(kind, 0.0, None if kind is Kind.STOPPING else 0).name for kind in kinds}

@@ -297,5 +297,5 @@ def test_the_documentation_has_every_metric() -> None:
         f"{metric.meaning} |"
         for metric in METRICS
     ]
-    page = (ROOT / "docs" / "how-to" / "monitoring.md").read_text(encoding="utf-8")
-    assert re.findall(r"^\| `coxless_.*", page, re.MULTILINE) == rows, "put these rows there:\n" + "\n".join(rows)
+    page = (ROOT / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8")
+    assert re.findall(r"^\| `coxless_.*", page, re.MULTILINE) == rows, "run python -m docs.generate"

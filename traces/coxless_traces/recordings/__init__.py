@@ -7,4 +7,20 @@ line that is flawed. `compression.py` opens compressed files, and `missing.py` f
 the machines of one job.
 
 This folder may import the library, the model, and the translation between the two.
+
+Format:
+    With `COXLESS_TRACE=FOLDER`, each process writes JSON Lines there, for `coxless validate` and `coxless report`.
+
+    - `rankRANK.PID.TIME.jsonl`: store operations, votes and decisions. A kill loses at most the operation in flight.
+    - `trainingRANK.PID.TIME.jsonl`: the events of `DataParallel`'s state machine. A kill loses those since the last
+      update. A crew of hosts records none.
+    - `supervisor.PID.TIME.jsonl`: what `coxless run` saw of its processes. Lines of the kind `job` are its journal.
+      Those of the kind `savepoints` are its events, and also `rank_named` (a `finding` at a `position`, with its
+      `reason`), `launcher_began`, `launcher_ended`, `training_began`, `training_paused`, `training_stopped`,
+      `store_away` and `store_back`.
+    - `hosts/rankRANK.PID.TIME.jsonl`: with savepoints, the store operations of each launcher, under its first rank. The
+      launchers make one iteration for each savepoint, and some between two starts. The ranks record nothing.
+
+    Other files are ignored. Each file may be compressed with gzip, bzip2 or xz, but an archive has to be unpacked. Of a
+    file and its compressed copy the longer one is read, and any other difference between them is an error.
 """

@@ -14,15 +14,23 @@ class Use(StrEnum):
     """What a job spends time on."""
 
     TRAINING = "training"
+    """All ranks run the script, from their first tracked loop on. That includes evaluations."""
     UNPROTECTED = "training without a store"
+    """The store does not answer, so several machines commit no savepoint."""
     SAVEPOINTS = "pausing for savepoints"
+    """The slowest rank copies its state."""
     REPEATED = "making steps that a fault has undone"
+    """From the savepoint that is resumed until the fault."""
     STARTING = "starting"
     RECOVERING = "recovering from faults"
+    """From a fault, or the last step before a hang, until the ranks train again."""
     GROWING = "growing"
+    """The ranks stand still because a machine joins."""
     DRAINING = "draining"
+    """The ranks stand still because a machine was told to stop."""
     NO_STORE = "waiting without a store"
     REGROUPING = "restarting for other reasons"
+    """The ranks restart, and no rank or machine is the cause."""
     ENDING = "ending"
 
 

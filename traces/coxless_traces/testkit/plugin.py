@@ -1,6 +1,12 @@
 """The pytest plug-in, for tests of training loops under faults.
 
 Every run of pytest loads this file where coxless is installed. So it imports nothing more until a test asks for it.
+
+Fixtures:
+    - `crew`, `torchrun` and `differential` are `run_crew`, `run_plain` and `run_differential` without their first
+      argument. Use those functions only through these fixtures.
+    - `coxless_store` is an empty store. Pass its `address` to `coxless.join`, and call `kill()` and `start()` to lose
+      its data.
 """
 
 from collections.abc import Iterator

@@ -12,4 +12,17 @@ serialization.py `torch.save` without the memory leak of older versions
 streamed_save.py `torch.save` of tensors that are read in pieces
 tensor_impls.py where a tensor's C++ objects keep its metadata
 dtensors.py, script_hooks.py, switches.py, timeouts.py   local shards, hook counts, global switches, group timeouts
+
+Versions:
+    Use torch 2.6 or later, and the same version for the store and all ranks: `join` refuses incompatible ones.
+
+    - Up to 2.12, **`@coxless.elastic` raises `RuntimeError`**, since it needs private functions of `torch.distributed`.
+    - Up to 2.11 there is no `Store.barrier`, so each rank needs one more store command for each iteration.
+    - Up to 2.9 there is no `Store.list_keys`. Some keys of dead ranks stay, a script on plain `torch.distributed` is
+      not restarted as a whole, and comparisons with the model need `--target memory` or `etcd`.
+    - Up to 2.8 a group's timeout cannot be shortened. With savepoints, `--collective-timeout` acts as
+      `--stall-timeout`.
+    - Up to 2.7 **the store listens on every address**, and a `PrefixStore` is refused.
+    - On 2.6 **a launcher or a rank can abort as it connects**, with "Tried to deallocate unregistered instance" ([a
+      race in torch](https://github.com/pytorch/pytorch/issues/143593)). FSDP2 is untested there.
 """

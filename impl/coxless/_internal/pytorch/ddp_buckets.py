@@ -3,6 +3,10 @@
 DDP sums its first gradients in one layout of buckets, and then rebuilds them in the order in which the gradients
 came. With three ranks or more the layout decides the order of summation. So a new DDP would round otherwise than the
 undisturbed run, unless it takes over the layout. Without a fault, this module only looks on.
+
+Patches:
+    - Hooks on DDP's gradients until its buckets are final, and one on the registration of modules: a resume sums the
+      gradients in the same order. With `static_graph`, the DDP cannot be pickled in the first steps of an early resume.
 """
 
 import weakref

@@ -2,6 +2,10 @@
 
 Torch's `get_state_dict` and `set_state_dict` fill an empty optimizer by a step with zero gradients. Adam would then
 count from 2, and each hook of the optimizer would run once too often.
+
+Patches:
+    - A hook on optimizers, while coxless calls a `state_dict`. If that fills an empty optimizer by a dummy step, the
+      step is taken back and runs no hooks. So are its random draws, if the first call draws too.
 """
 
 import weakref

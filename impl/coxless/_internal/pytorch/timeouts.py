@@ -1,4 +1,8 @@
-"""Applies `--collective-timeout` to the script's stock process groups."""
+"""Applies `--collective-timeout` to the script's stock process groups.
+
+Patches:
+    - The timeouts of process groups, with `--collective-timeout`: a collective that hangs fails earlier.
+"""
 
 import weakref
 from collections.abc import Iterator

@@ -1,4 +1,8 @@
-"""Saves the counts of the progress bars that a script advances by hand, as with `bar.update()`."""
+"""Saves the counts of the progress bars that a script advances by hand, as with `bar.update()`.
+
+Patches:
+    - The count of a progress bar that the script advances by hand is restored in a resume.
+"""
 
 import sys
 import weakref

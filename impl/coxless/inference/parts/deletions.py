@@ -2,6 +2,13 @@
 
 A journal beside the launcher lists each deletion. It is gone with its machine or its launch, so a savepoint also
 lists the script's own checkpoints: those that are missing at the resume were deleted after it.
+
+Patches:
+    - `os.remove` and `os.unlink`, from `track` on: a repeated step may delete a file that its lost first run has
+      deleted. So a stop file that a lost step has consumed is found once more.
+    - After the loss of a machine or launcher, that holds only for files of `torch.save`, and for those with a digit in
+      their names in the last 8 folders used. Delete others with `missing_ok=True`, and folders with
+      `ignore_errors=True`.
 """
 
 import json

@@ -1,4 +1,8 @@
-"""Notices that a script with `track` has loaded an older checkpoint of its own, which the savepoint would replace."""
+"""Notices that a script with `track` has loaded an older checkpoint of its own, which the savepoint would replace.
+
+Patches:
+    - At each `torch.save`, rank 0 takes a digest of a few weights, to notice when the script later loads an older file.
+"""
 
 import os
 import re

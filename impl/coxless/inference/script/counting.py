@@ -3,6 +3,9 @@
 Scripts compute learning rates and accumulation from that number. The call can lie in any module, and any iterator can
 lie between it and the loader. So for a short while `builtins.enumerate` is a subclass, whose objects see whether their
 first item was the first batch of a resumed pass.
+
+Patches:
+    - `builtins.enumerate`, in a resume until the first batch: it counts on from the resumed batch.
 """
 
 from __future__ import annotations

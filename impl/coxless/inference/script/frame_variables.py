@@ -1,4 +1,11 @@
-"""Reads and writes the variables of a running frame."""
+"""Reads and writes the variables of a running frame.
+
+Patches:
+    - The script's source, bytecode and variables are read at `track`, at each loop and at each savepoint, to find the
+      variables that the loops change.
+    - A resume writes those into globals, closures, attributes and running frames: through `f_locals`, and before Python
+      3.13 with `PyFrame_LocalsToFast`.
+"""
 
 import ctypes
 import inspect

@@ -1,4 +1,9 @@
-"""Tells when code outside of the frameworks turns a tensor into Python's or numpy's numbers."""
+"""Tells when code outside of the frameworks turns a tensor into Python's or numpy's numbers.
+
+Patches:
+    - `Tensor.item`, `tolist`, `numpy` and the conversions to a number or an array, in a new launch while the start of
+      the epoch runs again: a value that it computes from later weights does not count as an edit.
+"""
 
 import sys
 from collections.abc import Callable, Iterator

@@ -15,6 +15,15 @@ outputs.py      log folders and checkpoint files
 csv_rows.py     the file of a CSVLogger
 cluster.py      devices and strategy under the launcher, and what is refused
 packages.py     finds the classes of a Trainer's own package
+
+Patches:
+    - Lightning: the Trainer's constructor, `_run` and `distributed_sampler_kwargs`, and during `fit` the methods of its
+      loops and fetchers. They take savepoints, lead back to one, and give the Trainer the launcher's ranks.
+    - Lightning: the version of loggers, the names of checkpoints and the CSV writer, so that a repeated step writes the
+      same files. The removal of an old checkpoint waits until no savepoint names it as the best.
+    - Lightning: its handler of SIGTERM is left out, and with several ranks so are checkpoints on an exception. Both
+      would make a collective that the other ranks do not join.
+    - Lightning: a hook on the registration of parameters notices a model that a new start could not build.
 """
 
 from importlib import import_module

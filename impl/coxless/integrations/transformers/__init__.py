@@ -1,6 +1,12 @@
 """The `Trainer` of Hugging Face's transformers, with savepoints. It needs the extra `transformers`.
 
 The names are imported on first use: `protect` is called while transformers may still be importing its Trainers.
+
+Patches:
+    - transformers: `Trainer.train`, and during it the methods that plan, fetch batches, log, save and load. They take
+      savepoints, and lead the loop back to one.
+    - transformers: `deepspeed_load_checkpoint`, in a resume. The savepoint replaces DeepSpeed's checkpoint.
+    - transformers: the removal of an old checkpoint waits until no savepoint names it as the best.
 """
 
 import functools

@@ -2,6 +2,27 @@
 
 A transfer may take any time while it moves. A wait for other launchers has no deadline of its own: each of them keeps
 the deadlines of its tasks, writes and ranks, or stops its heartbeats and is left behind.
+
+Deadlines:
+    A copy, a write or a read may take any time while its bytes move. The other waits end, and the log names them.
+
+    - The set-up, up to the first tracked loop: `--setup-timeout`. By default none in the first start, and later five
+      times the first set-up, at least 60 s. A new machine gets `--join-timeout` more. Late ranks print their stacks,
+      and all restart, by default with twice the limit. The second time the job ends.
+    - The resume, up to its first step: the same, and as long as the job has run, since a loader may read its data
+      again.
+    - A copy between machines that stands still: `--advance-timeout`, at least 60 s. It is then tried again.
+    - Opening or reading the checkpoint folder: the same. A job that needs the checkpoint then ends, on several machines
+      after ten tries.
+    - A joining machine's probe of that folder: 30 s without an answer. The machine is refused.
+    - A write that stands still: 60 s, in a stop 12 s, and for a flush 1 s more for each 10 MB. The write fails, and the
+      last state goes to the rescue folder.
+    - The further tries of a job's last checkpoint: `--advance-timeout`, in a stop until shortly before the end of
+      `--grace`. The state stays in the rescue folder, and the exit code is not 0.
+    - A killed rank or its workers: 60 s, in a stop 10 s. The machine is left out, or if it is the only one, the job
+      saves its state and ends.
+    - Ranks that read a savepoint from another machine: 30 s without a read. The others go on into their first
+      collective.
 """
 
 from coxless.launcher.lifecycle import effects as do

@@ -1,4 +1,18 @@
-"""The flags of torchrun, and what becomes of each in `coxless run`. Nearly each has a variable PET_NAME."""
+"""The flags of torchrun, and what becomes of each in `coxless run`. Nearly each has a variable PET_NAME.
+
+Differences:
+    `coxless run` and `coxless doctor` read torchrun's flags and `PET_` variables, and refuse contradictory ones. A line
+    with `--ranks` ignores the variables of torchrun and of schedulers, unless another flag names machines.
+
+    - `--max-restarts` counts for each rank.
+    - `--nnodes MIN:MAX`: the world size is that of MAX. `--min-ranks` defaults to the ranks of MIN machines, and
+      `--join-timeout` to 30 s.
+    - `--node-rank`: from MAX on, the launcher is a spare. `coxless doctor` has no spares.
+    - `--master-addr`, `--rdzv-endpoint`: the store listens there, or at `--host`. It listens **on all addresses** if
+      the name resolves to loopback on that machine.
+    - `--numa-binding` needs no `numactl`, and also holds after a warm restart. With `OMP_PROC_BIND`, add
+      `--no-standby`. `coxless doctor` binds nothing.
+"""
 
 PLACING = {
     "nproc-per-node": ("N", "As --ranks; also gpu, cpu or auto: one rank for each such device."),

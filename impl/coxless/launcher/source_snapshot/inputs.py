@@ -2,6 +2,10 @@
 
 An audit hook sees what Python opens, but cannot give it other contents. It does not see the writes of native code or of
 other programs. So a change of a file that these may have written is only a warning.
+
+Patches:
+    - An audit hook sees which files the rank reads and writes, also in restarts without savepoints. So each audited
+      call, such as `open` or `id`, calls a Python function.
 """
 
 import os

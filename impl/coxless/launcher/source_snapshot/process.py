@@ -1,4 +1,8 @@
-"""Snapshots the sources and watches the inputs of a rank, and of the workers that `multiprocessing` spawns for it."""
+"""Snapshots the sources and watches the inputs of a rank, and of the workers that `multiprocessing` spawns for it.
+
+Patches:
+    - `multiprocessing.spawn.get_preparation_data`: spawned workers run the sources of the launch too.
+"""
 
 import json
 import os

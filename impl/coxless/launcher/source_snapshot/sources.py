@@ -1,4 +1,10 @@
-"""Imports each module of the user with the text that it had at its first import in the launch."""
+"""Imports each module of the user with the text that it had at its first import in the launch.
+
+Patches:
+    - `SourceFileLoader.get_code`, a hook in `sys.path_hooks` and entries in `linecache`: any restart runs the sources
+      of the launch. After an edit, `sys.excepthook` is `traceback.print_exception`, and `open(__file__)` gives the new
+      text.
+"""
 
 import io
 import linecache

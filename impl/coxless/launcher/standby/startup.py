@@ -1,4 +1,11 @@
-"""What a Python process does before its script begins: it takes its seed, its sources, and its role for a standby."""
+"""What a Python process does before its script begins: it takes its seed, its sources, and its role for a standby.
+
+Patches:
+    - A `sitecustomize` module, which also runs yours, and finders in `sys.meta_path`: they seed the global RNGs with
+      the job's seed. So `coxless` is imported, and `PYTHONHASHSEED` is set.
+    - A finder in `sys.meta_path` records the imports for the standby. In a warm rank a wrapper of `__import__`, or with
+      `--state explicit` an audit hook, checks them. What a preloaded import prints does not appear again.
+"""
 
 import json
 import os

@@ -1,4 +1,8 @@
 """Makes torch's process groups abortable during one call of an elastic function, so a lost rank causes no hang.
 
 Start with `groups.py`.
+
+Patches:
+    - The functions that make and destroy process groups, DDP's first broadcast, and two compiled collectives: a fault
+      can abort them.
 """

@@ -39,7 +39,9 @@ def join(
 ) -> Crew:
     """Connect to the store and return this rank's `Crew`, its handle on the job's live ranks.
 
-    This call does not wait for the other ranks: the first iteration does.
+    This call does not wait for the other ranks: the first iteration does. Every call has a deadline, also if the store
+    does not answer: `join` ends within 10 s, a query within 3.5 s, `leave` within 12.5 s, and a call that waits within
+    its `timeout` and 4.5 s more.
 
     These variables, which `coxless run` sets for its flags, win over the arguments: COXLESS_MIN_RANKS, and in seconds
     COXLESS_HEARTBEAT_INTERVAL, COXLESS_HEARTBEAT_TIMEOUT, COXLESS_JOIN_TIMEOUT, COXLESS_ADVANCE_TIMEOUT (for `timeout`)
@@ -55,7 +57,8 @@ def join(
         min_ranks: No iteration is decided with fewer participants. Must be the same on all ranks.
         run_id: The name of the run: the same on all its ranks, and different from that of every other job. None means
             COXLESS_RUN_ID, TORCHELASTIC_RUN_ID or the number of the SLURM job, or else a name that the ranks on this
-            store agree on. docs/operate.md says when a store is free for another run.
+            store agree on. A store is free for another run once the last one has finished, or has been silent for a
+            heartbeat timeout.
         heartbeat_interval: How often this rank sends a heartbeat. See `Timing` for all durations.
         heartbeat_timeout: A member without a new heartbeat for so long is suspected.
         patience: The longest time that a rank waits at a barrier before it checks who is missing.

@@ -1,10 +1,15 @@
 """The frozen weights that the checkpoints of a folder share. See `slots.Base`.
 
-    frozen/KEY.distcp       each tensor as `torch.save` writes it, so the weights for users can point into this file
-    frozen/KEY.json         its checksum, and where the tensors lie. It is written last
-    frozen/KEY.damaged      a read has found other bytes
+A base's name follows from the content. So any machine may write it, also twice, which repairs older checkpoints.
 
-The name follows from the content. So any machine may write a base, also twice, and that repairs older checkpoints too.
+Format:
+    Frozen weights are written once, into a *base*, which is deleted when no checkpoint needs it.
+
+    - `frozen/KEY.distcp`: one `torch.save` for each tensor, concatenated. The exported weights point into this file.
+    - `frozen/KEY.json`: written last, as `[[[size, xxh3_64], tensors], hash]`. A tensor is `[offset in the base, bytes,
+      offset of its raw bytes in the file, [offset, length] of its torch.save]`.
+    - `frozen/KEY.damaged`: a read has found other bytes.
+    - `uses-KEY`, in a part: it keeps the base from being deleted.
 """
 
 import json

@@ -1,11 +1,31 @@
 """The names of the files, and what a listing says about each checkpoint.
 
-    savepoint-STEP/                 the manifest and the weights
-        TICK-NUMBER/                one savepoint: a step can have several
-            ranks0-3of8.RANDOM/     one attempt to write a part: its claims of bases, its slots, and last its record
-            fingerprints.ranks0-3.json   of the step after it, if that has run
+Machines agree on the place without a word, and no file that a job resumes from is ever overwritten or renamed.
 
-So machines agree on the place without a word, and no file that a job resumes from is ever overwritten or renamed.
+Format:
+    A job with savepoints writes one folder for each checkpoint, such as `savepoint-000001200/` after 1200 updates. The
+    files are the same at a URL.
+
+    - `TICK-NUMBER/ranks0-3of8.RANDOM/`: a *part*, which holds the ranks of one machine. `TICK-NUMBER` tells the
+      savepoints of one step apart. Parts from the disks of several machines make a checkpoint when copied into one
+      folder.
+    - `rankRANK.slot`, in a part: all state of that rank. State that is equal on several machines is in each part.
+    - `part.json`, in a part: its record, which is written last. A part is whole only with it.
+    - `TICK-NUMBER/fingerprints.ranks0-3.json`: what these ranks saw in the next step, to check a resume. Optional.
+    - `model.pt` or `model/`, and `model-rankRANK.pt` or `model-rankRANK/`: the weights. A resume does not need them.
+    - `manifest.json`: written last, it commits the checkpoint. If the step has a later savepoint already, or one with
+      fewer NaNs or infinities, the new manifest and weights lie in `TICK-NUMBER/`.
+    - `keep`: if this file exists, the step is never pruned.
+
+    Beside the checkpoints lie these files. A resume needs none of those that begin with a dot.
+
+    - `rollbacks.json`: each rollback with its `request`, `job` and `target`, and the checkpoints that are `kept` from
+      pruning or `set_aside` from resumes. The last entry holds. Copy this file with the folder.
+    - `.owner`: the only job that may write, the parts that it has found damaged, and whether it has ended.
+    - `.lease-*`: up to four launchers renew one each while the job runs.
+    - `.terms/`: the ballots by which the job moves its store.
+    - `.probe-*`: left by a kill while the folder was tested.
+    - `NAME.new-*`: on a mount without rename, it stands in while `.owner`, a lease or `rollbacks.json` is replaced.
 """
 
 import os

@@ -2,6 +2,17 @@
 
 Each machine writes its part, and then looks for the others. The last to finish sees them all, writes the weights and
 the manifest, and prunes. All of that follows from the parts, so anybody may do it, also twice.
+
+What a job does if the newest checkpoint:
+
+- has all parts, and a damaged manifest or none: it commits the checkpoint, and resumes from it.
+- has only some parts: it warns, leaves them, and takes the next older checkpoint. Without one it ends.
+- has no whole part: it deletes the checkpoint, and takes the next older one.
+- has a damaged or missing slot: it warns, and takes the next older one. It fails if none is whole.
+- has weights that are missing, of another size, or with NaN: it warns, and resumes from it.
+- has a newer format, cannot be read, or is one of `DataParallel`: it fails.
+
+An older checkpoint that is damaged or unreadable gets only a warning. An unreadable one is never deleted.
 """
 
 import logging

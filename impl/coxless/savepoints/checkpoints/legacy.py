@@ -1,4 +1,10 @@
-"""Tells who has written the `position-*` checkpoints in a folder. `coxless_deprecated.checkpoints` reads them."""
+"""Tells who has written the `position-*` checkpoints in a folder. `coxless_deprecated.checkpoints` reads them.
+
+Format:
+    Release 0.3.0 wrote `position-POSITION.pt` for an elastic function, and with `--sharded` a folder
+    `position-POSITION-STAMP/`. A job resumes from the newest sound one if there is no whole `savepoint-*`, also with
+    another number of ranks. These files are never changed or deleted, and new checkpoints count on from the position.
+"""
 
 import re
 from contextlib import suppress

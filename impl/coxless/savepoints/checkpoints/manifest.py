@@ -1,4 +1,26 @@
-"""The manifest of a checkpoint, and the record of a part: each is written last, and makes the other files count."""
+"""The manifest of a checkpoint, and the record of a part: each is written last, and makes the other files count.
+
+Format:
+    `manifest.json` and `part.json` have the same fields. Paths are relative to `savepoint-STEP/`.
+
+    - `format`: 1, or 2 with a frozen base.
+    - `bases`: by key, the size of each file in `frozen/` that it needs. A record omits those that a part of lower ranks
+      writes.
+    - `number`: that of the savepoint, as in the headers of the slots. It says nothing about its age.
+    - `step`, `tick`: the updates and the loop boundaries so far. The newest has the highest `step`, then `tick`.
+    - `ranks`: the number of ranks of the job.
+    - `nans`, `infinities`: how many values of the weights are such. Equal tensors of several ranks count once, and
+      8-bit floats not at all.
+    - `parts`: the paths of the parts, in the order of their ranks.
+    - `files`: by the path of each slot and file of weights, its `size` and `xxh3_64`, a hexadecimal XXH3 hash.
+    - `tensors`: empty except in a record. For each tensor of the weights: owner, name, hash, NaNs, infinities, and
+      `[file, offset, length]` in `model/` or `null`.
+    - `indexes`: empty except in a record. The hash of each slot's index.
+    - `entropy`: the job's random seed, as pairs of a first rank and a random word. Older checkpoints lack it.
+    - `faults`: how many faults the job has had over all launches, and in how many seconds. It sets the next launch's
+      savepoint interval. Older checkpoints lack it.
+    - `xxh3_64`: the hash of all other fields, as JSON with sorted keys and no spaces.
+"""
 
 import json
 from collections.abc import Mapping

@@ -1,4 +1,9 @@
-"""Deletes from a checkpoint folder. A whole checkpoint goes only when the storage shows a newer whole one."""
+"""Deletes from a checkpoint folder. A whole checkpoint goes only when the storage shows a newer whole one.
+
+The newest checkpoints stay, and so do the permanent ones and the one with the fewest NaNs, then infinities. A damaged
+or incomplete one goes once the job has written a later one. On a full disk the incomplete ones go first, and then the
+oldest, but never the newest whole one, the last finite one or a permanent one. Files with other names stay.
+"""
 
 import operator
 from collections.abc import Callable, Container, Iterator, Sequence

@@ -2,6 +2,26 @@
 
 Each part hashes its tensors and exports its shards. The machine that commits compares the hashes, and writes the rest.
 Frozen weights are not written again: the metadata points into their base. Only a training's last weights stand alone.
+
+Format:
+    The weights are the tensors in the `state_dict` of the tracked modules, on the CPU. Usually they are a plain dict:
+
+        model.load_state_dict(torch.load("FOLDER/savepoint-000001200/model.pt", weights_only=True))
+
+    With DTensors, ZeRO-3, a frozen base, or pipeline stages on several machines, they are a folder of
+    `torch.distributed.checkpoint`. It loads into any sharding, or without a process group into a whole model:
+
+        weights = model.state_dict()
+        torch.distributed.checkpoint.load(weights, checkpoint_id="FOLDER/savepoint-000001200/model")
+        model.load_state_dict(weights)
+
+    - `model` has the keys of all ranks, each with the value of the lowest rank that has it. A DTensor counts for the
+      lowest rank of its mesh.
+    - The keys of each module after the first begin with its name in `track`, or with `module1.` and so on.
+    - A rank whose tensors differ from those in `model` also gets its whole `state_dict` as `model-rankRANK`.
+      Differences in `running_mean`, `running_var` and `num_batches_tracked` do not count.
+    - A tensor subclass, as of torchao, is stored as its inner tensors, such as `0.weight.qdata`.
+    - A DTensor that is `Partial`, or whose shards do not fit its placements, is only in the slots. A warning says so.
 """
 
 import tempfile

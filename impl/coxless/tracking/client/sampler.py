@@ -1,4 +1,9 @@
-"""A thread in each rank that samples the training thread. That one runs no code for it, and no device is asked."""
+"""A thread in each rank that samples the training thread. That one runs no code for it, and no device is asked.
+
+Patches:
+    - A thread that `threading` does not list, and a handler of `SIGRTMIN+8`: they sample the training thread, to find a
+      rank that hangs or is slow. On Python 3.11 the garbage collector is off during a sample.
+"""
 
 import _thread
 import atexit

@@ -2,6 +2,10 @@
 
 Each reader makes a bookmark at the same numbers of its batches. Workers take turns, so the bookmarks with one number
 are a place of the loader. A resume reads on from there, and trusts it only if it arrives at the same next bookmarks.
+
+Patches:
+    - torch's `_IterableDatasetFetcher.__init__`, in the workers of a tracked stream, and in the rank while the iterator
+      is made: a stream of `datasets` resumes near its place.
 """
 
 from __future__ import annotations

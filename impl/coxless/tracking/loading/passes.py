@@ -1,4 +1,9 @@
-"""One pass over a loader: what it notes, and how it gets back to where it was."""
+"""One pass over a loader: what it notes, and how it gets back to where it was.
+
+Patches:
+    - The sampler, collate function and worker set-up of a tracked loader, while it makes an iterator: a pass can begin
+      in its middle. `in_order=False` is switched off, with a warning.
+"""
 
 from __future__ import annotations
 

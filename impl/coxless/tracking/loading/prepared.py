@@ -1,4 +1,9 @@
-"""Resumes a stream at a place under a loader of Accelerate, whose passes make collectives."""
+"""Resumes a stream at a place under a loader of Accelerate, whose passes make collectives.
+
+Patches:
+    - `slice_fn` of a tracked loader that Accelerate dispatches, during its first batch: after a resume, the last batch
+      is padded with the same samples.
+"""
 
 from __future__ import annotations
 

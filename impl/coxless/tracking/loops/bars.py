@@ -1,4 +1,9 @@
-"""Moves the progress bars of tqdm and rich to the position at which a training resumes."""
+"""Moves the progress bars of tqdm and rich to the position at which a training resumes.
+
+Patches:
+    - `format_meter` of a tqdm bar around the resumed loop, and the count of such a bar of rich: they show the true
+      position.
+"""
 
 from collections.abc import Callable
 from functools import partial

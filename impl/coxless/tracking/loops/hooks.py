@@ -2,6 +2,15 @@
 
 The hooks are on torch's classes and not on the script's objects. So a copy or a pickle of a model has none, and
 objects that the script has forgotten to track are seen.
+
+Patches:
+    - Global hooks on the steps of optimizers count the updates, and check a resume.
+    - `DataLoader.__iter__`, and `__iter__` and `__next__` of the classes of tracked loaders, with `track`: their loops
+      get savepoints. The iterator of a tracked loader has another type, without torch's private attributes.
+    - `LRScheduler.step`, `ReduceLROnPlateau.step` and `CosineAnnealingWarmRestarts.step`, if `track` has an optimizer:
+      an untracked scheduler gets a warning.
+    - `Module.state_dict`, `Module.__reduce_ex__`, a global forward hook, and a filter for `torch.compile`'s warning
+      about it, in a resume until its loop: code that runs again on later weights gets a warning.
 """
 
 from __future__ import annotations

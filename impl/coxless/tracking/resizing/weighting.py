@@ -2,6 +2,10 @@
 
 The mean over the ranks of their mean losses is the mean over the samples only if all ranks have as many. So the
 backward pass of each begins with its share of the samples, in place of 1. The script's loss keeps its value.
+
+Patches:
+    - `torch.autograd.backward`, and the batch sampler of a tracked loader, after a resume with another number of ranks:
+      the global batches and their mean loss stay the same.
 """
 
 import functools

@@ -2,6 +2,11 @@
 
 The file is written as a draft beside its target, which it then replaces. Where that fails, as near a quota, the file is
 written in place, as torch would write it.
+
+Patches:
+    - `torch.serialization._open_zipfile_writer` and `torch.serialization._save`: `torch.save` replaces its file only
+      when the new one is whole. It writes in place if the disk has no room for both, or the file is empty, open or
+      hard-linked.
 """
 
 import logging

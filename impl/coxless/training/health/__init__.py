@@ -8,8 +8,11 @@
     keep_alive.py  tells the watchdogs that a transfer makes progress
     lookout.py     asks the store while the training thread is stuck in a wait for its GPU
 
-docs/operate.md says what users see. Its times scale with `heartbeat_timeout`, the first quarantine and the
-longest back-off with `heartbeat_interval`.
+By default, a rank whose links or collectives keep failing is evicted after 15 s, and quarantined: it rejoins when its
+probes pass and a delay is over, of 1 s at first and doubling up to 5 minutes. A rank whose loop hangs is logged after
+30 s, and evicted after the collective timeout. If fewer than `min_ranks` would remain, the ranks retry, and then save
+and end with AttemptsFailedError. These times scale with `heartbeat_timeout`, the first quarantine and the longest
+back-off with `heartbeat_interval`.
 
 A rank probes the others when a collective has waited for 2 s, and from the second failed attempt on. Where probes fail
 although the process group works, as behind some firewalls, they are not used. Each rank publishes whom it cannot reach

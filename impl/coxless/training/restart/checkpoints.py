@@ -1,4 +1,14 @@
-"""Checkpoints in a folder: each is there as a whole, or it does not count."""
+"""Checkpoints in a folder: each is there as a whole, or it does not count.
+
+Format:
+    - `position-POSITION.pt`: a whole state for `torch.load`, with its `format` and a `digest`.
+    - `position-POSITION.json`: only at a URL, once the storage has confirmed the size of that file. A file without one
+      is resumed if its digest is right, but does not count for `keep`.
+    - `.owner`, `.lease-*`: as with savepoints. The three lowest participants and the writer each renew a lease.
+    - `.runs`: the run ids that have taken the folder, one in a line. Only the last may write, in any release.
+
+    A resume needs no file that begins with a dot. A folder that has only checkpoints of savepoints is refused.
+"""
 
 from __future__ import annotations
 

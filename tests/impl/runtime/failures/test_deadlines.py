@@ -1,7 +1,7 @@
 """Every public call that uses the store ends at most half a second after its own deadline.
 
 That holds whatever the store does: it is stopped, it is dead, or another program has its port, accepts connections
-and never answers. See docs/operate.md, "Timeouts".
+and never answers. The docstring of `join` has the deadlines.
 """
 
 import contextlib

@@ -1,8 +1,8 @@
 """The library on torch 2.6 and 2.7.
 
 There a store cannot be cloned, a server cannot be given its socket, keys cannot be listed, and there is no barrier
-command. These tests remove these functions from the installed torch. docs/operate.md says what was run on the
-real versions.
+command. These tests remove these functions from the installed torch. docs/reference/environment.md says what each
+version lacks.
 """
 
 import importlib.metadata

@@ -3,6 +3,12 @@
 Python code writes a reference count for each object that it looks at. That is slow, and copies each page that the
 process shares with its forked workers. Nothing here writes to an object, and the caller has to keep alive each one
 whose address it passes.
+
+Patches:
+    - The raw memory of lists, dicts and other objects of CPython is read through `ctypes` and numpy, to compare large
+      data without copying its pages. Nothing is written. With an unknown layout, plain Python compares.
+    - torch's C++ `TensorImpl` and `StorageImpl` are read at offsets that a probe finds, to compare many small tensors
+      at once. If the probe fails, they are compared one by one.
 """
 
 from __future__ import annotations
