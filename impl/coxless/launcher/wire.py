@@ -234,7 +234,7 @@ class Wire:
             if refusal in self._named or len(self._named) >= _MOST_NAMED:
                 return
             self._named.add(refusal)
-        logger.warning("a launcher at %s is refused: %s", *refusal)
+        logger.warning("a launcher at %s is refused: %s. Give all launchers of a job the same token", *refusal)
 
     def _answered(self, message: Message) -> Answer:
         if _NONCE in message:  # this wire has no token

@@ -188,7 +188,8 @@ def _wait_for_listener(where: TcpAddress, deadline: float, timeout: timedelta) -
         if time.monotonic() + pause >= deadline:
             raise StoreUnreachableError(
                 f"no store at {where} within {timeout.total_seconds():g} s: {reason}. "
-                "Is it running ('coxless serve'), and is the address right?"
+                "Is it running ('coxless serve'), and is the address right? Without --host, it listens only on "
+                "127.0.0.1."
             )
         time.sleep(pause)
         pause = min(2 * pause, 0.5)

@@ -63,7 +63,8 @@ def resumed_batch(cursor: object, skipped: int, warn: Callable[..., None]) -> No
         elif counter.source is cursor:
             warn(
                 "What lies between enumerate() and the loader takes several batches for one item. After the resume, it "
-                "counts on from the number of batches, which may not be the number of items."
+                "counts on from the number of batches, which may not be the number of items. "
+                "Loop over the loader directly, or use state.enumerate()."
             )
 
 

@@ -68,7 +68,13 @@ def cut(trainer: Any, counts: Sequence[int] | None, warn: Callable[..., None]) -
         writer.metrics.clear()
         writer.metrics_keys, rows = _read(writer)
         if len(rows) < count:
-            warn("%s has %d rows, and had %d at the savepoint.", writer.metrics_file_path, len(rows), count)
+            warn(
+                "%s has %d rows, and had %d at the savepoint. "
+                "Keep the Trainer's files on a disk that all machines share.",
+                writer.metrics_file_path,
+                len(rows),
+                count,
+            )
         if rows[:count]:
             _write(writer, writer.metrics_keys, count)
         elif writer._fs.isfile(writer.metrics_file_path):

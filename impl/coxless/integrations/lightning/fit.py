@@ -92,7 +92,11 @@ class Fit:
         path = self._setup["ckpt_path"]
         if path is None or url_to_fs(path)[0].exists(path):
             return path
-        self._session.warn("%s is gone. What on_load_checkpoint has taken from it may be missing in this start.", path)
+        self._session.warn(
+            "%s is gone. What on_load_checkpoint has taken from it may be missing in this start. "
+            "Keep the Trainer's files on a disk that all machines share.",
+            path,
+        )
         return None
 
     @contextmanager

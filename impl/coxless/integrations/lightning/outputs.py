@@ -143,7 +143,8 @@ class Outputs:
         if lost := [path for path in best if self._saved and not url_to_fs(path)[0].exists(path)]:
             self._warn(
                 "The best checkpoint %s is missing. Either this start has another file system, or a later checkpoint "
-                "has replaced it before the fault, and the repeated steps came out otherwise. No other is removed.",
+                "has replaced it before the fault, and the repeated steps came out otherwise. No other is removed. "
+                "Keep the Trainer's files on a disk that all machines share.",
                 lost[0],
             )
         for path in () if lost else self._orphans:

@@ -31,4 +31,9 @@ def check_version(package: str) -> None:
     if not TESTED <= found < (TESTED[0] + 1,):
         raise ImportError(f"coxless supports {name} from {tested} to {TESTED[0]}.x, and this is {version}: {way_out}")
     if found != TESTED:
-        logger.warning("%s %s is untested, and a resume may differ if its loops do: %s", name, version, way_out)
+        logger.warning(
+            "%s %s is untested, and a resume may differ if its loops do: %s. Or check this version once with --drill",
+            name,
+            version,
+            way_out,
+        )

@@ -262,6 +262,13 @@ class Keeper:
                 why if finished else "a job that goes on repeats the steps in between",
             )
         elif saved is not None and finished and not history.has_trained:
-            logger.warning("the script has ended without resuming the checkpoint of step %d", saved.step)
+            logger.warning(
+                "the script has ended without resuming the checkpoint of step %d. "
+                "Give a new training an empty checkpoint folder",
+                saved.step,
+            )
         elif saved is None and history.has_trained:
-            logger.warning("no savepoint was taken, so nothing is saved: the tracked loops have counted no step")
+            logger.warning(
+                "no savepoint was taken, so nothing is saved: the tracked loops have counted no step. "
+                "Loop over state.range() or a tracked loader"
+            )

@@ -62,4 +62,7 @@ class OutOfMemory:
                 driver.dispatch(on.BytesRead())  # the other machines' deadlines for the set-up wait
         except OSError as error:
             driver.memory.is_short = False
-            logger.warning("the savepoints stay in memory: %s", error)
+            logger.warning(
+                "the savepoints stay in memory: %s. Raise the memory limit, or let TMPDIR name a folder with room",
+                error,
+            )

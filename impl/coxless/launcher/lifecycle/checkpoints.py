@@ -244,7 +244,10 @@ def room_measured(state: Launcher, event: RoomMeasured, out: Effects) -> Launche
     state = _changed(state, event.number, write_of(state, event.number)._replace(has_room=event.fits))
     if event.fits:
         return state.with_rounds(ledger=machine.add_slot(state.rounds.ledger))
-    text = "savepoints pause while a checkpoint is written, since a third copy of the state does not fit into memory"
+    text = (
+        "savepoints pause while a checkpoint is written, since a third copy of the state does not fit into memory. "
+        "Give the job more memory, or raise --checkpoint-interval"
+    )
     return state.once("no third slot", out, do.Warn(text))
 
 

@@ -142,7 +142,7 @@ def _pause(state: Launcher, out: Effects) -> Launcher:
         state = state.once(("rescued", rescued), out, do.TellRescue(rescued, retries=True))
     deadline, flag = min((retries.timeout_at(state), "--advance-timeout"), (retries.stop_at(state), "--grace"))
     text = f"the last checkpoint is tried again in {pause:.2g} s, and for up to {deadline - state.now:.0f} s ({flag})"
-    out.append(do.Warn(text))
+    out.append(do.Warn(f"{text}. Repair the storage meanwhile"))
     return state
 
 

@@ -89,7 +89,12 @@ def task_ended(state: Launcher, task: CrewTask | None, result: on.TaskResult, ou
         case do.Load(name), on.TaskFailed(reason, on.Trouble.DAMAGED):
             state = state.with_recovery(damaged=(*state.recovery.damaged, (name, reason)))
         case do.CheckFolder(joins=True), on.TaskFailed(reason) as failed if _is_lasting(state, failed):
-            out.append(do.Warn(f"this machine cannot write to the checkpoint folder: {reason}"))
+            out.append(
+                do.Warn(
+                    f"this machine cannot write to the checkpoint folder: {reason}. "
+                    "'coxless doctor --checkpoint FOLDER' tests the storage"
+                )
+            )
             state = state.with_recovery(folder_trouble=reason)
         case _, on.TaskFailed() as failed:
             state = _failed(state, failed, out)

@@ -32,7 +32,12 @@ def polled(state: Launcher, event: Polled, out: Effects) -> Launcher:
     copies = state.rounds.facts.last  # the copy has begun, and has the rest of the grace
     if state.now - state.stop.since < (1.0 if copies else _FOR_THE_SAVEPOINT) * state.stop.grace:
         return state
-    out.append(do.Warn("the ranks have not come to a savepoint within --grace, so the last one has to do"))
+    out.append(
+        do.Warn(
+            "the ranks have not come to a savepoint within --grace, so the last one has to do. "
+            "To lose fewer steps, raise --grace"
+        )
+    )
     return leave(state)
 
 

@@ -43,7 +43,10 @@ _EDITED = (
     "{} has changed since this launch read it, so a restart would not go on with the same training. Restore the file "
     "and launch again, or launch again as it is to apply the edit"
 )
-_DIFFERS = "{} has changed since the set-up first read it, and the restart goes on with the file as it is now"
+_DIFFERS = (
+    "{} has changed since the set-up first read it, and the restart goes on with the file as it is now. "
+    "If you do not mean that, restore the file"
+)
 _TO_BE_ENDED = 60.0
 """Seconds for which a rank that refuses waits for its launcher."""
 

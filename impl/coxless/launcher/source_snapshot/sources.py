@@ -23,7 +23,10 @@ from coxless.launcher.source_snapshot.ledger import Fact, Launch, Ledger, modifi
 from coxless.launcher.standby.files import stamp
 
 _EDITED = "{} has changed. The job goes on with the text that it began with, and a new launch takes the edit"
-_REINSTALLED = "{} was installed anew during this launch, and the restarted ranks run the new version"
+_REINSTALLED = (
+    "{} was installed anew during this launch, and the restarted ranks run the new version. "
+    "If you do not mean that, restore the old one"
+)
 
 
 def text_of(path: str) -> bytes | None:

@@ -166,7 +166,11 @@ class Claims:
                 self.release(connection)
             elif not warned and time.monotonic() - began > _SOON:
                 warned, waited = True, inquiries[verdicts.index(Availability.UNKNOWN)]
-                logger.warning("rank %d was running %s: waiting for a sign of life", waited.rank, waited.where)
+                logger.warning(
+                    "rank %d was running %s: waiting for a sign of life. Wait, or stop its earlier launcher",
+                    waited.rank,
+                    waited.where,
+                )
             time.sleep(_POLL)
 
     def look(self, connection: Connection) -> None:

@@ -171,7 +171,7 @@ class ProcessGroups:
             broken.told = False
             logger.warning(
                 "the store has the keys of an earlier process group: waiting for at most %g s for the launcher of "
-                "rank %d to end its part of it",
+                "rank %d to end its part of it. Wait, or stop that launcher",
                 *(self._patience, marks.index(UP)),
             )
 

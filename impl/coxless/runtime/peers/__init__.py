@@ -164,7 +164,8 @@ class Peers:
         if all(member in self._left or member.rank == state.rank for member, _ in state.listed):
             raise CrewEndedError(
                 f"rank {state.rank}: every member of iteration {state.record.iteration} has left, "
-                f"and min_ranks is {state.min_ranks}: the job is over"
+                f"and min_ranks is {state.min_ranks}: the job is over. "
+                "The logs of the other ranks say why they have left"
             )
 
     def missing(self) -> str:

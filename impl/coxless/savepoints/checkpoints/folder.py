@@ -331,7 +331,12 @@ class Folder:
         try:
             self._pruner.prune(found, retention, lambda each: self._commit_if_whole(each, progress))
         except (OSError, CheckpointError) as error:
-            logger.warning("the checkpoint %s is whole, but its folder cannot be tidied: %s", found.location, error)
+            logger.warning(
+                "the checkpoint %s is whole, but its folder cannot be tidied: %s. "
+                "'coxless doctor --checkpoint FOLDER' tests the storage",
+                found.location,
+                error,
+            )
         return str(found.location)
 
     def add_fingerprints(self, saved: Saved, ranks: range, content: bytes) -> None:
@@ -492,14 +497,18 @@ class Folder:
         return None
 
     def _pass_over(self, step: Step, reason: str) -> str:
-        self._warn(f"the checkpoint {step.path} is damaged and passed over: {reason}")
+        self._warn(
+            f"the checkpoint {step.path} is damaged and passed over: {reason}. 'coxless checkpoints' lists what is left"
+        )
         return f"{step.path.name}: {reason}"
 
     def _warn_of_damage(self, older: Iterable[Step]) -> None:
         for step in older:
             reasons = [step.damage, *(each.damage for each in step.found.values())]
             if MANIFEST in step.sizes and (reason := next(filter(None, reasons), None)):  # else a prune was cut short
-                self._warn(f"the older checkpoint {step.path} is damaged: {reason}")
+                self._warn(
+                    f"the older checkpoint {step.path} is damaged: {reason}. 'coxless checkpoints' lists what is left"
+                )
 
     def _warn_of_weights(self, found: Found, manifest: Manifest) -> None:
         if manifest.non_finite.nans:

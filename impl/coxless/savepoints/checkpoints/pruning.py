@@ -56,7 +56,10 @@ class Pruner:
             return
         if (finite := least_diverged(whole)) != written.saved:
             location = next(each.location for each in found if each.saved == finite)
-            self._warn(f"the weights of step {written.saved.step} have NaN or infinity, so {location} is kept")
+            self._warn(
+                f"the weights of step {written.saved.step} have NaN or infinity, so {location} is kept. "
+                "--resume-from goes back to it"
+            )
         permanent = self._permanent_among(steps, retention)
         for step in steps:
             if step.step in permanent and step.is_resumable:
@@ -103,7 +106,7 @@ class Pruner:
             if doomed := [each for each in candidates if each.order < whole[0].order and each.saved != finite][:1]:
                 self._warn(
                     f"{self._path} is full, so its oldest checkpoints make room for new ones. The newest whole one "
-                    "stays"
+                    "stays. Free some space, or lower --checkpoint-keep"
                 )
         for each in doomed:
             self._delete(each.step, partial(operator.is_, each))
@@ -128,9 +131,14 @@ class Pruner:
 
     def _delete(self, step: Step, doomed: Callable[[Found], bool], *, spare_foreign: bool = False) -> None:
         if step.error is not None:
-            self._warn(f"{step.path} cannot be read, and is left as it is: {step.error}")
+            self._warn(
+                f"{step.path} cannot be read, and is left as it is: {step.error}. "
+                "'coxless doctor --checkpoint FOLDER' tests the storage"
+            )
             return
         try:
             step.delete(list(filter(doomed, step.prunable)), spare_foreign=spare_foreign)
         except OSError as error:
-            self._warn(f"{step.path} cannot be deleted: {error}")
+            self._warn(
+                f"{step.path} cannot be deleted: {error}. 'coxless doctor --checkpoint FOLDER' tests the storage"
+            )

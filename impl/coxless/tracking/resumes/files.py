@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 Writer = AbstractContextManager[Any]
 _IN_PLACE = (
     "torch.save writes %r in place, since its folder has no room for a second copy, or refuses one. A fault during "
-    "that write leaves the file torn."
+    "that write leaves the file torn. Free some space there."
 )
 _unlink = os.unlink
 """Past the wrapper of `Deletions`."""

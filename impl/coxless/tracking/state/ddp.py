@@ -62,7 +62,7 @@ class Wrappers:
             if resumed is not None and any(each.process_group.size() > 2 for each in self._found):
                 self._warn(
                     "DDP sums its first gradients after the fault in another order, so the last bits of the result can "
-                    "differ: %s",
+                    "differ: %s. --drill checks a resume with this version of torch",
                     error,
                 )
         self._watched, self._found = weakref.WeakSet(self._found), []

@@ -18,7 +18,8 @@ ADVICE = {
     "(--collective-timeout) or --stall-timeout restarts the ranks.",
     Kind.STRAGGLER: "Look at that host for other jobs, a hot GPU, a slow disk, or work that only this rank does.",
     Kind.DRIFT: "Look for a faulty device, or for an update that only some ranks make. For local SGD, call the DDP "
-    "under no_sync(). The last checkpoint before this step is kept.",
+    "under no_sync(). The last checkpoint before this step is kept. Replace a faulty machine, and go back to that "
+    "checkpoint with --resume-from.",
 }
 _OVER = {
     Kind.HUNG: "the stall is over",
