@@ -4,5 +4,5 @@ from coxless_model.spec.naive import Naive, naive
 
 
 def drawn(ranks: int, iterations: int, **budgets: int) -> Naive:
-    """The naive protocol as the releases up to 0.6.0 had it: no rank has started yet."""
+    """Build the model of the naive protocol as releases up to 0.6.0 did: no rank has sent a heartbeat yet."""
     return naive(ranks, iterations, **budgets)._replace(cold_start=True)

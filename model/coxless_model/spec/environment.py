@@ -3,7 +3,7 @@
 Each fault has a budget in the shared state. Once the budget is spent, the fault no longer happens. Some events are no
 faults and may happen at any time: a patience or a join timeout runs out, or the heartbeat of a dead member goes stale.
 
-The model has no single heartbeats. `read_heartbeat` gets its reply from what the environment knows of the member:
+Individual beats are not modelled. `read_heartbeat` gets its reply from what the environment knows of the member:
 
 - alive: it is beating. With the fault of a wrong suspicion it is taken for silent.
 - fading: it is dead, but its last heartbeat is still fresh.
@@ -69,6 +69,8 @@ from coxless_model.spec.values import Member, Perm, newer, rename, rename_key
 
 
 class Budgets(NamedTuple):
+    """How many faults of each kind may still happen in a run."""
+
     crashes: int = 0
     restarts: int = 0
     suspicions: int = 0
@@ -79,31 +81,35 @@ class Budgets(NamedTuple):
     leaves: int = 0
     dead_marks: int = 0
     clock_skews: int = 0
-    """Only a mutant compares the clocks of two hosts."""
+    """Suspicions caused by clock skew. Only a mutant compares the clocks of two hosts."""
     join_timeouts: int = 0
     spared_wakes: int = 0
-    """No fault: a winner that knows by its clock that nobody can have run out of patience yet wakes nobody. The clock
-    is not in the model, so that it may be mistaken at any time.
+    """How often a winner may skip `wake`, which is no fault.
+
+    The library skips it when its clock shows that no wait can have timed out. The model has no clock, so a winner may
+    skip it at any time.
     """
     stale_reads: int = 0
-    """A read, or a wait, is answered as it would have been at any earlier time."""
+    """Reads or waits that get the answer of any earlier time."""
     monotonic_stale_reads: int = 0
-    """It is answered as it would have been at an earlier time, but not before the last reply that this process had."""
+    """Reads or waits that get the answer of an earlier time, but none older than the process's last reply."""
     hangs: int = 0
-    """The loop of a member stops, and its heartbeats go on."""
+    """How often a member's training loop may hang while its heartbeats go on."""
     link_faults: int = 0
-    """Two ranks cannot reach each other, though both reach the store."""
+    """How often two ranks may lose the link between them, while both still reach the store."""
     wrong_blames: int = 0
-    """A member steps aside that is not the culprit of a cut link: it has read other reports, or its own step fails."""
+    """How often a member may evict itself without a cut link to blame, as after misleading reports or a failed step."""
 
 
 STALE = ("stale_reads", "monotonic_stale_reads")
-"""The budgets for stale reads. Recordings and random walks have none."""
+"""The names of the budgets for stale reads. Recordings and random walks have none."""
 GRAY = ("hangs", "link_faults", "wrong_blames")
-"""The budgets for gray failures. A recording has none: there, an eviction is a wrong suspicion."""
+"""The names of the budgets for gray failures. In a recording, an eviction counts as a wrong suspicion instead."""
 
 
 class Shared(NamedTuple):
+    """The part of the model's state that belongs to no rank: the store, the heartbeats, the budgets and the history."""
+
     store: Store
     pulse: tuple[tuple[Member, str], ...]
     """The heartbeat of each member: alive, fading, dead or left. Members that are not listed are silent."""
@@ -115,28 +121,30 @@ class Shared(NamedTuple):
 
 
 class Rank(NamedTuple):
+    """The part of the model's state that belongs to one rank: its processes, and history for the properties."""
+
     processes: tuple[Process, ...]
-    """Empty while it is down; two while an old process and its replacement both run."""
+    """Empty while the rank is down; two while an old process and its replacement both run."""
     highest: int = 0
-    """The highest iteration in which a process of this rank took part. (This and what follows is for the properties: no
-    process looks at it.)
-    """
+    """The highest iteration in which this rank took part. Only properties read this and the fields below."""
     floors: tuple[int, ...] = (0,)
-    """For each process the highest iteration in which it took part, or any process of its rank before it was started.
-    """
+    """For each process, the highest iteration in which it took part, or its rank did before the process started."""
     gone: Member | None = None
-    """The newest of the processes that have ended while an older one goes on."""
+    """The newest of the rank's processes that have ended while an older one still runs."""
     truths: tuple[GroundTruth, ...] = (GroundTruth(),)
-    """For each process what is true of it, independent of what it believes."""
+    """For each process, what has really happened to it, whatever it believes."""
 
 
 def room(key: Key) -> int:
-    """Bits for the values of a key. A list of members mostly has one, as its name says what is in it."""
+    """Return how many bits the checker reserves to number the values of a key.
+
+    A membership list's key needs few: its name determines its contents.
+    """
     return {"register": 20, "arrived": 14, "members": 5}.get(key[0], 6)
 
 
 def spend(shared: Shared, name: str) -> Shared | None:
-    """The shared part with the fault paid for; None if the budget is spent."""
+    """Return the shared state with one fault taken from the budget `name`, or None if that budget is used up."""
     if not name:
         return shared
     left: int = getattr(shared.budgets, name)
@@ -146,14 +154,17 @@ def spend(shared: Shared, name: str) -> Shared | None:
 
 
 def leaking(shared: Shared, keys: tuple[Key, ...]) -> Shared:
+    """Return the shared state with `keys` excused from clean-up, since a fault has kept them from being deleted."""
     return shared if not keys else shared._replace(leaked=tuple(sorted({*shared.leaked, *keys})))
 
 
 def pulse(shared: Shared, member: Member) -> str:
+    """Return the status of a member's heartbeat: alive, fading, dead, left or silent."""
     return next((status for other, status in shared.pulse if other == member), "silent")
 
 
 def with_pulse(shared: Shared, member: Member | None, status: str) -> Shared:
+    """Return the shared state with a member's heartbeat set to `status`."""
     if member is None:
         return shared
     others = [entry for entry in shared.pulse if entry[0] != member]
@@ -161,19 +172,19 @@ def with_pulse(shared: Shared, member: Member | None, status: str) -> Shared:
 
 
 class Hardened(NamedTuple):
-    """The hardened protocol, or a mutant of it, in its environment."""
+    """The library's protocol, or a mutant of it, together with its faults: a system that the checker can search."""
 
     setting: Setting
     budgets: Budgets
     name: str = "hardened"
     beyond: bool = False
-    """Continue after the store-loss clause is violated, where the protocol guarantees nothing."""
+    """Whether a run goes on after a store loss that no rank can repair, where the protocol guarantees nothing."""
     own_invariants: tuple[Invariant, ...] = ()
     """A user's properties, checked after the guarantees."""
 
     @property
     def gray(self) -> bool:
-        """Whether gray failures may happen."""
+        """Whether gray failures may happen: hung ranks, cut links, and ranks that blame themselves wrongly."""
         return bool(self.budgets.hangs or self.budgets.link_faults or self.budgets.wrong_blames)
 
     @property
@@ -194,9 +205,9 @@ class Hardened(NamedTuple):
 
     @property
     def layout(self) -> Layout:
-        """One component for each key of the store, each budget and each field of the ghost.
+        """How the checker splits the shared state for compression: by store key, budget and field of the ghost.
 
-        Few steps read more than two of them.
+        Few steps read more than two of these components.
         """
         numbers = (self.setting.iterations + 2).bit_length()
         budgets = (
@@ -253,7 +264,7 @@ class Hardened(NamedTuple):
                     yield Step(action._replace(note=note), *self.followed(after, local, i, q, action, truth))
 
     def _moves(self, rank: int, shared: Shared, p: Process) -> Iterator[tuple[Move, Shared]]:
-        """The moves that gray failures leave to the process, each with the shared part in which it is made."""
+        """Yield the moves that hangs and cut links leave to a process, each with the shared state to make it in."""
         for move in moves(self.setting, rank, p):
             if not self.gray or move.name == "clean_up" or not sick.is_training(p):
                 yield move, shared
@@ -267,7 +278,7 @@ class Hardened(NamedTuple):
                 yield move._replace(note=joined(move.note, sick.LINK_DOWN)), given
 
     def _sick_events(self, rank: int, shared: Shared, local: Rank) -> Iterator[Step]:
-        """A member hangs or steps aside, and what ends that."""
+        """Yield the steps in which a member of this rank hangs, evicts itself, recovers or is restarted for a hang."""
         if shared.ghost.void and not self.beyond:
             return
         for i, p in enumerate(local.processes):
@@ -288,7 +299,7 @@ class Hardened(NamedTuple):
                 yield Step(Action(rank, "restart_hung", None, None), ended, replaced)
 
     def _events(self, rank: int, shared: Shared, local: Rank) -> Iterator[Step]:
-        """The events that happen to the rank: a crash, a leave, a start."""
+        """Yield the steps that the environment imposes on a rank, such as a crash, a leave or a start."""
         if shared.ghost.void and not self.beyond:
             return
         for i, p in enumerate(local.processes):
@@ -301,7 +312,10 @@ class Hardened(NamedTuple):
         yield from self._starts(rank, shared, local)
 
     def _ends(self, rank: int, shared: Shared, p: Process, note: str) -> Iterator[Step]:
-        """In each step, `local` is the process afterwards, or None if it has ended."""
+        """Yield the events of one process: a crash, a leave, a join timeout, or the start of stale reads.
+
+        In each step, `local` is the process afterwards, or None if it has crashed.
+        """
         if p.at in RUN_OVER:
             return
         crashed = spend(shared, "crashes")
@@ -320,7 +334,7 @@ class Hardened(NamedTuple):
         yield from self._falls_behind(rank, shared, p, note)
 
     def _falls_behind(self, rank: int, shared: Shared, p: Process, note: str) -> Iterator[Step]:
-        """Until its next reply, the process may read what the store holds now."""
+        """Yield steps that freeze a key's present value for a process, which may read it until its next fresh reply."""
         behind = spend(shared, "monotonic_stale_reads")
         if behind is None:
             return
@@ -332,7 +346,7 @@ class Hardened(NamedTuple):
                 yield Step(said, behind, p._replace(kept=(*p.kept, kept)))
 
     def _ended(self, shared: Shared, p: Process, status: str) -> Shared:
-        """The process has ended. `status` is the state of its heartbeat from now on."""
+        """Return the shared state after a process has ended. `status` is the state of its heartbeat from now on."""
         shared = leaking(with_pulse(shared, p.me, status), leak(p, shared.store))
         if self.gray:
             shared = shared._replace(sickness=shared.sickness.without(p.me))
@@ -460,13 +474,13 @@ FAULTY = ("reply lost", "not applied", "wrong suspicion", "the step failed", "cl
 
 
 def with_another(local: Rank, new: Process) -> Rank:
-    """The rank with a new process."""
+    """Return the rank's state with a newly started process added."""
     floors, truths = (*local.floors, local.highest), (*local.truths, GroundTruth())
     return local._replace(processes=(*local.processes, new), floors=floors, truths=truths)
 
 
 def with_process(local: Rank, place: int, after: Process | None, truth: GroundTruth) -> Rank:
-    """The rank after a step of one of its processes.
+    """Return the rank's state with its process at index `place` replaced by `after`, or removed if that is None.
 
     Of two processes, one that has ended is forgotten.
     """
@@ -494,6 +508,7 @@ def with_process(local: Rank, place: int, after: Process | None, truth: GroundTr
 
 
 def renamed_process(p: Process, perm: Perm) -> Process:
+    """Return a process's state with each rank r in it replaced by `perm[r]`."""
     return p._replace(
         me=rename(p.me, perm),
         record=rename(p.record, perm),
@@ -514,15 +529,15 @@ def renamed_process(p: Process, perm: Perm) -> Process:
 
 Outcome = tuple[Action, Shared, Process]
 SPARED = "spared"
-"""The note and the result of a wake that was left out."""
+"""The note and the result of a `wake` step that the winner has skipped."""
 
 
 def outcomes(
     setting: Setting, rank: int, shared: Shared, p: Process, move: Move, truth: GroundTruth
 ) -> Iterator[Outcome]:
-    """The possible outcomes of an operation: it works, or the connection fails.
+    """Yield each way in which a move's store operation can end: with a reply, a stale reply or a broken connection.
 
-    `truth`: with what the move decides (`voted`).
+    `truth` already includes the vote that the move casts (`voted`).
     """
     paid = shared if sick.LINK_DOWN in move.note else spend(shared, move.cost)
     if paid is None:
@@ -530,8 +545,7 @@ def outcomes(
     name, op, note = move.name, move.op, move.note
     silent = op[0] in REPLYLESS
     if p.conn != shared.store.instance:
-        # The server that it was connected to is gone, or an earlier message was lost. Without a reply that goes
-        # unnoticed.
+        # The process's server is gone, or an earlier message was lost. An operation without a reply does not notice.
         failed = (
             move.then(None)._replace(conn=p.conn) if silent else disconnected(setting, p, move, shared.store.instance)
         )
@@ -544,7 +558,7 @@ def outcomes(
         p = p._replace(flag="f" if p.holds else "j")
     for reply, after, said in replies(setting, paid, p, truth, op):
         if move.then(reply) == p and op[0] in BLOCKING:
-            continue  # A wait without patience.
+            continue  # A wait that never times out is no step.
         yield Action(rank, name, op, reply, joined(note, said)), after, keeping(p, move.then(reply), op, reply)
     for reply, after, kept, said in stale(setting, paid, p, op) if op[0] in SILENT_WHEN_LOST else ():
         if move.then(reply) != p or op[0] not in BLOCKING:
@@ -563,7 +577,7 @@ def outcomes(
 
 
 def keeping(p: Process, after: Process, op: Operation, reply: Any) -> Process:
-    """The process after the reply. From now on it reads nothing older than this reply."""
+    """Return `after` without its stale values if the reply was fresh, so that it reads nothing older from now on."""
     kept = p.kept if shows_nothing(op, reply) else ()
     return after if after.kept == kept else after._replace(kept=kept)
 
@@ -575,7 +589,7 @@ def joined(*notes: str) -> str:
 def replies(
     setting: Setting, shared: Shared, p: Process, truth: GroundTruth, op: tuple[Any, ...]
 ) -> Iterator[tuple[Any, Shared, str]]:
-    """The possible replies on a working connection, each as (reply, shared part after it, note)."""
+    """Yield the possible replies on a working connection, each as (reply, shared state after it, note)."""
     if op[0] in BLOCKING:
         _, there = execute(shared.store, op)
         yield there, shared, "" if there == THERE else "patience ran out"
@@ -599,26 +613,26 @@ def replies(
 
 
 def beat(status: str) -> str:
+    """Return what a read of a heartbeat with this status answers."""
     return "beating" if status in ("alive", "fading") else status
 
 
 def held(shared: Shared, key: Key) -> Any:
-    """What the store holds now, or what a heartbeat tells; None for a missing key."""
+    """Return a key's present value, or None if it is missing. For a heartbeat, return what a read would answer."""
     return beat(pulse(shared, key[1])) if key[0] == "heartbeat" else shared.store.get(key)
 
 
 def stale(
     setting: Setting, shared: Shared, p: Process, op: Operation
 ) -> Iterator[tuple[Any, Shared, tuple[Kept, ...], str]]:
-    """The possible stale replies, each as (reply, shared part after it, what the process may still be told, note)."""
+    """Yield the possible stale replies, each as (reply, shared state after it, the process's stale values, note)."""
     key = op[1]
     offered = {told(op, held(shared, key))}
     spent = spend(shared, "stale_reads")
     if spent is not None:
         if not spent.budgets.stale_reads:
             spent = spent._replace(store=spent.store._replace(past=()))
-        # Whoever is asked about was alive once. (That a member is told to be silent is a wrong suspicion, which has a
-        # budget of its own.)
+        # Every member was alive once. A stale "silent" would be a wrong suspicion, which has its own budget.
         for value in ("beating",) if key[0] == "heartbeat" else once_held(shared.store, key):
             reply = told(op, value)
             if reply not in offered:
@@ -636,14 +650,14 @@ def impatient(op: Operation, reply: Any) -> str:
 
 
 def looked(setting: Setting, shared: Shared, p: Process, op: Operation, reply: Any) -> Shared:
-    """The shared part after a read on which a proposal may depend. The ghost remembers the reply."""
+    """Return the shared state after a read of a heartbeat or of the signatures, with the reply noted in the history."""
     if op[0] != "read" or (op[1][0] != "heartbeat" and p.at != "read_arrived"):
         return shared
     return shared._replace(ghost=heard(setting, shared.ghost, p, op, reply))
 
 
 def seen(setting: Setting, shared: Shared, p: Process, truth: GroundTruth, op: tuple[Any, ...]) -> Shared:
-    """The shared part after the operation was applied: the store, and what the ghost saw."""
+    """Return the shared state after the store has applied an operation, with the properties' history updated."""
     if op[0] in SILENT_WHEN_LOST:
         return shared
     store, _ = execute(shared.store, op)
@@ -661,7 +675,7 @@ def seen(setting: Setting, shared: Shared, p: Process, truth: GroundTruth, op: t
 def hardened(
     ranks: int, iterations: int, min_ranks: int = 1, lag: int = 99, missing: Iterable[str] = (), **budgets: int
 ) -> Hardened:
-    """The hardened protocol within bounds; `missing` are guards that it is to lack.
+    """Build the model of the library's protocol for these bounds and fault budgets. `missing` names guards to omit.
 
     Raises ValueError for min_ranks above ranks, with which nothing could ever be decided.
     """

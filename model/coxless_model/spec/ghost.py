@@ -5,10 +5,10 @@ the highest decided iteration, who has arrived at the open barrier, and how the 
 breaks a property, the ghost keeps the violation.
 
 The ghost judges by what happened on the store and in the environment, never by what a process believes or says. A
-suspected rank, for example, is one for which the store answered "silent". `Truth` holds what is true of one process:
-how its training step went, whether it has the model state, and what the store told it. A wrong protocol can spoil what
-the process itself knows (`flag`, `holds`, `record`, `join_timeout`), but not its `Truth`. In the correct protocol both
-agree, so the separation adds no states.
+suspected rank, for example, is one for which the store answered "silent". `GroundTruth` holds what is true of one
+process: how its training step went, whether it has the model state, and what the store told it. A wrong protocol can
+spoil what the process itself knows (`flag`, `holds`, `record`, `join_timeout`), but not its `GroundTruth`. In the
+correct protocol both agree, so the separation adds no states.
 
 What each property reads, and in brackets the mutants that would pass if it believed the process instead:
 
@@ -42,38 +42,39 @@ from coxless_model.spec.values import Member, Record, Signature, Signatures, nam
 
 
 class Violation(NamedTuple):
+    """A violation of a property, with a message that says what happened."""
+
     property: str
     what: str
-    """With {} where the member belongs: a state must not name ranks in text, or it could not be renamed."""
+    """The message, with {} in place of `member`. Symmetry reduction could not rename a rank inside a string."""
     member: Member | None = None
 
 
 class GroundTruth(NamedTuple):
+    """What has really happened to one process, kept apart from what the process believes."""
+
     went: str = ""
-    """How its step of the iteration that it takes part in went: o it worked, f it failed; empty while it trains, and
-    for a joiner.
-    """
+    """How the process's training step went: o if it worked, f if it failed; empty while it trains, and for a joiner."""
     holds: bool = False
-    """It has the model state: one step of its own has worked since it began to take part, and it has missed no
-    iteration since.
-    """
+    """Whether the process has the model state: one of its steps has worked, and it has missed no iteration since."""
     told: Record | None = None
-    """The last register value that the store answered it with, if that is newer than the record that it goes by. A
-    broken connection takes it away, as it does with what the process was about to read.
+    """The last register value that the store sent the process, if newer than the record that it has accepted.
+
+    A broken connection clears it, since the process then forgets that value too.
     """
     waited: bool = False
-    """Its join timeout has passed, for the founding at which it stands."""
+    """Whether the process's join timeout has passed during the present founding of the job."""
 
     @property
     def flag(self) -> str:
-        """What it has to say of itself at the barrier, were it asked now."""
+        """The vote that the process would have to cast at the barrier now: o, f or j, as in `Signature.flag`."""
         return "o" if self.went == "o" else "f" if self.holds else "j"
 
 
 def voted(truth: GroundTruth, p: Process, move: Move) -> GroundTruth:
-    """As the process takes the step: at the end of its training the environment decides how that went.
+    """Return `truth` with the result of the training step, if `move` ends that step.
 
-    What failed once stays so.
+    A step that has failed stays failed.
     """
     failed = move.cost == "failed_votes"
     if not failed and (p.at != "arrive" or move.name == "clean_up"):
@@ -86,13 +87,13 @@ BREAKING = ("connection lost", "reply lost", "not applied")
 
 
 def broke(action: Action) -> bool:
-    """The process noticed that its connection broke."""
+    """Return whether the process noticed in this action that its connection broke."""
     unnoticed = action.op is not None and action.op[0] in ("set", "append")
     return not unnoticed and any(word in action.note for word in BREAKING)
 
 
 def answered(action: Action, store: Store) -> Record | None:
-    """The register value in the reply to the process, if there is one.
+    """Return the register value that the action's reply gave the process, or None.
 
     A `set` has no reply, so it gives the value that was set; only mutants do that. `store` is the store after the
     operation.
@@ -100,20 +101,20 @@ def answered(action: Action, store: Store) -> Record | None:
     if action.op is None or action.op[1] != REGISTER:
         return None
     value = action.op[2] if action.op[0] == "set" else action.result
-    # A compare_set of a missing key is answered with what it expected; and a message may not have arrived.
+    # A compare_set of a missing key returns the expected value, and a `set` may have been lost. So check the store.
     there = action.op[0] == "read" or store.get(REGISTER) == value
     return value if isinstance(value, Record) and there else None
 
 
 def accepts_other_record(before: Process, after: Process) -> bool:
-    """Whether the step makes the process accept another record."""
+    """Return whether the process accepts another decision between the states `before` and `after`."""
     return after.record is not None and (before.record is None or not after.record.same(before.record))
 
 
 def truth_after(
     truth: GroundTruth, before: Process, after: Process, action: Action, told: Record | None
 ) -> GroundTruth:
-    """What is true after the step. `told` is the register value in its reply."""
+    """Return what is really true of a process after a step. `told` is the register value in the step's reply."""
     if after.record is None:
         return GroundTruth()
     went, holds = truth.went, truth.holds
@@ -129,7 +130,7 @@ def truth_after(
 def contradictions(
     truth: GroundTruth, before: Process, after: Process, action: Action, told: Record | None, last: int
 ) -> Iterator[Violation]:
-    """The violations by a step after which the process believes something that is not true.
+    """Yield a violation for each false belief that a process has after a step.
 
     `truth` is the state before the step, `last` the last iteration of the run.
     """
@@ -147,41 +148,44 @@ def contradictions(
 
 
 class Silence(NamedTuple):
-    """At its present look at the barrier, `by` was told that `of` is silent, dead or gone."""
+    """A note that member `by`, in its present attempt to decide, has read that member `of` is silent, dead or gone."""
 
     by: Member
     of: Member
 
 
 class Ghost(NamedTuple):
+    """The history of a run that the properties need. No process can read or change it."""
+
     decided: int = 0
-    """The highest iteration that was ever decided. (A decision that the store lost before anyone learned of it was
-    none.)
-    """
+    """The highest iteration decided. A decision that the store lost before anyone learned it does not count."""
     learned: int = 0
     """The highest iteration in which anyone took part."""
     arrivals: Signatures = ()
-    """Who has arrived at the open barrier, by its own doing, and what it had to vote in truth."""
+    """The processes that have really arrived at the open barrier, each with the vote that it had to cast."""
     promised: tuple[Member, ...] = ()
-    """The joiners that nobody may overlook: they signed, and attention is up because of them."""
+    """The joiners that the next decision must list, since they have signed and raised attention."""
     silent: tuple[Silence, ...] = ()
     losing: bool = False
-    """The store may lose its data. What follows, but for `wrong`, is kept only then."""
+    """Whether the store may lose its data in this run. The next four fields are kept only then."""
     knowers: tuple[Member, ...] = ()
-    """The living that have learned the last decision as members of the iteration before it, and are not given up on."""
+    """The live, unsuspected members that know the last decision and took part in the iteration before it.
+
+    Only they can be relied on to restore the register.
+    """
     astray: tuple[Member, ...] = ()
-    """The living that were left out and have yet to learn so."""
+    """The live members that were left out of a decision and do not know it yet."""
     adrift: bool = False
-    """The store has lost its data, and the register is not yet back where it was."""
+    """Whether the store has lost its data, and the register has not been restored yet."""
     void: bool = False
-    """No live rank could restore the register. From here on nothing is guaranteed.
+    """Whether a store loss has happened that no live rank could repair. From then on nothing is guaranteed.
 
     This is the store-loss clause in docs/protocol.md.
     """
     wrong: tuple["Violation", ...] = ()
-    """The promises broken so far."""
+    """The violations of properties so far."""
     evicted: tuple[Silence, ...] = ()
-    """Those of `silent` that are evictions."""
+    """The entries of `silent` that are evictions of live members."""
 
 
 def observe(
@@ -193,9 +197,9 @@ def observe(
     stores: tuple[Store, Store],
     alive: Callable[[Member], bool],
 ) -> Ghost:
-    """The ghost after the operation was applied (whether or not its reply arrives).
+    """Return the history after the store has applied an operation, whether or not the reply arrives.
 
-    `stores`: before it and after it.
+    `stores` holds the store before and after the operation.
     """
     match op:  # only a user's variant counts with `add`, or signs with `set`
         case ("barrier" | "add", ("count", _), _) if all(one.member != p.me for one in ghost.arrivals):
@@ -212,7 +216,7 @@ def observe(
 
 
 def arriving(ghost: Ghost, p: Process, truth: GroundTruth) -> Ghost:
-    """The process comes to its barrier. A member that is still training does not arrive, whatever it says."""
+    """Return the history with the process's arrival at the barrier. A member that is still training does not count."""
     training = p.member and not truth.went
     if p.me is None or p.k != ghost.decided or training:
         return ghost
@@ -228,7 +232,10 @@ def set_to(
     now: Record,
     alive: Callable[[Member], bool],
 ) -> Ghost:
-    """The register was changed. What that means is told by the two values, not by the step that did it."""
+    """Return the history after the register has changed from `was` to `now`, with any violations by that change.
+
+    The two values tell what the change means, whichever step made it.
+    """
     if was is not None and now.same(was):
         if now.attention and not p.member and p.me is not None:
             return ghost._replace(promised=tuple(sorted({*ghost.promised, p.me})))
@@ -245,7 +252,7 @@ def set_to(
         back = ghost._replace(adrift=False, promised=())
         if now.iteration <= ghost.decided:
             return back
-        # A joiner has put back a decision that no member of it had learned of: it has happened after all.
+        # A joiner has restored a decision that none of its members had learned, so that decision counts after all.
         return back._replace(decided=now.iteration, arrivals=(), promised=(), silent=(), evicted=())
     if was is None:
         return (
@@ -257,7 +264,7 @@ def set_to(
 
 
 def heard(setting: Setting, ghost: Ghost, p: Process, op: Operation, answer: Any) -> Ghost:
-    """The ghost after the process has read something that a closing look rests on."""
+    """Return the history after a process has read the signatures or a heartbeat, on which its proposal will rest."""
     assert p.me is not None
     if op[1] == arrived_key(setting, p.k):
         kept = tuple(each for each in ghost.silent if each.by != p.me)
@@ -271,7 +278,7 @@ def heard(setting: Setting, ghost: Ghost, p: Process, op: Operation, answer: Any
 
 
 def evicted(ghost: Ghost, p: Process, member: Member) -> Ghost:
-    """The ghost after the process has taken the member for silent because of an eviction."""
+    """Return the history after a process has suspected a live member because that member is evicted."""
     assert p.me is not None
     return ghost._replace(evicted=tuple(sorted({*ghost.evicted, Silence(p.me, member)})))
 
@@ -285,7 +292,7 @@ def decision(
     now: Record,
     alive: Callable[[Member], bool],
 ) -> Ghost:
-    """The register went from `was` to `now`."""
+    """Return the history after `now` has replaced `was` as the latest decision, with the violations that it causes."""
     wrong = {*ghost.wrong, *_violations(setting, ghost, p, truth, was, now)}
     decided = max(ghost.decided, now.iteration)
     ghost = ghost._replace(decided=decided, arrivals=(), promised=(), silent=(), evicted=(), wrong=tuple(sorted(wrong)))
@@ -345,7 +352,7 @@ def _violations(
 
 
 def entered(ghost: Ghost, before: Process, after: Process, floor: int) -> Ghost:
-    """The ghost after a step by which the process may enter another iteration, or announce itself as a joiner.
+    """Return the history after a step in which a process may have entered an iteration, or asked to join.
 
     `floor` is the highest iteration in which the process, or an earlier process of its rank, took part.
     """
@@ -383,7 +390,7 @@ def with_violations(ghost: Ghost, *wrong: Violation) -> Ghost:
 
 
 def forgotten(ghost: Ghost) -> Ghost:
-    """The ghost after the store lost its data.
+    """Return the history after the store has lost its data.
 
     A decision that nobody had learned did not happen, and everyone must arrive again.
     """
@@ -394,7 +401,7 @@ def forgotten(ghost: Ghost) -> Ghost:
 
 
 def given_up(ghost: Ghost, member: Member | None) -> Ghost:
-    """The member can no longer restore the register: it crashed, left or was replaced.
+    """Return the history after a member can no longer restore the register: it crashed, left or was replaced.
 
     During a restore, a suspicion counts too.
     """
@@ -406,7 +413,7 @@ def given_up(ghost: Ghost, member: Member | None) -> Ghost:
 
 
 def replacing(ghost: Ghost, p: Process) -> Ghost:
-    """The process has signed during a restore of the register. It replaces any earlier process of its rank."""
+    """Return the history after a process has signed: during a restore, earlier processes of its rank stop counting."""
     if ghost.adrift and p.me is not None:
         for member in ghost.knowers:
             if member.rank == p.me.rank and member != p.me:
@@ -415,7 +422,7 @@ def replacing(ghost: Ghost, p: Process) -> Ghost:
 
 
 def founded_early(ghost: Ghost) -> Ghost:
-    """The join timeout of a process has passed. While the register is to be put back, that was too early."""
+    """Return the history after a join timeout, which voids all guarantees if a lost register is not yet restored."""
     return ghost._replace(void=True) if ghost.adrift else ghost
 
 

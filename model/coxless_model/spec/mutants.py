@@ -12,18 +12,20 @@ from coxless_model.spec.environment import Hardened, hardened
 
 
 class Mutant(NamedTuple):
+    """The protocol without the safety measure `guard`, with the property that then fails and the bounds to show it."""
+
     guard: str
     removed: str
-    """What the mutant does not do."""
+    """How the mutant differs from the protocol, in words."""
     suffers: str
-    """What that means for a training job."""
+    """What goes wrong in a training job without the guard."""
     killed_by: str
     ranks: int
     iterations: int
     budgets: Mapping[str, int]
     min_ranks: int = 1
     liveness: bool = False
-    """The property is a goal, checked on the graph of states; otherwise it is an invariant."""
+    """Whether the violated property is a liveness goal, checked on the graph of states, and not an invariant."""
 
     @property
     def name(self) -> str:
@@ -35,12 +37,12 @@ class Mutant(NamedTuple):
 
 
 def mutant(which: Mutant) -> Hardened:
-    """The protocol without the guard, within the mutant's bounds."""
+    """Build the model of the protocol without the mutant's guard, within the mutant's bounds."""
     return hardened(which.ranks, which.iterations, min_ranks=which.min_ranks, missing=(which.guard,), **which.budgets)
 
 
 def by_name(name: str) -> Mutant:
-    """The mutant of that name (or guard)."""
+    """Return the mutant with this name or guard. Raises ValueError if there is none."""
     for each in (*MUTANTS, *EQUIVALENT):
         if name in (each.name, each.guard):
             return each
@@ -512,5 +514,4 @@ EQUIVALENT: tuple[Mutant, ...] = (
         "", 2, 2, {"crashes": 1, "restarts": 1},
     ),
 )  # fmt: skip
-"""Their guard makes no difference to any property; `suffers` is the argument. The model must not be able to kill them.
-"""
+"""The mutants whose guard affects only speed, so that no property may fail. `suffers` holds the argument."""

@@ -23,9 +23,9 @@ READY: Key = ("ready",)
 ARRIVED: Key = ("drawn_arrived",)
 CONSENSUS: Key = ("consensus",)
 REUSED = (ARRIVED, CONSENSUS, READY)
-"""The keys that serve again in each iteration. A variant may add numbers to them."""
+"""The keys that every iteration uses again. A user's variant may add numbers to them."""
 HEARTBEAT = "drawn_heartbeat"
-"""Begins the key of a heartbeat. The store of the model does not hold these: `Shared.pulse` says how old they are."""
+"""The first element of a heartbeat's key. The model's store does not hold these keys: `Shared.pulse` has their age."""
 
 NAMES = (
     *("send_heartbeat", "signal_arrival", "read_arrived", "read_heartbeat", "set_consensus", "read_consensus"),
@@ -37,15 +37,17 @@ NAMES = (
 
 
 class Process(NamedTuple):
+    """The state of one rank in the naive protocol: its next step `at`, and what it knows."""
+
     at: str
     iteration: int = 0
     next: int = 0
-    """What the winner has moved the counter to."""
+    """The value to which this rank, as the winner, has incremented the counter."""
     arrived: tuple[int, ...] = ()
-    """As last read; kept until this rank has won or lost."""
+    """The ranks that had arrived at the last read; kept until this rank has won or lost."""
     unheard: tuple[int, ...] = ()
     waiting: bool = False
-    """An active rank had not arrived in this look around."""
+    """Whether this pass over the heartbeats has found an active rank that has not arrived."""
     recorded: tuple[int, ...] = ()
 
 
@@ -53,31 +55,39 @@ DOWN = Process("down")
 
 
 class Budgets(NamedTuple):
+    """How many crashes, restarts and clock skews may still happen in a run."""
+
     crashes: int = 0
     restarts: int = 0
     skews: int = 0
 
 
 class Ghost(NamedTuple):
+    """The history of a run that the properties need. No rank can read or change it."""
+
     decided: int = 0
     arrivals: tuple[tuple[int, int], ...] = ()
-    """(rank, iteration) of each arrival by the process that is now this rank."""
+    """The (rank, iteration) of each arrival by a rank's present process."""
     died_at: str = ""
     """The step before which a winner died."""
     wrong: tuple[tuple[str, str], ...] = ()
     counted: tuple[int, ...] = ()
-    """The arrivals that the winner had read who moved the counter last."""
+    """The ranks that the last winner to increment the counter had read as arrived."""
 
 
 class Shared(NamedTuple):
+    """The part of the model's state that belongs to no rank: the store, the heartbeats, the budgets and the history."""
+
     store: Store
     pulse: tuple[str, ...]
-    """Of each rank: never, beating, fading (dead, and the last beat is still fresh), stale."""
+    """The heartbeat of each rank: never, beating, fading (dead, but the last beat is still fresh), or stale."""
     budgets: Budgets
     ghost: Ghost
 
 
 class Move(NamedTuple):
+    """One way to take a step: a store operation, and a function from its reply to the rank's next state."""
+
     name: str
     op: Operation
     then: Callable[[Any], Process]
@@ -88,7 +98,7 @@ def constantly(after: Process) -> Callable[[Any], Process]:
 
 
 def steps(ranks: int, bound: int, rank: int, p: Process) -> Iterator[Move]:
-    """The phases, in order."""
+    """Yield the moves that a rank can take next in the naive protocol. `bound` is the model's last iteration."""
     everyone = tuple(range(ranks))
     k = p.iteration
     match p.at:
@@ -168,6 +178,7 @@ def steps(ranks: int, bound: int, rank: int, p: Process) -> Iterator[Move]:
 
 
 def begin(bound: int, iteration: int) -> Process:
+    """Return a rank at the start of `iteration`, or done if that is the model's last one, `bound`."""
     return Process("train" if iteration < bound else "done", iteration)
 
 
@@ -176,13 +187,15 @@ WINNING = ("increment", "record", "clear_ready", "signal_ready", "clean_arrived"
 
 
 class Naive(NamedTuple):
+    """The naive protocol together with its faults: a system that the checker can search."""
+
     ranks: int
     iterations: int
     budgets: Budgets
     name: str = "naive"
     cold_start: bool = False
     variants: tuple[tuple[str, Callable[[int, Process, Move], Move]], ...] = ()
-    """A user's changes to the protocol: the name of a step, and what becomes of that move of a rank's process."""
+    """A user's changes to the protocol: pairs of a step's name and a function that replaces that step's move."""
     own_invariants: tuple[Invariant, ...] = ()
 
     @property
@@ -264,6 +277,7 @@ class Naive(NamedTuple):
 
 
 def replies(shared: Shared, op: Operation) -> Iterator[tuple[Any, str, Shared]]:
+    """Yield the possible replies to a store operation, each as (reply, note, shared state with any fault counted)."""
     if op[0] == "read" and op[1][0] == HEARTBEAT:
         status = shared.pulse[op[1][1]]
         yield {"never": PROBE, "beating": "fresh", "fading": "fresh", "stale": "stale"}[status], "", shared
@@ -292,11 +306,11 @@ def renamed_value(key: Key, value: Any, perm: Perm) -> Any:
     )
 
 
-# --- What it does not keep --------------------------------------------------------------------------------------------
+# --- The properties that it violates ----------------------------------------------------------------------------------
 
 
 def observe(shared: Shared, store: Store, rank: int, before: Process, after: Process, move: Move) -> Ghost:
-    """The history that the properties need, and what this step breaks. `store` is that after the step.
+    """Return the run's history after a step, with the properties that the step violates. `store` is the new store.
 
     It judges what the step does and not the reply, which a variant may read in another way.
     """
@@ -339,6 +353,7 @@ MISSED = {
 
 
 def broken(ghost: Ghost, name: str, what: str) -> Ghost:
+    """Return the history with a violation of property `name` added. `what` is its message."""
     return ghost._replace(wrong=tuple(sorted({*ghost.wrong, (name, what)})))
 
 
@@ -375,7 +390,7 @@ def nobody_left(state: State) -> bool:
 
 
 def naive(ranks: int, iterations: int, **budgets: int) -> Naive:
-    """The naive protocol within bounds."""
+    """Build the model of the naive protocol for these bounds and fault budgets."""
     return Naive(ranks, iterations, Budgets(**budgets))
 
 
@@ -383,16 +398,16 @@ def naive(ranks: int, iterations: int, **budgets: int) -> Naive:
 
 
 class Flaw(NamedTuple):
-    """One thing that goes wrong, with the smallest bounds under which it does."""
+    """One way in which the naive protocol fails, with the smallest bounds that show it."""
 
     name: str
     story: str
     bounds: Naive
     property: str
     shows: Callable[[State], bool]
-    """The state in which the flaw shows. For L1 the state has to be stuck as well: nothing that is promised can happen.
-    """
+    """Tests whether a state shows the flaw."""
     stuck: bool = False
+    """Whether that state also has to be a deadlock, in which only faults can still happen."""
 
 
 def _wrong(name: str, words: str) -> Callable[[State], bool]:
@@ -400,7 +415,10 @@ def _wrong(name: str, words: str) -> Callable[[State], bool]:
 
 
 def _alone(name: str, words: str, *died_at: str) -> Callable[[State], bool]:
-    """Nothing else has gone wrong before, so that the trace tells one story."""
+    """Return a test for states whose only violation is of property `name`, with `words` in its message.
+
+    So the trace shows a single flaw. With `died_at`, a winner must also have died before one of those steps.
+    """
 
     def shows(state: State) -> bool:
         ghost: Ghost = state.shared.ghost
@@ -411,7 +429,7 @@ def _alone(name: str, words: str, *died_at: str) -> Callable[[State], bool]:
 
 
 def _counted_for_dead(state: State) -> bool:
-    """A rank had arrived, crashed and restarted. The winner has counted the arrival of the old incarnation."""
+    """Return whether the winner has counted the arrival of a rank that has since crashed and restarted."""
     back = {rank for rank, status in enumerate(state.shared.pulse) if status == "fading" and state.ranks[rank] != DOWN}
     counted = any(p.at == "increment" and back.intersection(p.arrived) for p in state.ranks)
     return counted and _alone("S3", "just been restarted")(state)

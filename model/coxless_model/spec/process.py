@@ -1,4 +1,4 @@
-"""A process of a rank in the hardened protocol, as a value: its next step, what it knows, and the names of its keys."""
+"""The state of one process in the hardened protocol, its moves, and the names of the store keys that it uses."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
@@ -13,65 +13,69 @@ class Setting(NamedTuple):
     ranks: int
     min_ranks: int
     iterations: int
-    """Where the model stops looking: who learns the decision of this iteration is done."""
+    """The last iteration of the model. A process that learns its decision is done."""
     lag: int = 99
-    """How many deletions a process may put off while it goes on with its own steps; with 0 it cleans up before the next
-    one. (In either case the others may go on as far as they like before it does.)
+    """How many key deletions a process may put off while it goes on with its steps.
+
+    With 0 it cleans up before its next step. The other processes never wait for that.
     """
     missing: tuple[str, ...] = ()
-    """The guards that a mutant lacks."""
+    """The names of the guards (safety measures) that are switched off. Empty in the correct protocol."""
     variants: tuple[tuple[str, "Callable[[int, Process, Move], Move]"], ...] = ()
-    """A user's changes to the protocol: the name of a step, and what becomes of that move of a rank's process."""
+    """A user's changes to the protocol: pairs of a step's name and a function that replaces that step's move."""
 
     def guards(self, guard: str) -> bool:
+        """Return whether the safety measure of this name is switched on."""
         return guard not in self.missing
 
 
 class Process(NamedTuple):
+    """The immutable state of one process of a rank: its next step, and what it knows."""
+
     at: str
+    """The name of its next step."""
     conn: int
-    """The store instance that it is connected to; BROKEN after a message was lost."""
+    """The store instance that the process is connected to; BROKEN after a message was lost."""
     me: Member | None = None
     record: Record | None = None
-    """R: the latest record that it accepted, as the exact value last read."""
+    """The latest register value that the process has accepted, exactly as last read. R in docs/protocol.md."""
     members: Members | None = None
-    """L: the list of R's epoch; None while it has not been read."""
+    """The membership list of `record`, or None while it has not been read. L in docs/protocol.md."""
     member: bool = False
-    """It takes part in the iteration of R, so it is a member at this barrier; otherwise it is a joiner."""
+    """Whether the process takes part in the iteration of `record`. Otherwise it is a joiner."""
     flag: str = "j"
-    """What it says of itself at this barrier; empty while it trains."""
+    """The process's vote at this barrier, as in `Signature.flag`; empty while it trains."""
     holds: bool = False
-    """Whether it has the model state in truth, which `flag` should tell."""
+    """Whether the process has the model state. Only in a mutant can `flag` say otherwise."""
     signed: bool = False
     full: bool = False
-    """It knows that the barrier is complete."""
+    """Whether the process knows that all members have arrived at the barrier."""
     mode: str = ""
-    """Why it takes the step at which it stands, where there are several ways to go on after it."""
+    """Why the process takes its next step, for steps that can continue in several ways."""
     pending: Record | None = None
-    """The newer record whose list it has to read; while restoring, the older one that it found."""
+    """The newer record whose list the process has to read. During a restore, the older one that it found."""
     signatures: Signatures = ()
     unheard: tuple[Member, ...] = ()
-    """Missing members whose heartbeats it has yet to read."""
+    """The missing members whose heartbeats the process has yet to read."""
     suspected: tuple[Member, ...] = ()
     beating: bool = False
-    """One of the missing members was heard: this pass cannot close."""
+    """Whether a missing member has a live heartbeat, so that this attempt cannot decide the next iteration."""
     proposal: Record | None = None
     rival: Member | None = None
-    """A newer incarnation of its rank that it has seen."""
+    """A newer process of the same rank that this process has seen."""
     renewal: int = 0
-    """What it adds to the counter of its rank, to come out above that one."""
+    """What the process adds to its rank's incarnation counter to get a number above that of `rival`."""
     wrote: tuple[Epoch, ...] = ()
-    """The lists that it wrote at this barrier, in this order."""
+    """The membership lists that the process has written at this barrier, in order."""
     queue: tuple[Key, ...] = ()
-    """What its clean-up has yet to delete."""
+    """The store keys that the process has yet to delete."""
     join_timeout: bool = False
     kept: tuple[Kept, ...] = ()
-    """What it may be told in place of what the store holds, the oldest first. (It knows nothing of that:
-    stale_reads.py.)
-    """
+    """Outdated values that the store may return to this process, oldest first. Only stale_reads.py looks at them."""
 
     @property
     def k(self) -> int:
+        """The iteration of the latest record that the process has accepted."""
         assert self.record is not None
         return self.record.iteration
 
@@ -81,24 +85,26 @@ RUN_OVER = ("done", "stopped", "left")
 
 
 class Move(NamedTuple):
-    """One way to take a step: the operation, and what the process becomes when it has the reply."""
+    """One way to take a step: a store operation, and a function from its reply to the process's next state."""
 
     name: str
     op: Operation
     then: Callable[[Any], Process]
     note: str = ""
     cost: str = ""
-    """The budget that pays for it, if the move is a fault."""
+    """The name of the fault budget that the move uses up; empty if the move is no fault."""
 
 
 Moves = Iterator[Move]
 
 
 def constantly(after: Process) -> Callable[[Any], Process]:
+    """Return a `Move.then` that ignores the store's reply and gives `after`."""
     return lambda _: after
 
 
 def start(conn: int) -> Process:
+    """Return a process that has just started and is connected to store instance `conn`."""
     return Process("take_incarnation", conn)
 
 
@@ -119,11 +125,12 @@ def full_key(setting: Setting, k: int) -> Key:
 
 
 def barrier_keys(setting: Setting, k: int) -> tuple[Key, ...]:
+    """Return the three store keys of the barrier that ends iteration k."""
     return (count_key(setting, k), full_key(setting, k), arrived_key(setting, k)) if k >= 0 else ()
 
 
 def at_barrier(p: Process, at: str, **changes: Any) -> Process:
-    """Go to another step of the same barrier, and forget what the last attempt to close it found."""
+    """Return the process at step `at` of the same barrier, without the findings of its last attempt to decide."""
     forgotten: dict[str, Any] = {
         "mode": "",
         "pending": None,
@@ -136,19 +143,19 @@ def at_barrier(p: Process, at: str, **changes: Any) -> Process:
 
 
 def newest_of_my_rank(p: Process, others: Iterable[Member]) -> Member | None:
-    """The newest incarnation of my rank among the others, if it is newer than mine."""
+    """Return the newest of `others` that is a newer process of `p`'s rank, or None."""
     assert p.me is not None
     me = p.me
     return max((member for member in others if newer(member, me)), default=None)
 
 
 def predecessor(p: Process, me: Member) -> Member:
-    """The member that is listed for my rank. Only a mutant signs with that name."""
+    """Return the listed member that has the rank of `me`, or else `me`. Only a mutant signs with that name."""
     return next((member for member in names(p.members or ()) if member.rank == me.rank), me)
 
 
 def votes(p: Process) -> Iterator[tuple[str, str, str]]:
-    """How a member that is training may vote. A process that has voted keeps its vote."""
+    """Yield the votes that a process may cast, each as (flag, note, fault budget). A vote once cast is kept."""
     if p.flag:
         yield p.flag, "", ""
     else:
@@ -158,11 +165,12 @@ def votes(p: Process) -> Iterator[tuple[str, str, str]]:
 
 
 def vote(p: Process, flag: str) -> Process:
+    """Return the process after it has voted `flag`. A step that worked gives it the model state."""
     return p._replace(flag=flag, holds=p.holds or flag == "o")
 
 
 def nonces(setting: Setting, p: Process) -> Iterator[tuple[int, str]]:
-    """The possible nonces of a new member. A nonce never repeats, and does not say who is newer.
+    """Yield the nonces that a new member may draw, each with a note. A nonce never repeats, and does not show age.
 
     Incarnation numbers repeat only after a store loss, so only there does the nonce matter: it may be higher or lower
     than the one before.

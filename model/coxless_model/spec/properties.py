@@ -1,7 +1,9 @@
 """The properties of the hardened protocol, one function each.
 
 Some properties can be read off a state. Others are about what has happened: the ghost (ghost.py) keeps their
-violations. The situations at the end are what a search has to meet, so that it does not hold in vain.
+violations. A *situation* is an event that a search has to reach, so that the properties do not hold vacuously.
+
+The docstring of each invariant and goal is shown to the user as its meaning.
 """
 
 from collections.abc import Callable, Hashable, Iterable, Iterator
@@ -17,21 +19,24 @@ from coxless_model.spec.values import Epoch, listed_as
 
 
 def processes(state: State) -> Iterator[tuple[int, Process]]:
+    """Yield each process of a state with its rank."""
     for rank, local in enumerate(state.ranks):
         for process in local.processes:
             yield rank, process
 
 
 def trains(p: Process) -> bool:
-    """It takes part in an iteration: it says so, or it trains whether it says so or not."""
+    """Return whether a process takes part in an iteration, by its own claim or because it is training."""
     return (p.member or p.at == "arrive") and p.record is not None
 
 
 def taking_part(state: State) -> Iterator[tuple[int, Process]]:
+    """Yield each process that takes part in an iteration, with its rank."""
     return ((rank, p) for rank, p in processes(state) if trains(p))
 
 
 def ghost_violation(state: State, name: str) -> str | None:
+    """Return the message of a violation of property `name` in the run's history, or None."""
     for wrong in state.shared.ghost.wrong:
         if wrong.property == name:
             return str(wrong.what.format(wrong.member and member_text(wrong.member)))
@@ -185,8 +190,7 @@ def bounded_store(state: State) -> str | None:
     def stale(key: Key) -> bool:
         if key[0] == "members":
             return all(key[1] not in (epoch, (epoch.since,)) for epoch in needed)
-        # Barriers from the oldest that a live process knows on, and the one before, are still to be cleaned by
-        # somebody.
+        # Somebody will still clean up the oldest barrier that a live process knows, the one before, and all later ones.
         return bool(key[1] < oldest - 1)
 
     left = [key[0] for key in candidates if key not in queued and stale(key)]
@@ -194,13 +198,11 @@ def bounded_store(state: State) -> str | None:
 
 
 FOR_GOOD = ("register", "incarnation")
-"""The keys of which there are as many as ranks, however long the job runs. Any other is of an epoch, or of an
-iteration.
-"""
+"""The kinds of keys that are never deleted. Their number does not grow, unlike those of epochs and iterations."""
 
 
 def garbage_keys(shared: Any) -> tuple[int, tuple[Key, ...]] | None:
-    """The iteration of the register, and the keys that are garbage unless a process still needs them.
+    """Return the register's iteration, and the old keys that should be deleted unless a process still needs them.
 
     None if there are none.
     """
@@ -218,12 +220,12 @@ def garbage_keys(shared: Any) -> tuple[int, tuple[Key, ...]] | None:
 
 
 class Cleaner(NamedTuple):
-    """What a live process means for keys that may be stale."""
+    """The keys that one live process will still delete or need, for the check that the store does not fill up."""
 
     queue: tuple[Key, ...]
     k: int | None
     epochs: tuple[Epoch, ...]
-    """Those whose lists it needs, or may be about to propose."""
+    """The epochs whose membership lists the process needs, or may be about to propose."""
 
 
 def cleaners(local: Any) -> tuple[Cleaner, ...]:
@@ -235,7 +237,7 @@ def cleaners(local: Any) -> tuple[Cleaner, ...]:
 
 
 def leak(p: Process, store: Store) -> tuple[Key, ...]:
-    """The keys that may remain when the process crashes.
+    """Return the keys that may stay in the store for good if this process crashes.
 
     These are: the keys that it had yet to delete, those that it may have written after the others had cleaned up, and
     the list that it replaced if it has decided without learning it.
@@ -249,17 +251,17 @@ def leak(p: Process, store: Store) -> tuple[Key, ...]:
 
 
 def present(store: Store, wanted: Iterable[Key]) -> tuple[Key, ...]:
-    """The keys that exist. They are read one by one, so that the step depends on no other key."""
+    """Return those of `wanted` that exist. They are read one by one, so that the step depends on no other key."""
     return tuple(key for key in wanted if store.get(key) is not None)
 
 
 def register_and_violations(shared: Any) -> Hashable:
-    """All that the safety properties look at in the shared part."""
+    """Return what the safety properties read of the shared state: the register, and the violations so far."""
     return shared.store.get(REGISTER), shared.ghost.wrong
 
 
 def parts_taken(local: Any) -> Hashable:
-    """All that the safety properties look at in a rank: the processes that take part, and what they know then."""
+    """Return what the safety properties read of a rank: its processes that take part, and what they know."""
     return tuple(
         (p.me, p.record and p.record.lowered(), p.members, truth.holds, p.at in TRAINING)
         for p, truth in zip(local.processes, local.truths, strict=True)
@@ -283,13 +285,13 @@ INVARIANTS = (
     Invariant("L3", bounded_store, GARBAGE),
 )
 OF_EVICTIONS = (Invariant("S9", last_holder, TAKING_PART), Invariant("L4", one_failure, TAKING_PART))
-"""Checked where a budget allows a gray failure."""
+"""The properties of evictions, which are checked only if a budget allows a gray failure."""
 
 # --- Liveness ---------------------------------------------------------------------------------------------------------
 
 
 def out_of_action(state: State, rank: int, p: Process) -> bool:
-    """It hangs, or is in quarantine with a link that is still cut. Nobody promises that this ends."""
+    """Return whether a process hangs, or is kept out because its link is still cut. Neither has to end."""
     sickness = state.shared.sickness
     left_behind = p.me in sickness.aside and state.shared.ghost.decided > p.k
     return p.me in sickness.hung or (left_behind and sickness.blames(rank))
@@ -300,13 +302,15 @@ def in_action(state: State) -> Iterator[tuple[int, Process]]:
 
 
 def nobody_may_evict(state: State) -> bool:
-    """A member hangs, and all others lack the state. They wait then, by S9."""
+    """Return whether a member hangs while all others lack the model state. They then have to wait for it (S9)."""
     hung = state.shared.sickness.hung
     current = [p for _, p in taking_part(state) if p.k == state.shared.ghost.decided]
     return any(p.me in hung for p in current) and not any(may_evict(p) for p in current if p.me not in hung)
 
 
 def goals(min_ranks: int) -> tuple[Goal, ...]:
+    """Return the liveness properties: the job advances (L1), and a restarted rank takes part again (L2)."""
+
     def too_few(state: State) -> bool:
         alive = {rank for rank, p in in_action(state) if p.at not in ("stopped", "left")}
         return len(alive) < min_ranks or state.shared.ghost.void or nobody_may_evict(state)
@@ -334,7 +338,7 @@ def goals(min_ranks: int) -> tuple[Goal, ...]:
 
 
 def situations(setting: Setting, budgets: Any) -> tuple[Situation, ...]:
-    """Those that have to be reached within the bounds."""
+    """Return the events that a search with these bounds has to reach, such as a lost race or a rejoin."""
     return tuple(_wanted(setting, budgets))
 
 
@@ -380,9 +384,9 @@ def _wanted(setting: Setting, budgets: Any) -> Iterator[Situation]:
 
 
 def expected(setting: Setting, budgets: Any) -> tuple[str, ...]:
-    """The names of the actions that one should see taken within the bounds.
+    """Return the names of the actions that a search with these bounds should take.
 
-    One that is not is no error, but says that the bounds are too small for it.
+    An action that is never taken is no error. It shows that the bounds are too small for it.
     """
     several, longer, losing = setting.ranks > 1, setting.iterations > 1, budgets.store_losses > 0
     again = bool(budgets.crashes and budgets.restarts)
@@ -428,18 +432,19 @@ def expected(setting: Setting, budgets: Any) -> tuple[str, ...]:
 
 
 def worked(action: Action) -> bool:
-    """The compare_set did what it was to do."""
+    """Return whether the action is a compare_set that succeeded."""
     return action.op is not None and action.op[0] == "compare_set" and action.result == action.op[3]
 
 
 def won(step: str, iteration: int) -> Callable[[State, Action, State], bool]:
+    """Return a test for a successful proposal by the step named `step`, for `iteration` or a later one."""
     return lambda _, action, __: (
         action.name == step and worked(action) and action.op is not None and action.op[3].iteration >= iteration
     )
 
 
 def lost_race(before: State, action: Action, after: State) -> bool:
-    """Another decided the same iteration first."""
+    """Return whether the action is a proposal that fails because another rank decided the same iteration first."""
     if not action.name.startswith("propose_") or worked(action) or action.op is None or action.result is None:
         return False
     result: Any = action.result
@@ -447,23 +452,24 @@ def lost_race(before: State, action: Action, after: State) -> bool:
 
 
 def failed_vote(before: State, action: Action, after: State) -> bool:
-    """The update of an iteration that was trained does not count."""
+    """Return whether the action decides that the update of a trained iteration is discarded."""
     return won("propose_new_epoch", 2)(before, action, after) and action.op is not None and not action.op[3].committed
 
 
 def attention_close(before: State, action: Action, after: State) -> bool:
+    """Return whether the action decides an iteration after the first while the attention bit is set."""
     return won("propose_new_epoch", 2)(before, action, after) and action.op is not None and bool(action.op[2].attention)
 
 
 def slow_close(before: State, action: Action, after: State) -> bool:
-    """Closed without waiting for everyone."""
+    """Return whether the action decides an iteration after the first by the slow path."""
     return won("propose_new_epoch", 2)(before, action, after) and any(
         p.at == "wake" for p in after.ranks[action.rank].processes
     )
 
 
 def commit_in_spite_of_a_cut(before: State, action: Action, after: State) -> bool:
-    """The culprit is in quarantine, and the others train."""
+    """Return whether the action commits an update while the rank that is blamed for a cut link is kept out."""
     decides = action.name.startswith("propose_") and worked(action) and action.op is not None
     if not decides or action.op is None or not action.op[3].committed:
         return False
@@ -471,13 +477,13 @@ def commit_in_spite_of_a_cut(before: State, action: Action, after: State) -> boo
 
 
 def fenced_zombie(before: State, action: Action, after: State) -> bool:
-    """A member that was taken for dead finds out, and joins again."""
+    """Return whether in this action a member that was wrongly taken for dead finds out, and joins again."""
     then, now = before.ranks[action.rank].processes, after.ranks[action.rank].processes
     return len(then) == len(now) == 1 and then[0].member and not now[0].member and now[0].at in ("sign", "read_members")
 
 
 def rejoin(before: State, action: Action, after: State) -> bool:
-    """A restarted rank takes part again."""
+    """Return whether after this action a restarted rank takes part again."""
     return (
         any(p.member and p.me.number > 1 and p.k > 1 for p in after.ranks[action.rank].processes)
         if action.rank >= 0
@@ -486,14 +492,14 @@ def rejoin(before: State, action: Action, after: State) -> bool:
 
 
 def superseded(before: State, action: Action, after: State) -> bool:
-    """An old process stops because a newer one of its rank has taken over."""
+    """Return whether in this action an old process stops because a newer one of its rank has taken over."""
     if action.rank < 0 or action.name not in ("read_arrived", "check_incarnation"):
         return False
     return len(after.ranks[action.rank].processes) < len(before.ranks[action.rank].processes)
 
 
 def recovered_proposal(before: State, action: Action, after: State) -> bool:
-    """A winner whose reply was lost recognises itself by its name in the register."""
+    """Return whether in this action a winner whose reply was lost finds its own name in the register."""
     result: Any = action.result
     now = after.ranks[action.rank].processes[0] if action.rank >= 0 and after.ranks[action.rank].processes else None
     return (
@@ -506,6 +512,8 @@ def recovered_proposal(before: State, action: Action, after: State) -> bool:
 
 
 def founded_without(ranks: int) -> Callable[[State, Action, State], bool]:
+    """Return a test for an action that starts the job's first iteration with fewer than `ranks` members."""
+
     def holds(before: State, action: Action, after: State) -> bool:
         found = (
             action.name == "propose_new_epoch"

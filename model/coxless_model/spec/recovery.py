@@ -11,7 +11,7 @@ from coxless_model.spec.values import Record
 
 
 def reconnected(setting: Setting, p: Process, instance: int) -> Process:
-    """The process has a new connection. It does not know whether the interrupted operation was applied."""
+    """Return the process after it has reconnected, not knowing whether its interrupted operation was applied."""
     q = p._replace(conn=instance, queue=())
     if p.at in ("arrive", "count_in", "await_barrier") and not setting.guards("add_once"):
         return q._replace(at="count_in")
@@ -21,7 +21,7 @@ def reconnected(setting: Setting, p: Process, instance: int) -> Process:
 
 
 def disconnected(setting: Setting, p: Process, move: Move, instance: int) -> Process:
-    """The operation failed. A decision that was made when it was issued (the vote, for example) stays."""
+    """Return the process after the connection broke during `move`. A vote that it cast with that move is kept."""
     if move.name == "clean_up":
         return p._replace(queue=())
     voted = p._replace(flag="o", holds=True) if p.at == "arrive" and move.name == "arrive" else p
@@ -29,22 +29,24 @@ def disconnected(setting: Setting, p: Process, move: Move, instance: int) -> Pro
 
 
 def look_at_count(setting: Setting, rank: int, p: Process) -> Moves:
-    """22. Only a mutant takes this step: it reads the count of a barrier with compare_set.
+    """Read the barrier's count with compare_set, which wrongly releases the waiters. Only a mutant does so (step 22).
 
-    The protocol has no such step. It checks in a way that changes nothing whether the server closed the connection
-    because the count is no number.
+    After a closed connection the library checks whether the count is no number, but in a way that changes nothing.
     """
     looking = ("compare_set", count_key(setting, p.k), PROBE, PROBE)
     yield Move("look_at_count", looking, constantly(recover(setting, p)))
 
 
 def look_at_register(setting: Setting, rank: int, p: Process) -> Moves:
-    """22. Read the register."""
+    """Read the register after a reconnection, to find out whether the store has lost its data (step 22)."""
     yield Move("read_register", ("read", REGISTER), lambda v: found(setting, p, None if v == PROBE else v))
 
 
 def found(setting: Setting, p: Process, v: Record | None) -> Process:
-    """22. Restore my record if the store has none or an older one. Otherwise continue from the record in the store."""
+    """Return the reconnected process after it has read `v` from the register, or None for a missing key (step 22).
+
+    It restores its own record if the store has none or an older one. Otherwise it continues from `v`.
+    """
     assert p.record is not None
     if v is None or v.iteration < p.k:
         if p.member and not setting.guards("keep_name"):
@@ -67,17 +69,17 @@ def found(setting: Setting, p: Process, v: Record | None) -> Process:
 
 
 def finished(setting: Setting, rank: int, p: Process) -> Moves:
-    """Not a step of the protocol: the model ends here.
+    """Let a process that has reached the model's last iteration arrive once more, so that it notices a store loss.
 
-    If the store loses its data, a process that has ended still notices it at its next arrival, and restores what it
-    knows. The environment allows this step only then.
+    It then restores what it knows. This is no step of the protocol, and the environment allows it only after such a
+    loss.
     """
     if p.record is not None:
         yield Move("arrive", ("barrier", count_key(setting, p.k), len(p.members or ())), constantly(p))
 
 
 def restore_members(setting: Setting, rank: int, p: Process) -> Moves:
-    """22. Restore the list first."""
+    """Write the membership list back into a store that has lost its data (step 22)."""
     assert p.record is not None
     wrote = tuple(dict.fromkeys((*p.wrote, p.record.epoch))) if setting.guards("clean_up_restored") else p.wrote
     restored = p._replace(at="restore_register", wrote=wrote)
@@ -85,7 +87,7 @@ def restore_members(setting: Setting, rank: int, p: Process) -> Moves:
 
 
 def restore_register(setting: Setting, rank: int, p: Process) -> Moves:
-    """22. Then restore the register, which refers to the list."""
+    """Write the last decision back into a store that has lost its data, after its membership list (step 22)."""
     assert p.record is not None
     mine = p.record.lowered()
     if not setting.guards("restore_as_decided"):

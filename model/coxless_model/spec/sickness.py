@@ -6,7 +6,9 @@ a suspicion happens, and what the sick member does meanwhile (docs/protocol.md, 
 
 The model has no clock. `hang` is the moment at which a loop has been quiet for the timeout, and `cut_link` that at
 which the probes have shown a culprit. Before that, the member is only slow, or its step fails (`failed_votes`).
-The environment chooses either end of a link as the culprit. How the library finds it is not in the model.
+The *culprit* is the end of the link that gets the blame. The environment chooses either end: how the library finds it
+is not in the model. The culprit *steps aside*: it writes its own eviction instead of voting. It then stays out, in
+*quarantine*, until the link is back.
 
 A member that has stepped aside may vote after all at any time. Fairness promises that only while the others cannot go
 on without it, so L1 shows that the eviction itself lets them go on. S9 and L4 are checked only with a budget for a gray
@@ -29,40 +31,45 @@ EARLY = "early"
 
 
 class Cut(NamedTuple):
-    """Two ranks that cannot reach each other. The reports in the store blame the first."""
+    """A broken link between two ranks. The ranks' health reports blame the first one, `culprit`."""
 
     culprit: int
     other: int
 
 
 class At(NamedTuple):
+    """A member together with an iteration, as an eviction names them."""
+
     member: Member
     iteration: int
 
 
 class Sickness(NamedTuple):
+    """The gray failures of a state: hung members, cut links, and the evictions that they have caused."""
+
     hung: tuple[Member, ...] = ()
     cuts: tuple[Cut, ...] = ()
     aside: tuple[Member, ...] = ()
-    """They do not vote. Once the others have gone on, this is the quarantine."""
+    """The members that have evicted themselves and do not vote. They are in quarantine once the others go on."""
     back: tuple[Member, ...] = ()
-    """They had stepped aside, and are about to vote that their step failed."""
+    """The members that had evicted themselves, and are about to vote after all that their step failed."""
     reported: tuple[At, ...] = ()
     """The evictions in the store that a waiter has written about a hung member. Supervisors act on them."""
     declared: tuple[At, ...] = ()
     """The evictions in the store that members have written about themselves. Waiters act on them."""
     blamed: tuple[At, ...] = ()
-    """For L4: the iteration in which a culprit met its cut link."""
+    """For each culprit, the first iteration that its cut link made fail. Only property L4 reads it."""
 
     def idle(self, member: Member | None) -> bool:
-        """Whether its loop takes no step."""
+        """Return whether the member's training loop stands still, because it hangs or has evicted itself."""
         return member in self.hung or member in self.aside
 
     def blames(self, rank: int) -> bool:
+        """Return whether the rank is blamed for a cut link."""
         return any(cut.culprit == rank for cut in self.cuts)
 
     def without(self, member: Member | None) -> "Sickness":
-        """After the end of this member's process."""
+        """Return this state without the entries about a member whose process has ended."""
         return Sickness(
             _minus(self.hung, member),
             self.cuts,
@@ -83,12 +90,12 @@ HEALTHY = Sickness()
 
 
 class Event(NamedTuple):
-    """Something that happens to a member or a link. It uses no key of the protocol."""
+    """A change in the health of a member or a link, such as a hang. It uses no key of the protocol."""
 
     name: str
     after: Sickness
     cost: str = ""
-    """The budget that pays for it, if it is a fault."""
+    """The name of the fault budget that the event uses up; empty if the event is no fault."""
     note: str = ""
 
 
@@ -105,7 +112,7 @@ def _not_of(entries: tuple[At, ...], member: Member | None) -> tuple[At, ...]:
 
 
 def _setting(entries: tuple[At, ...], entry: At) -> tuple[At, ...]:
-    """Each rank has one key, so an entry replaces the one before."""
+    """Return `entries` with `entry` in place of its member's earlier entry, since each rank has one eviction key."""
     return tuple(sorted((*_not_of(entries, entry.member), entry)))
 
 
@@ -114,7 +121,10 @@ def is_training(p: Process) -> bool:
 
 
 def known_holders(p: Process) -> tuple[Member, ...]:
-    """Who holds the state by the record of the process. A kept epoch says that of all its members (S7)."""
+    """Return the members that hold the model state, according to the process's latest record.
+
+    In an epoch that began before this iteration, all members do (S7).
+    """
     assert p.record is not None
     return tuple(member for member, holds in p.members or () if holds or p.record.epoch.since < p.k)
 
@@ -123,12 +133,12 @@ def known_holders(p: Process) -> tuple[Member, ...]:
 
 
 def may_evict(p: Process) -> bool:
-    """It is a member, and holds the state unless nobody did when the iteration began."""
+    """Return whether a process may evict others: it is a member that holds the model state, or no member does."""
     return p.member and (p.flag != "j" or not known_holders(p))
 
 
 def evicting(setting: Setting, sickness: Sickness, p: Process, member: Member) -> Sickness | None:
-    """What follows if the waiter evicts this absent member, which beats. None if it does not."""
+    """Return the state after waiting process `p` evicts the absent but live `member`, or None if it does not."""
     if not may_evict(p) and setting.guards("holder_evicts"):
         return None
     if member in sickness.hung and setting.guards("evict_hung"):
@@ -142,12 +152,13 @@ def evicting(setting: Setting, sickness: Sickness, p: Process, member: Member) -
 
 
 def cuts_within(sickness: Sickness, p: Process) -> tuple[Cut, ...]:
-    """The cut links between participants of its iteration. With one of them, the step fails on every rank."""
+    """Return the cut links among the members of the process's iteration. Any of them fails the step on every rank."""
     ranks = {member.rank for member in names(p.members or ())}
     return tuple(cut for cut in sickness.cuts if cut.culprit in ranks and cut.other in ranks)
 
 
 def must_fail(sickness: Sickness, p: Process) -> bool:
+    """Return whether the process's training step has to fail: a link is cut, or the process had evicted itself."""
     return is_training(p) and (p.me in sickness.back or bool(cuts_within(sickness, p)))
 
 
@@ -157,7 +168,7 @@ def _is_culprit(sickness: Sickness, p: Process) -> bool:
 
 
 def abstains(setting: Setting, sickness: Sickness, p: Process) -> bool:
-    """Whether the process does not vote now."""
+    """Return whether a training process withholds its vote: it hangs, has evicted itself, or is about to."""
     return is_training(p) and (sickness.idle(p.me) or (_is_culprit(sickness, p) and setting.guards("step_aside")))
 
 
@@ -169,12 +180,12 @@ def _blaming(sickness: Sickness, p: Process) -> Sickness:
 
 
 def failed(sickness: Sickness, p: Process) -> Sickness:
-    """After the process has voted that its step failed, as it had to."""
+    """Return the state after a process has voted that its step failed, as a gray failure forced it to."""
     return _blaming(sickness, p)._replace(back=_minus(sickness.back, p.me))
 
 
 def entering(setting: Setting, sickness: Sickness, p: Process) -> Sickness:
-    """The process takes part in a new iteration, so that what was said of it in earlier ones is void."""
+    """Return the state after a process has entered a new iteration, which voids its earlier evictions."""
     reported = _not_of(sickness.reported, p.me) if setting.guards("void_eviction") else sickness.reported
     return sickness._replace(reported=reported, declared=_not_of(sickness.declared, p.me))
 
@@ -182,7 +193,7 @@ def entering(setting: Setting, sickness: Sickness, p: Process) -> Sickness:
 def member_events(
     setting: Setting, sickness: Sickness, ghost: Ghost, p: Process, alive: Callable[[Member], bool]
 ) -> Iterator[Event]:
-    """What may happen to a member that trains, or that would if it were well."""
+    """Yield the health events that can happen to a training member: a hang, a self-eviction, or the end of either."""
     assert p.me is not None
     if p.me in sickness.hung:
         yield Event("wake_up", sickness._replace(hung=_minus(sickness.hung, p.me)))
@@ -221,7 +232,10 @@ def _ends_of_waiting(
 
 
 def may_be_killed(setting: Setting, sickness: Sickness, p: Process) -> bool:
-    """Whether its supervisor may act on an eviction. That takes time, so the member may have woken meanwhile."""
+    """Return whether the process's supervisor may kill it because it was evicted for a hang.
+
+    The supervisor takes time to act, so the process may have woken meanwhile.
+    """
     return p.record is not None and any(
         entry.member == p.me and (entry.iteration >= p.k or not setting.guards("void_eviction"))
         for entry in sickness.reported
@@ -232,6 +246,7 @@ def may_be_killed(setting: Setting, sickness: Sickness, p: Process) -> bool:
 
 
 def link_events(setting: Setting, sickness: Sickness) -> Iterator[tuple[Cut, Event]]:
+    """Yield each link that can be cut or healed now, with that event."""
     for culprit in range(setting.ranks):
         for other in range(setting.ranks):
             cut = Cut(culprit, other)
@@ -250,7 +265,7 @@ def link_events(setting: Setting, sickness: Sickness) -> Iterator[tuple[Cut, Eve
 
 
 def failing_again(sickness: Sickness, p: Process) -> Iterator[Violation]:
-    """L4, as the step of this process fails."""
+    """Yield a violation of L4 if a cut link that has failed an earlier iteration now fails this process's step."""
     culprits = {cut.culprit for cut in cuts_within(sickness, p)}
     for member, iteration in sickness.blamed:
         if member.rank in culprits and iteration < p.k and member in names(p.members or ()):
@@ -258,7 +273,7 @@ def failing_again(sickness: Sickness, p: Process) -> Iterator[Violation]:
 
 
 def killing(ghost: Ghost, p: Process) -> Iterator[Violation]:
-    """S9, as the supervisor kills this process."""
+    """Yield a violation of S9 if killing this process may destroy the last copy of the model state."""
     assert p.me is not None
     another = any(each.member != p.me and each.flag != "j" for each in ghost.arrivals)
     if p.k == ghost.decided and p.me in known_holders(p) and not another:

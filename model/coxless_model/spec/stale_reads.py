@@ -38,7 +38,10 @@ from coxless_model.spec.values import Perm, rename, rename_key
 
 
 def remembering(before: Store, after: Store, key: Key) -> Store:
-    """`after`, with what a step has replaced at that key; each value once, in the order in which they went."""
+    """Return the store `after`, with the value that `key` had in `before` added to the key's earlier values.
+
+    Each value is listed once, in the order in which they were replaced.
+    """
     was = before.get(key)
     if was == after.get(key):
         return after
@@ -51,25 +54,25 @@ def remembering(before: Store, after: Store, key: Key) -> Store:
 
 
 def once_held(store: Store, key: Key) -> tuple[Value, ...]:
-    """What the key has held before, None where it was missing."""
+    """Return the earlier values of a key, with None for a time when it was missing."""
     return next((values for known, values in store.past if known == key), ())
 
 
 def told(operation: Operation, value: Value) -> Value:
-    """The reply of a read, or of a wait, to which the key holds that value."""
+    """Return the reply that a read or a wait gets if its key holds `value`."""
     if operation[1][0] == "heartbeat":
         return value
     return execute(Store(0, () if value is None else ((operation[1], value),)), operation)[1]
 
 
 def shows_nothing(operation: Operation, reply: Value) -> bool:
-    """Whether the process knows no more of the store than before."""
+    """Return whether this reply tells the process nothing about how current the store's data is."""
     return (reply is None and operation[0] not in REPLYLESS) or operation[0] == "delete_key"
 
 
 @lru_cache(maxsize=1 << 16)
 def yet_to_read(setting: Setting, rank: int, p: Process, instance: int, losing: bool) -> tuple[Key, ...]:
-    """The keys that the process may read before it has another reply. `losing`: a reply may be lost on the way."""
+    """Return the keys that a process may read before its next fresh reply. `losing`: replies may be lost."""
     found: dict[Key, None] = {}
     known, waiting = {p}, [p]
     while waiting:
@@ -86,7 +89,7 @@ def yet_to_read(setting: Setting, rank: int, p: Process, instance: int, losing: 
 def _going_on(
     setting: Setting, rank: int, p: Process, instance: int, losing: bool
 ) -> Iterator[tuple[Key | None, Process | None]]:
-    """Each key that the process may read next, and where it may come to without a reply."""
+    """Yield (key, None) for each key that a process may read next, and (None, state) for its moves without a reply."""
     for move in moves(setting, rank, p):
         name, key = move.op[0], move.op[1]
         if name in SILENT_WHEN_LOST:

@@ -1,4 +1,4 @@
-"""The steps of the hardened protocol by their names, which are those of docs/protocol.md."""
+"""Maps the step names of the hardened protocol, as in docs/protocol.md, to the functions that take those steps."""
 
 from collections.abc import Callable
 
@@ -53,11 +53,11 @@ STEPS: dict[str, Callable[[Setting, int, Process], Moves]] = {
 }
 
 NAMES = (*(name for name in STEPS if name not in ("count_in", "look_at_count", "recover", "done")), "clean_up")
-"""The names of the moves. The four others are places at which a process takes one of these, or only a mutant stands."""
+"""The names that a move can have. The other four keys of STEPS yield moves with these names, or serve only a mutant."""
 
 
 def moves(setting: Setting, rank: int, p: Process) -> Moves:
-    """Every way in which the process can go on."""
+    """Yield every move that the process can take next, with the user's variants applied."""
     usual = _usual_moves(setting, rank, p)
     if not setting.variants:
         return usual

@@ -42,24 +42,24 @@ Past = tuple[tuple[Key, tuple[Value, ...]], ...]
 
 
 class Kept(NamedTuple):
-    """What a process may yet be told of a key, though the store has gone on."""
+    """An outdated value of a key, which the store may still return to one process as a stale read."""
 
     key: Key
     value: Value
-    """None if the key was missing; of a heartbeat what it told."""
+    """None if the key was missing. For a heartbeat key, the status that a read would have returned."""
     instance: int
-    """The store of which that was so."""
+    """The store instance that held the value."""
 
 
 class Store(NamedTuple):
+    """The immutable contents of the modelled TCPStore."""
+
     instance: int
-    """Counts the servers: a client that was connected to an earlier one finds its connection broken."""
+    """How often the server has restarted. A client of an earlier instance finds its connection broken."""
     entries: tuple[tuple[Key, Value], ...]
     """Sorted by key."""
     past: Past = ()
-    """For each key what it held before (None: it was missing). Kept only while a read may be answered so
-    (stale_reads.py).
-    """
+    """The earlier values of each key (None: it was missing). Kept only while stale reads may happen."""
 
     def get(self, key: Key, default: Value = None) -> Value:
         for present, value in self.entries:
@@ -85,12 +85,12 @@ EMPTY = Store(instance=0, entries=())
 
 
 def lost(store: Store) -> Store:
-    """The server died and another took its port: nothing is kept, nobody is connected."""
+    """Return the store after a restart of its server: it is empty, and all connections are broken."""
     return Store(store.instance + 1, ())
 
 
 def execute(store: Store, operation: Operation) -> tuple[Store, Value]:
-    """The store after the operation, and the reply."""
+    """Apply an operation, and return the new store and the reply."""
     name, key, *arguments = operation
     return OPERATIONS[name](store, key, *arguments)
 
@@ -152,11 +152,11 @@ OPERATIONS: dict[str, Callable[..., tuple[Store, Value]]] = {
     "delete_key": _delete_key,
 }
 REPLYLESS = ("set", "append")
-"""They "succeed" on a dead connection too: the next operation with a reply finds out."""
+"""The operations without a reply. They seem to succeed on a dead connection, until an operation with a reply fails."""
 BLOCKING = ("wait", "barrier_reply")
-"""They end when what they wait for is there, or when the patience runs out."""
+"""The operations that block until their condition holds or the wait times out."""
 SILENT_WHEN_LOST = ("read", "wait", "barrier_reply")
-"""They change nothing, so it makes no difference whether the request or the reply is lost."""
+"""The operations that change nothing, so that a lost request and a lost reply have the same effect."""
 
 TEXTS: dict[str, Callable[..., str]] = {
     # The hardened protocol.
@@ -178,19 +178,20 @@ TEXTS: dict[str, Callable[..., str]] = {
 
 
 def key_text(key: Key) -> str:
-    """The key as the documents, and the real store, write it."""
+    """Return a model key as the string that the real store and the docs use."""
     return TEXTS[key[0]](*key[1:])
 
 
 def member_text(member: tuple[int, int, int]) -> str:
+    """Format a member as `rank.number-nonce`."""
     rank, number, nonce = member
     return f"{rank}.{number}-{nonce}"
 
 
 def epoch_text(epoch: tuple[Any, ...]) -> str:
-    """The iteration from which the list is valid, and the list itself, which stands for its digest.
+    """Format an epoch as its first iteration and its members. The real store has a digest in place of the members.
 
-    `*` marks members without the state.
+    `*` marks members without the model state.
     """
     since, *listed = epoch
     if not listed:

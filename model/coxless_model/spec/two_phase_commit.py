@@ -1,8 +1,8 @@
-"""Two-phase commit, after the TLA+ specification TwoPhase of Gray and Lamport: the yardstick that checkers share.
+"""Two-phase commit, after Gray and Lamport's TLA+ specification TwoPhase: a known model that tests our checker.
 
 Resource managers (the ranks) prepare or abort on their own; a transaction manager collects who is prepared and decides.
-Messages are never lost, they stay in a set. Everybody knows its numbers: 3, 5 and 7 resource managers have 288, 8 832
-and 296 448 states, and 5 have 314 when the managers are interchangeable.
+Messages are never lost, they stay in a set. Its state counts are well known: 3, 5 and 7 resource managers have 288,
+8 832 and 296 448 states, and 5 have 314 when the managers are interchangeable.
 
 `flaw` breaks it on purpose, so that the checkers can be seen to fail:
   "hasty"   the manager commits without waiting for all to be prepared
@@ -22,17 +22,19 @@ WORKING, PREPARED, COMMITTED, ABORTED = "working", "prepared", "committed", "abo
 
 
 class Manager(NamedTuple):
-    """The transaction manager and the messages."""
+    """The state of the transaction manager, and the messages that were sent."""
 
     prepared: frozenset[int]
-    """The resource managers whose message it has received."""
+    """The resource managers whose "prepared" message the transaction manager has received."""
     sent: frozenset[int]
-    """Those that have sent it."""
+    """The resource managers that have sent "prepared"."""
     decision: str
-    """What was sent to all: "", COMMITTED or ABORTED."""
+    """The decision that was sent to all: "", COMMITTED or ABORTED."""
 
 
 class TwoPhaseCommit(NamedTuple):
+    """Two-phase commit with this many resource managers: a system that the checker can search."""
+
     managers: int
     flaw: Flaw | None = None
 
@@ -107,12 +109,12 @@ def _consistent(state: State) -> str | None:
 
 
 def _nothing(shared: Manager) -> Hashable:
-    """What the invariant looks at in the shared part."""
+    """Return what the invariant reads of the shared state: nothing."""
     return ()
 
 
 def _outcome(local: str) -> Hashable:
-    """What it looks at in a resource manager."""
+    """Return what the invariant reads of a resource manager: whether it has committed or aborted."""
     return local if local in (COMMITTED, ABORTED) else None
 
 

@@ -14,12 +14,16 @@ Perm = tuple[int, ...]
 
 
 class Member(NamedTuple):
+    """The identity of one process of a rank: the rank, its incarnation number and a random nonce."""
+
     rank: int
     number: int
     nonce: int
 
 
 class Listed(NamedTuple):
+    """An entry of a membership list: a member, and whether it holds the model state."""
+
     member: Member
     holds: bool
 
@@ -28,71 +32,82 @@ Members = tuple[Listed, ...]
 
 
 class Epoch(NamedTuple):
+    """A membership list, with the iteration from which it is valid."""
+
     since: int
     members: Members
 
 
 class Record(NamedTuple):
-    """A register value."""
+    """The decision of one iteration, as the register holds it."""
 
     generation: int
+    """Tells one founding of the job from another."""
     iteration: int
     epoch: Epoch
     committed: bool
+    """Whether the update of the previous iteration counts."""
     attention: bool
     winner: Member | None
 
     def raised(self) -> "Record":
+        """Return this record with its attention bit set."""
         return self._replace(attention=True)
 
     def lowered(self) -> "Record":
+        """Return this record with its attention bit cleared."""
         return self._replace(attention=False)
 
     def same(self, other: "Record") -> bool:
-        """The same decision; attention may have come up in one of them."""
+        """Return whether both records are the same decision, ignoring the attention bit."""
         return self.lowered() == other.lowered()
 
 
 class Signature(NamedTuple):
+    """A member's name and vote, as it appends them to the barrier's `arrived` key."""
+
     member: Member
     flag: str
-    """o: its step worked; f: it failed, but the member holds the model state; j: it does not hold the state."""
+    """The vote. o: its step worked. f: it failed, but the member holds the model state. j: it lacks that state."""
 
 
 Signatures = tuple[Signature, ...]
 
 
 def worst(signatures: Signatures) -> dict[Member, str]:
-    """What each says of itself; the worse, where it said two things: j outweighs f, and f outweighs o."""
+    """Return each signer's vote, or the worse one if it signed twice: j outweighs f, and f outweighs o."""
     said = frozenset(signatures)
     signers = dict.fromkeys(signature.member for signature in signatures)
     return {member: "j" if (member, "j") in said else "f" if (member, "f") in said else "o" for member in signers}
 
 
 def genesis(generation: int) -> Record:
+    """Return the first record of a job: iteration 0, without members."""
     return Record(generation, 0, Epoch(0, ()), committed=False, attention=True, winner=None)
 
 
 def newer(one: Member, other: Member) -> bool:
-    """`one` is a newer incarnation of the same rank."""
+    """Return whether `one` is a newer process of the same rank than `other`."""
     return one.rank == other.rank and one[1:] > other[1:]
 
 
 def names(members: Members) -> tuple[Member, ...]:
+    """Return the members of a membership list, without the marks of who holds the model state."""
     return tuple(listed.member for listed in members)
 
 
 def listed_as(members: Members, member: Member) -> Listed | None:
+    """Return the entry of `member` in a membership list, or None if it is not listed."""
     return next((listed for listed in members if listed.member == member), None)
 
 
 def newest_by_rank(members: Iterable[Member]) -> dict[int, Member]:
-    """The newest incarnation of each rank."""
+    """Return the newest member of each rank, keyed by rank."""
     return {member.rank: member for member in sorted(members)}
 
 
 def newest(members: Iterable[Member]) -> tuple[Member, ...]:
-    """The newest incarnation of each rank, by rank."""
+    """Return the newest member of each rank, sorted by rank."""
     return tuple(newest_by_rank(members).values())
 
 
@@ -108,19 +123,23 @@ class Indexed(tuple[Member, ...]):
 
 
 def rename(thing: Any, perm: Perm) -> Any:
-    """Anything made of the types above, with the ranks in it renamed, and sorted again where it was sorted by rank."""
+    """Return a value of this module's types with each rank r replaced by `perm[r]`, for symmetry reduction.
+
+    Tuples that stand for sets are sorted again.
+    """
     if isinstance(thing, Member):
         return Member(perm[thing.rank], thing.number, thing.nonce)
     if isinstance(thing, tuple):
         parts = [rename(part, perm) for part in thing]
         if hasattr(thing, "_fields"):
             return type(thing)(*parts)
-        # A plain tuple of named ones is a set, kept sorted so that there is one way to write it.
+        # A plain tuple of named tuples stands for a set. Sorting gives each set one representation.
         return tuple(sorted(parts)) if parts and hasattr(parts[0], "_fields") else tuple(parts)
     return thing
 
 
 def rename_key(key: Key, perm: Perm) -> Key:
+    """Return a store key with each rank r in it replaced by `perm[r]`."""
     if key[0] in ("incarnation", "drawn_heartbeat", "last_iteration"):
         return (key[0], perm[key[1]])
     return (key[0], *(rename(part, perm) for part in key[1:]))
