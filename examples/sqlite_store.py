@@ -1,4 +1,18 @@
-"""A kind of store that another package could add: an SQLite file. docs/clusters.md shows how to register it."""
+"""A store of your own: this one keeps its keys in an SQLite file, for the ranks of one machine.
+
+To add a store, write a `Store`, and a `StoreKind` that connects to it. The docstring of `coxless.stores.kinds` has the
+contract that the store must keep. Register the kind under its address scheme in your package's `pyproject.toml`:
+
+    [project.entry-points."coxless.stores"]
+    sqlite = "sqlite_store:SqliteStoreKind"
+
+Once the package is installed, `--store`, `COXLESS_STORE` and `coxless.join` accept `sqlite:///tmp/job-17`.
+
+Run the conformance tests in a checkout of coxless. They replace `{new}` by a fresh name for each test:
+
+    cd tests/impl/stores
+    COXLESS_TEST_STORE='sqlite:///tmp/{new}' pytest test_behaviour.py test_waiting.py
+"""
 
 # mypy: ignore-errors
 

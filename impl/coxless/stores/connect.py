@@ -135,8 +135,8 @@ def refuse_unfit(store: Store, *, timeout: timedelta = CONNECT_TIMEOUT) -> None:
         raise UnfitStoreError(
             f"{type(base).__name__} is not known to wake its waiters as the protocol needs; use a TCPStore with "
             "use_libuv=True, an EtcdStore, a HashStore or a FileStore, or a PrefixStore over one of them. "
-            f"If it behaves as docs/clusters.md asks, call register({type(base).__name__}, StoreKind()) first, "
-            "with both names from coxless.stores.kinds"
+            "If it keeps the contract in the docstring of coxless.stores.kinds, "
+            f"call register({type(base).__name__}, StoreKind()) first, with both names from that module"
         )
     if isinstance(store, PrefixStore) and not hasattr(store, "clone"):  # which does not tell its prefix
         raise UnfitStoreError(

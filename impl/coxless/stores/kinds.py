@@ -6,8 +6,42 @@ one as an entry point of the group `coxless.stores`. Its name is the scheme of t
     [project.entry-points."coxless.stores"]
     sqlite = "sqlite_store:SqliteStoreKind"
 
-docs/clusters.md shows a whole one. No module of a kind is imported before an address or a store of that kind
-is used.
+`examples/sqlite_store.py` is a whole one, and says how to test it. No module of a kind is imported before an address or
+a store of that kind is used.
+
+The store contract:
+    The protocol needs these two guarantees of every store:
+
+    - Writes have one total order, including `barrier`, `delete_key` and a `compare_set` that changes nothing.
+    - Reads and waits are session-monotonic: none is older than the last reply that the client had, its own confirmed
+      writes included. So a store that can serve old data must confirm `set` and `append`. Heartbeats are exempt.
+
+    TCPStore, HashStore and FileStore are linearizable, and EtcdStore rejects old answers. The model's
+    `runs/stale_read_runs.py` shows what one stale read can break.
+
+    A store also has to behave as follows. The tests are in tests/impl/stores.
+
+    - `compare_set` is an atomic compare-and-swap, and the losers get the winner's value.
+      `test_compare_set`, `test_one_of_many_concurrent_compare_sets_wins`
+    - A `compare_set` that cannot match reads the key without blocking or creating it.
+      `test_a_probe_reads_without_blocking_or_creating`
+    - `add` and `append` are atomic.
+      `test_of_many_threads_nothing_is_lost`, `test_of_many_processes_nothing_is_lost`
+    - A client's writes become visible in order.
+      `test_what_was_appended_before_a_flag_is_there_when_the_flag_is`
+    - A wait that times out raises.
+      `test_a_wait_ends_on_time_and_says_that_it_timed_out`
+    - A client that times out at a barrier stays counted.
+      `test_the_crews_barrier_lets_all_through_and_counts_who_ran_out_of_time`
+    - A wait on a clone does not block the original.
+      `test_a_clone_works_while_the_original_waits`
+    - Keys can be listed. An EtcdStore cannot do so under a PrefixStore.
+      `test_the_list_of_keys`
+    - Creating a key wakes its waiters. A HashStore's `add` does not, and a FileStore polls once a second.
+      `test_every_operation_that_creates_a_key_wakes_its_waiters`
+
+    If the store has a server, an unanswered call must raise DistNetworkError, so that the rank reconnects. If calls can
+    outlast their timeout, define `StoreKind.socket_of`, so that the watchdog can end them.
 """
 
 import logging
@@ -67,12 +101,12 @@ class StoreKind:
     plain_timeouts = False
     """Whether a wait may end with a plain RuntimeError that says "timeout", and not with a DistStoreError."""
     keeps_whole_contract = True
-    """Whether these stores behave as TCPStore does in every row of the table in docs/clusters.md.
+    """Whether these stores keep the whole store contract in this module's docstring, as TCPStore does.
 
-    If so, the conformance tests test every row, and otherwise only what a crew needs."""
+    If so, the conformance tests check all of it, and otherwise only what the protocol needs."""
 
     def owns(self, store_class: type) -> bool:
-        """Whether stores of this class are of this kind. Such stores have to keep docs/clusters.md."""
+        """Whether stores of this class are of this kind. Such stores have to keep the store contract."""
         return False
 
     def parse(self, address: str) -> Address:

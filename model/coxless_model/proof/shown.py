@@ -1,6 +1,6 @@
 """The invariant of what the store shows: a read may be answered with the past, but not from before the last reply.
 
-This is what the protocol asks of a store (docs/clusters.md). So a process is never shown less than it
+This is what the protocol asks of a store (see `coxless.stores.kinds`). So a process is never shown less than it
 goes by.
 """
 

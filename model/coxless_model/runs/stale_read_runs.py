@@ -2,7 +2,18 @@
 
 These reads are stale in the stronger sense: the answer may be any that the store had at an earlier time
 (stale_reads.py). No violation was found with reads that are never older than the last reply to the reader; those are
-rows of `coxless verify`. docs/clusters.md has both.
+rows of `coxless verify`. The store contract in `coxless.stores.kinds` therefore asks for such reads.
+
+The shortest counterexamples are in traces/stale. `coxless replay` shows their damage on a real TCPStore.
+
+- S6 one incarnation of a rank: `a_counter_from_before_another_process.itf.json` (10 steps)
+- S7 a holder holds the state: `signatures_from_before_a_lost_state.itf.json` (20 steps)
+- S8 an update counts exactly if all voted ok: `signatures_from_before_a_failed_vote.itf.json` (20 steps)
+- L2 who comes back takes part: `signatures_from_before_a_joiner.itf.json` (25 steps)
+- L3 no key stays behind: `a_register_from_before_the_founding.itf.json` (11 steps)
+
+A stale read can also hide a member list, which ends the rank with CorruptStoreError. Small searches
+(`coxless check --stale-reads 1`) find no violation of S1 to S5 or L1.
 """
 
 from collections.abc import Mapping

@@ -68,12 +68,12 @@ def test_there_is_a_trace_for_each_promise_that_a_stale_read_breaks() -> None:
 
 
 @pytest.mark.slow
-def test_the_page_of_the_contract_names_each_trace_with_its_promise_and_its_length() -> None:
-    rows = (FOLDER.parents[1] / "docs" / "reference" / "stores.md").read_text().splitlines()
+def test_the_docstring_of_the_runs_names_each_trace_with_its_promise_and_its_length() -> None:
+    rows = str(stale.__doc__).splitlines()
     for each in stale.BROKEN:
         steps = len(run_of(each.name)[1].actions)
         (row,) = (row for row in rows if f"`{each.name}.itf.json` ({steps} steps)" in row)
-        assert row.startswith(f"| {each.breaks} ")
+        assert row.startswith(f"- {each.breaks} ")
 
 
 @pytest.mark.slow

@@ -24,7 +24,7 @@ FULL = (GIVEN,) if GIVEN else ("TCPStore", "EtcdStore", "SqliteStore")
 """Those that keep the whole contract."""
 BARRING = (GIVEN,) if GIVEN else ("TCPStore", "EtcdStore")
 """Those whose barrier is one operation."""
-PAGE = Path(__file__).parents[3] / "docs" / "reference" / "stores.md"
+EXAMPLE = Path(__file__).parents[3] / "examples" / "sqlite_store.py"
 
 
 @pytest.fixture(scope="session")
@@ -35,11 +35,10 @@ def tcp_server() -> Iterator[StoreServer]:
 
 @pytest.fixture(scope="session")
 def sqlite_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The store of docs/clusters.md as pip would install it: a folder with a module and an entry point."""
+    """The example store as pip would install it: a folder with the module, and the entry point of its docstring."""
     folder = tmp_path_factory.mktemp("site-packages")
-    page = PAGE.read_text()
-    module = (PAGE.parents[2] / re.findall(r"`(examples/\w+\.py)`", page)[0]).read_text()
-    (project,) = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
+    module = EXAMPLE.read_text()
+    (project,) = re.findall(r"\[project\..*?\n\n", module, re.DOTALL)
     ((group, names),) = tomllib.loads(project)["project"]["entry-points"].items()
     (folder / "sqlite_store.py").write_text(module)
     about = folder / "sqlite_store-1.0.dist-info"

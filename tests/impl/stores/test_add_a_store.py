@@ -1,4 +1,4 @@
-"""Another package can add a kind of store. Here it is the one of docs/clusters.md.
+"""Another package can add a kind of store. Here it is examples/sqlite_store.py.
 
 test_behaviour.py and test_waiting.py run on it, too.
 """
@@ -14,6 +14,7 @@ import pytest
 import torch.distributed as dist
 
 import coxless
+from coxless import stores
 from coxless.stores import kinds
 from coxless.stores.address import parse
 from coxless.stores.connect import connect
@@ -118,9 +119,9 @@ def test_reading_an_address_in_etcd_imports_neither_torch_nor_grpc() -> None:
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 
-def test_every_test_that_the_table_names_is_there() -> None:
-    """The table in docs/clusters.md promises nothing that is not tested."""
-    page = (ROOT / "docs" / "reference" / "stores.md").read_text()
+def test_every_test_that_the_contract_names_is_there() -> None:
+    """The docstrings of the stores promise nothing that is not tested."""
+    page = f"{stores.__doc__}{kinds.__doc__}"
     named = set(re.findall(r"`(test_\w+)`", page))
     there = {
         name
@@ -129,5 +130,5 @@ def test_every_test_that_the_table_names_is_there() -> None:
     }
     assert len(named) > 15
     assert named <= there, named - there
-    for file in re.findall(r"`(test_\w+\.py)`", page):
+    for file in re.findall(r"test_\w+\.py", (ROOT / "examples" / "sqlite_store.py").read_text()):
         assert list((ROOT / "tests" / "impl").rglob(file))

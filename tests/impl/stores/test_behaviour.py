@@ -1,9 +1,9 @@
 """What torch documents for a Store and what the protocol relies on, on every kind of store.
 
-These are the rows of docs/clusters.md.
+This is the store contract in the docstring of `coxless.stores.kinds`.
 
-Where a store keeps less, the test names it, so that the table cannot promise it. To run these tests on your own store,
-see docs/clusters.md.
+Where a store keeps less, the test names it, so that the contract cannot promise it. To run these tests on your own
+store, see examples/sqlite_store.py.
 """
 
 import json

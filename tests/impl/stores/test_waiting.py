@@ -1,6 +1,6 @@
 """Waiting on every kind of store: what wakes a waiter, when a wait ends, and the barrier.
 
-The other rows of docs/clusters.md are in test_behaviour.py.
+The rest of the store contract is in test_behaviour.py.
 """
 
 import threading

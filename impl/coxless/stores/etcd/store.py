@@ -1,7 +1,11 @@
 """A `torch.distributed.Store` on etcd v3: for a crew, process group or rendezvous without a single point of failure.
 
 Each operation promises what it does in a TCPStore. One thing is different: `set`, `append` and `multi_set` return only
-when etcd's members have agreed on them. docs/clusters.md has the table, and the settings that etcd needs.
+when etcd's members have agreed on them. docs/clusters.md has the settings that etcd needs.
+
+An unanswered call moves to the next member after a third of its timeout, at most 5 s. Without a quorum, calls fail
+after their timeout, and a write may or may not have taken effect. While etcd is full, the ranks suspect nobody and
+wait, until the crew's `timeout` raises StoreUnreachableError.
 
 The client is grpcio's blocking channel with the protocol messages of aetcd. It was by far the fastest candidate: a
 compare-and-set transaction took 0.26 ms, against 0.71 ms with the JSON gateway of etcd3gw. Both packages are maintained
@@ -47,6 +51,9 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
     Several threads can use it at once, and their calls do not wait for each other. It cannot be used across a fork:
     make it in the process that uses it. Every operation raises DistNetworkError if no member of etcd answered in time,
     and DistError if etcd refuses.
+
+    A forked child must not fork again, or gRPC may abort it: start such a child with `spawn` or `forkserver`.
+    `GRPC_ENABLE_FORK_SUPPORT=0` avoids that too, but a child that uses gRPC then hangs. Data loaders may fork.
     """
 
     native_barrier = Constant(True, "an EtcdStore always has `barrier`")

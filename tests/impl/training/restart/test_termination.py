@@ -262,7 +262,7 @@ def from_a_fork() -> None:
 @pytest.mark.processes
 @pytest.mark.parametrize(("act", "code"), [(twice_at_once, 0), (twice, -signal.SIGTERM), (from_a_fork, 0)])
 def test_a_second_sigterm_or_one_to_a_forked_process_ends_it_at_once(act: Callable[[], None], code: int) -> None:
-    # No fork of this process: it may use gRPC, which can abort a fork that forks again (docs/clusters.md).
+    # No fork of this process: it may use gRPC, which can abort a fork that forks again (see EtcdStore).
     script = f"import os, {__name__} as tests; tests.watching(); tests.{act.__name__}(); os._exit(0)"
     ended = subprocess.run([sys.executable, "-c", script], cwd=Path(__file__).parents[4], timeout=120, check=False)
     assert ended.returncode == code
