@@ -1,4 +1,12 @@
-"""Whether the checkpoint in a Trainer's argument wins over the job's savepoint."""
+"""Whether the checkpoint in a Trainer's argument wins over the job's savepoint.
+
+A new launch rolls back if `ckpt_path=` or `resume_from_checkpoint=` names a checkpoint of the framework, which then
+loads it as it does without coxless. The savepoint wins over the same path as at the last launch, the script's newest
+checkpoint, `True`, a `last.ckpt`, and Lightning's checkpoints of a requeue or an exception.
+
+The job's checkpoints from before a rollback are never pruned, and `--resume-from` returns to one. The steps of coxless
+count on, so they are then ahead of the Trainer's `global_step`. Lightning's loggers append to the same version.
+"""
 
 import os
 from collections.abc import Callable

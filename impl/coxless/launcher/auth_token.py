@@ -1,4 +1,9 @@
-"""The token that the launchers of a job share."""
+"""The token that the launchers of a job share.
+
+A launcher reads it once, at its start, and ignores space around it. An empty token, an unreadable file, and different
+tokens in the two variables are errors. Checkpoints do not depend on it. In a new job, the token of the endpoint's
+launcher counts, or with `--store` that of the first launcher to come. SECURITY.md says what it protects.
+"""
 
 import hmac
 import json

@@ -1,4 +1,8 @@
-"""Whether a launcher belongs to a job: it has to agree with all that the job's first machines had in common."""
+"""Whether a launcher belongs to a job: it has to agree with all that the job's first machines had in common.
+
+That is the script's path, its arguments and the checkpoint folder. An argument that differed among those machines, such
+as `--node-rank`, may have any value. While only one machine has run, other arguments get only a warning.
+"""
 
 import re
 from collections import defaultdict

@@ -1,4 +1,8 @@
-"""Files in object storage, through fsspec: each call has a deadline, and no text holds a credential."""
+"""Files in object storage, through fsspec: each call has a deadline, and no text holds a credential.
+
+When a token has expired, the file of credentials is read again. The clients' loggers are silenced, unless the user has
+set their levels. A hierarchical bucket of GCS keeps empty folders unless the job may delete folders.
+"""
 
 from __future__ import annotations
 

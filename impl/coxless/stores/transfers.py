@@ -1,6 +1,9 @@
 """Uploads and downloads over several connections, since object storage limits the rate of each.
 
 The clients of fsspec do that only for whole local files or buffers, without deadlines or cancellation.
+
+A launcher uploads 8 parts of 16 MiB to S3 at once, and downloads 8 ranges at once from S3 or GCS. Uploads to other
+storage use one connection.
 """
 
 import io

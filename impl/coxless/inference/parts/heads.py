@@ -3,6 +3,14 @@
 A resume runs that code again, and then restores the savepoint over it. So each loop records what it has found at its
 start, and a new launch compares that with what the head builds now, as for the set-up. The hooks that a framework calls
 at the start of a training or an epoch are its heads.
+
+The following are only reported, and stay as saved until that code runs again, since the resume may have changed what
+they follow from:
+
+- tensors, and all values of a head that calls, copies or saves the model;
+- what the script assigns after a completed loop, as between two phases;
+- what a transformers callback assigns in `on_epoch_begin`, or to the optimizer;
+- any value, if the script's source, arguments and settings are all as before.
 """
 
 import copy

@@ -1,4 +1,14 @@
-"""Lets the script's timers go on from their saved time, and gives each new launch its own time limit."""
+"""Lets the script's timers go on from their saved time, and gives each new launch its own time limit.
+
+A timer whose limit ends the training begins anew in each launch, and so does its stop flag. A restart after a fault
+keeps both, so a fault gives the job no extra time. In these doubtful cases the saved value stays, and the log suggests
+`--reset`:
+
+- the limit ends nothing, as with a warm-up or a periodic save;
+- the loop sets the timer again, or two instances of one class have it;
+- something else can set the flag too, or the flag alone does not end the loop;
+- the value is a sum of times, which may be the budget of the whole training.
+"""
 
 import ast
 import shlex

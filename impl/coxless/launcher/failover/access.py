@@ -1,6 +1,10 @@
 """Connects a launcher to the store of its own job, and to no other one that has come to the same address.
 
 The identity of a job is `Term.job`, which its first launcher draws. The host writes it into each heartbeat.
+
+A launcher that returns to find another job at the endpoint stays out of it, and waits as a part without a quorum. A job
+with the same command that has not started its ranks counts as a replacement. A new launcher has no identity yet: if the
+job ends while it arrives, it looks for a job again, and may found the next one.
 """
 
 import time

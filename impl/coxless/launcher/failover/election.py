@@ -2,6 +2,9 @@
 
 The host proposes a term for each new crew. Any voter proposes to move the store when the host is silent or resigns.
 Except in `may_force`, times only decide which side tries first, and safety does not depend on them.
+
+With a checkpoint folder, a minority lets the others try first. A machine that was left out takes the job back when a
+replacement or a spare finds it, if the machines that went on are too few to train, or their leases have expired.
 """
 
 from collections.abc import Mapping

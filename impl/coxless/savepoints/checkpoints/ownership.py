@@ -3,6 +3,10 @@
 The file `.owner` names that job, and each write checks it. Some of its launchers renew a lease in the folder. Another
 job replaces the owner only when all leases are released or have expired. No clocks are compared: a lease expires when
 the newcomer has watched it for its timeout, and it has not changed.
+
+A lease whose process was killed on the same host is taken at once. A job that has lost its folder writes nothing more
+there, rescues any newer state, and exits with 1. A job of release 0.4.0 holds no lease, nor does `DataParallel` up to
+0.6.0.
 """
 
 import json

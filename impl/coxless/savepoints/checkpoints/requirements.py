@@ -1,4 +1,8 @@
-"""What coxless needs of a checkpoint folder. A job tries it before its first step, and so does `coxless doctor`."""
+"""What coxless needs of a checkpoint folder. A job tries it before its first step, and so does `coxless doctor`.
+
+The folder has to create, list, read, replace and delete a file. A listing or a read may be stale for 5 s. Locks are not
+needed, and only `DataParallel` needs rename. Without rename, as on Mountpoint for S3, the weights are uploaded twice.
+"""
 
 import os
 import re

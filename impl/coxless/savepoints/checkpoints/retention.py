@@ -1,4 +1,9 @@
-"""Decides which checkpoints stay. It does no I/O."""
+"""Decides which checkpoints stay. It does no I/O.
+
+A permanent checkpoint has a file named `keep`, so it survives a full disk and a launch without the flag. The training
+waits at a multiple of `--checkpoint-keep-every` while the last permanent one is being written. If a multiple gets no
+checkpoint, as in an outage, the next checkpoint stays in its place.
+"""
 
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

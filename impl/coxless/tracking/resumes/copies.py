@@ -2,6 +2,9 @@
 
 Nothing tells what a script does with a path. So the copy is refused before any state is restored, unless `--reset`
 drops each value that has such a path.
+
+A run that has moved goes on, and so does a copy whose paths are relative to its own working directory. A checkpoint of
+release 0.5.0 does not record its folder, so it has to be resumed once in place before it is copied.
 """
 
 import json

@@ -1,6 +1,18 @@
 """Applies what the user has edited since a checkpoint to the state that is going to be restored, and logs the table.
 
 `_internal.state.changes` decides. This part records what the set-up builds, and gives it the three values of each kind.
+
+docs/checkpoints.md has the common edits. These are the finer rules:
+
+- A scheduled learning rate is scaled as its base rate is. `CyclicLR`, `OneCycleLR` and the user's own schedulers follow
+  an edit at their next step, and a new `gamma` holds for the decays to come.
+- An optimizer may get more parameters or groups, unless it is a `ZeroRedundancyOptimizer`.
+- Of a tracked object, edited numbers apply. Strings, and numbers within the dictionaries of its `state_dict`, are
+  reported and stay as saved. Its tensors stay without a report.
+- Edited items of a list that the loop changes apply if it has up to 64 items, and the loop has changed none of them.
+- A variable, an attribute of a layer or a non-persistent buffer applies, unless the loop assigns it. A persistent
+  buffer stays as saved. One of up to 64 numbers is reported, and takes `--reset`.
+- A restart within one launch applies no edit. A `?` in the table marks a value that the checkpoint has not recorded.
 """
 
 import math

@@ -152,7 +152,7 @@ def test_the_script_runs_under_torchrun_and_torch_says_nothing(tmp_path: Path) -
         "sys.argv = sys.argv[1:]\n"
         "runpy.run_path(sys.argv[0], run_name='__main__')\n"
     )
-    page = (ROOT / "docs" / "how-to" / "deploy.md").read_text()
+    page = (ROOT / "docs" / "clusters.md").read_text()
     (line,) = (line for line in page.splitlines() if " torchrun --" in line)
     variables = dict(shlex.split(word)[0].split("=", 1) for word in re.findall(r"([A-Z_]+=(?:'[^']*'|\S+)) ", line))
     assert "TORCH_CPP_LOG_LEVEL" in variables
