@@ -2,6 +2,10 @@
 
 Both load the same dataset with as many workers, in blocks that take turns. Nothing else is computed, so the loading is
 what the time is spent on. The ratio of two neighbouring blocks is what counts.
+
+*Images* have random augmentation, *rows* cost almost nothing to load, and *tensors* are a TensorDataset, which
+`Batches` indexes in one call. The row of images without workers varies between runs, as glibc trims its heap between
+batches. `MALLOC_TRIM_THRESHOLD_=100000000 MALLOC_MMAP_THRESHOLD_=30000000` closes the gap.
 """
 
 import statistics

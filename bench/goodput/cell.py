@@ -2,6 +2,19 @@
 
 The plain script trains while the system is held or has ended: in turns with it for the first row, and before and after
 the kills for the second.
+
+- No kill: five turns of at least 4 s, each against the plain script's steps before and after it. torchrun and DLRover
+  write one checkpoint, since their best interval would be never. The interval of savepoints also runs in the plain
+  script's turns.
+- A kill each minute: from the return after a first kill to the return after the last. The later kills are spread evenly
+  between two saves. The row needs two kills or more (`--kills`), and none is published.
+- The stress: 21 kills at seeded times. *Seconds lost per failure* is the time between two kills, less what the same
+  system needs undisturbed for the samples gained. A system that is not back in time is killed right after its first
+  step. One that is late after most kills gets only the time of its restart, which depends heavily on the processor.
+
+The intervals (Student's t, and Fieller's for ratios) cover the plain script's drift. A result is *disturbed* if that
+drift exceeds 3 % and its error, or if other processes took 5 % of the machine. A system has no figure unless its
+replicas end equal, its repeated steps have their first losses again, and its loss has fallen.
 """
 
 import dataclasses

@@ -1,4 +1,14 @@
-"""The systems that are compared, and the command that starts each."""
+"""The systems that are compared, and the command that starts each.
+
+- coxless with default flags: the kills begin once its standby is ready, which no peer has.
+- torchrun polls every 10 ms. Its checkpoints go to the page cache, at Young's interval for their measured cost and the
+  row's kills. `async_save` writes from a thread, with kept buffers and plans, and under DDP each rank stages only its
+  share. `torch.save` is called by rank 0.
+- DLRover writes its flash checkpoint at Young's interval too, and only into shared memory. Version 0.6.1 cannot start
+  its master with torch 2.13, so the benchmark does.
+- torchft, tuned: heartbeats every 20 ms with a 200 ms timeout, a 10 ms quorum tick, `PGTransport`, and timeouts of 2 s
+  for each 128 MiB. All torchft rows replace its DDP hook, which raises when a Gloo all-reduce fails.
+"""
 
 import sys
 from collections.abc import Mapping

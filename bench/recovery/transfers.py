@@ -1,6 +1,8 @@
 """Mirror, upload and download of one large tensor where each connection is limited, against one stream.
 
 All traffic stays on the loopback. The bucket is on the tests' S3 server, which runs in this process.
+
+That server reads the whole object for each range, which takes seconds and limits the gain at the higher rate.
 """
 
 import os

@@ -1,7 +1,25 @@
 """Predicts the goodput of large jobs with savepoints and with checkpoints: `python -m bench.scale.goodput`.
 
 It takes the times of the small runs and of published large ones, and adds what the simulation says of the launchers'
-agreement. bench/README.md names the sources and the assumptions.
+agreement. Failures are independent, each loses a machine, and a spare is at hand. They also strike during restarts.
+
+Savepoints pay for the same restart as checkpoints, and also for the launchers' agreement and the fetch. Their pause is
+the checkpoint's, times the measured ratio to a plain copy under FSDP2, plus one iteration of the launchers. They count
+once they are mirrored and committed. A machine's mirror and fetch take 8 times a rank's, as measured on the loopback.
+The automatic interval is longer than the best, because it counts a part of a mirror's processor time as a pause.
+
+Neither kind of checkpoint slows the training while it is written, which flatters the frequent ones. Not modelled are
+warm restarts, the decorator, and the launchers' heartbeats, which are five times as frequent as those simulated. At
+100 000 ranks there are 12 500 launchers, four times what one store is enough for.
+
+The sources of the constants below:
+
+- The failures: Llama 3, https://arxiv.org/abs/2407.21783, as reported in
+  https://www.datacenterdynamics.com/en/news/meta-report-details-hundreds-of-gpu-and-hbm3-related-interruptions-to-llama-3-training-run
+- `async_save`, whose times are taken for every size:
+  https://github.com/pytorch/pytorch.github.io/blob/e79f441dc107574f2cdc016499412d3abeaadf43/_posts/2025-04-30-6x-faster-async-checkpointing.md
+- The fast restart: FlashRecovery, https://arxiv.org/abs/2509.03047
+- The slow restart: https://arxiv.org/abs/2602.00277
 """
 
 import gc

@@ -1,6 +1,6 @@
 """Run a long training under faults, validate its recording, and check the logs of the ranks.
 
-See docs/guarantees.md.
+bench/README.md has the method and the result.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ class Fault:
     """A fault of a rank or of the store.
 
     Attributes:
-        at: seconds from the start. The fault waits where it would break the conditions of docs/guarantees.md.
+        at: seconds from the start. The fault waits where it would break the conditions of soak/__init__.py.
         lasts: seconds until the restart (kill, term, store), until SIGCONT (stop), or of the hang.
         detail: of a kill: "marked" or "unmarked", and "+POINT" where the next process kills itself there. Of a cut:
             "now", "reply" or "request".

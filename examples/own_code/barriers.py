@@ -1,6 +1,15 @@
 """Loops on the store barriers of torch and of nvidia-resiliency-ext, which are used as they are.
 
 coxless hypothesis --code examples/own_code/barriers.py:torch_barrier --ranks 3
+
+With torch 2.13 and nvidia-resiliency-ext 0.4.1, all four pass 1,000 runs of three ranks with delays. None promises to
+let in a restarted rank. This happens with `--crashes 1 --restarts 1`:
+
+- torch's `barrier`: the last rank dies between `add` and `set`. Its successor counts past `world_size`, and all time
+  out.
+- torch's `synchronize`: the same happens in its closing barrier, and rank 0 times out.
+- nvidia's `completion_barrier`: a second arrival raises `BarrierOverflow`.
+- nvidia's `iteration_barrier` passes.
 """
 
 from collections.abc import Callable, Iterator

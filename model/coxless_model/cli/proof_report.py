@@ -66,7 +66,7 @@ def refusal(error: Exception) -> RenderableType:
         Text(str(error)),
         "",
         Text("hardened: not proved: the model may depend on a size", style=f"bold {COLORS[ProofStatus.REFUTED]}"),
-        "A step has to treat all members of a list alike. docs/guarantees.md lists what it may use.",
+        "A step has to treat all members of a list alike. coxless_model/proof/__init__.py lists what it may use.",
     )
 
 

@@ -1,4 +1,4 @@
-"""What the proof says nothing about, and what it takes for granted. `coxless prove` and the documents print this."""
+"""What the proof says nothing about, and what it takes for granted. `coxless prove` prints the former."""
 
 OUTSIDE: dict[str, str] = {
     "the loss of the store's data": "What the ranks restore depends on who is still alive.",

@@ -5,4 +5,14 @@ system.py       the steps of the ranks, the launcher, the crew and the checkpoin
 properties.py   P1 to P6, L1, and the situations that a search has to reach
 state.py        the state, with the contents of the slots as a ghost
 mirrors/        the model of several machines
+
+A rank may crash between any two steps. The properties hold within these bounds, with symmetry:
+
+    ranks  boundaries  faults                                   checked                 states
+    2      3           2 crashes, 1 failed vote, 1 store loss   P1 to P5, deadlock      915 844 (the default)
+    3      3           1 crash                                  P1 to P5, deadlock      1 618 202
+    2      3           1 crash, 1 slow checkpoint (`--stalls`)  the same, P6 and L1     29 664
+
+Each mutant violates a property. The model leaves out the launcher's own death, a start from a checkpoint, and loops
+that differ in length between ranks. Its replay does not run the launcher's threads and sockets.
 """

@@ -50,6 +50,7 @@ class JobScenario:
 
     The store is on machine 0 at first. When machines go, or links are cut, `recover` holds an election on the
     model of the failover. `Library.replay` replays the elections too, but a saved trace has only the savepoints' steps.
+    No fault strikes during an election, and the launchers of a replay keep one store, also across `resubmit`.
 
     Args:
         machines: The size of the job, from 1 to 8.

@@ -36,7 +36,11 @@ def _unchanged(reply: Any) -> Any:
 class ProtocolStep:
     """A store operation that a modelled process is about to make.
 
-    A variant is your pure function that gets this step, and returns it unchanged or changed with `replace`.
+    A variant is your pure function that gets this step, and returns it unchanged or changed with `replace`. Take keys
+    and values from `operation`, since they are the model's objects. The library cannot follow a variant.
+
+    A `read` replies with the value, or `"PROBE"` for a missing key, and a `compare_set` with the value that the key
+    then has. A wait replies with `"there"`, or None if the rank has to wait on.
     """
 
     rank: int

@@ -1,6 +1,20 @@
 """What a test says to the fixtures `crew` and `differential`, and what it gets back.
 
-A fault strikes at a point: a name, `@`, and an iteration. docs/testing.md has the points.
+A fault strikes at a point. Most points are a name, `@`, and the crew's iteration, which counts from 1:
+
+    place.saving@2           the script calls `reached("saving", 2)`
+    rank1:train.py:23#4      rank 1 is before the 4th execution of line 23 (`differential` only)
+    entered@3                the rank is about to call the elastic function in iteration 3
+    collective#17            it is before the 17th collective of an elastic function
+    collective.allreduce#5   it is before the 5th all-reduce there
+    sign@0                   it has begun to join
+    bucket@40                it is about to all-reduce gradients in iteration 40
+    averaged@40              it has the averaged gradients, and has not voted
+    arrive@40                it has voted, and waits at the barrier
+    won@41                   it has decided iteration 41, and nobody else knows
+
+Every step of the protocol and every event of `DataParallel` is a point too. In `differential`, each point starts with
+its rank, as in `rank0:place.saving@2`.
 """
 
 from collections.abc import Callable, Collection

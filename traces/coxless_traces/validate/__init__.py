@@ -6,4 +6,9 @@ a line tells?), `silent_actions.py` (what happened without a line?) and `alone.p
 `search_node.py` and `readers.py` hold the data that they share. `jobs/` checks the journals of the launchers.
 
 This folder may import `recordings`, `store_check`, `conformance` and the model.
+
+Crashes, operations in flight and wrong suspicions leave no line, and are inferred. The events of ranks that trained
+must also be steps of the state machine of `DataParallel`, except in a crew of hosts. Each slot write, vote, mirror,
+commit and resume in a launcher's journal must be one that the models of savepoints allow. A recording of 0.4.0 has no
+journal, so only its crew is checked.
 """

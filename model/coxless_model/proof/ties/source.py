@@ -4,7 +4,7 @@ A symbol cannot notice all that Python does with it: `is`, `isinstance`, a count
 may use only the syntax and the names that are listed here, and none of them keeps state. Comprehensions and loops
 become calls, which run their body once, for an unknown member.
 
-Besides what docs/guarantees.md lists, a step may use `(*these, one)` and `dict.fromkeys`, and `get` and
+Besides what proof/__init__.py lists, a step may use `(*these, one)` and `dict.fromkeys`, and `get` and
 `values` of a dictionary. One that is keyed by member also has `[]` and the union. One that is keyed by rank has to be
 built over sorted members, so that its values do not depend on the order of a list.
 """

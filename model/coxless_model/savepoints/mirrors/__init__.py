@@ -10,4 +10,19 @@ waits.py        waits that see no progress, and their deadlines
 system.py       the crew and the faults
 properties.py   M1 to M12, L1, and the situations that a search has to reach
 state.py        the state, and the guards that a mutant may lack
+
+Each machine has one rank, and a transfer lasts for any number of other steps. Besides the guarantees of
+docs/guarantees.md, all votes are for one boundary (M5), no committed copy is torn (M6), a lost savepoint leads to a
+whole checkpoint (M7), and a machine usually holds at most four parts (M8). All hold with two boundaries and these
+faults:
+
+    2 machines  2 losses, 1 replacement (the default) | 1 loss, 1 replacement, 1 left behind | 1 loss, 1 stop
+                | 1 loss, 1 stall | 2 stops, 1 stall
+    3 machines  1 loss, 1 replacement, 1 failed rank | 2 losses, 1 replacement | 1 left behind | 1 stall
+                | 1 failed copy, 1 lost abort | 1 replacement, 1 stop
+    4 machines  1 loss, 1 replacement
+
+Each mutant violates a property. The model leaves out the loss of the store, cut links, damaged checkpoints, and how the
+machines choose a boundary. It has no clock, so it does not say what fits `--grace`. The rescue after a failed last
+checkpoint is one step, whose own writes do not fail. The further tries of that checkpoint are not modelled.
 """

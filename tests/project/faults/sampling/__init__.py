@@ -8,4 +8,8 @@ trials.py            tries mutants on a copy of one commit
 hypothesis_judge.py  `coxless hypothesis --target tcp` in place of the gate's tests
 report.py            the score
 equivalent.toml      survivors that change no behaviour, with the reasons
+
+A mutant gets the tests that reach it, until their recorded CPU time exceeds `--cap` seconds. Near the cap, a verdict
+can differ between two runs. A hang counts as a kill, and its limit leaves out the time spent waiting for a core. Each
+killing test has to pass without a mutant, before and after the draw. bench/README.md has the results.
 """

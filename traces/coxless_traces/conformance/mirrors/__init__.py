@@ -5,4 +5,7 @@ launcher.py   a real launcher whose clock, threads and rank are played by the re
 crew.py       the protocol on a real store, one iteration at a time
 network.py    the calls between launchers, without sockets and timeouts
 plans.py      compares the library's recovery plans with the model's
+
+The slots, mirrors, checkpoint folders and the store are real. The trace says who is blamed, when a deadline passes, and
+which notice arrives. No rank is a process and no heartbeat is sent, so the host's load does not change the result.
 """
