@@ -1,6 +1,7 @@
 """The settings of Sphinx for `make docs`."""
 
 import importlib.metadata
+import re
 import sys
 from pathlib import Path
 
@@ -30,5 +31,12 @@ def _list_galleries(app: Sphinx, page: str, source: list[str]) -> None:
     source[0] = source[0].replace("<!-- the site lists its galleries here -->", "```{failures}\n```")
 
 
+def _name_outside_pages(app: Sphinx, page: str, source: list[str]) -> None:
+    """Replace each link to a Markdown file in bench/, which is not part of the site, by the file's path."""
+    outside = r"\[([^\]]+)\]\((?:\.\./)+(bench/[^)#]+\.md)[^)]*\)"
+    source[0] = re.sub(outside, r"\1 (`\2` in the repository)", source[0])
+
+
 def setup(app: Sphinx) -> None:
+    app.connect("source-read", _name_outside_pages)
     app.connect("source-read", _list_galleries)

@@ -6,8 +6,9 @@ A page asks for one with two comments, and `python -m docs.generate` fills the l
     <!-- end -->
 
 `result NAME` is bench/results/NAME.md, `api NAME ...` the docstrings of dotted names, and `commands` all options.
-`overhead`, `summary` and `goodput` are headline figures from those results. `docstrings TITLE PATH ...` is the section
-`TITLE:` of the module docstrings in those files or folders. The other kinds are the functions of tables.py.
+`overhead`, `summary`, `goodput` and `mutation` are headline figures from those results.
+`docstrings TITLE PATH ...` is the section `TITLE:` of the module docstrings in those files or folders.
+The other kinds are the functions of tables.py.
 """
 
 import re
@@ -18,7 +19,7 @@ from docs.generate import tables
 from docs.generate.api import api
 from docs.generate.commands import commands
 from docs.generate.docstrings import docstrings
-from docs.generate.figures import goodput, overhead, summary
+from docs.generate.figures import goodput, mutation, overhead, summary
 
 ROOT = Path(__file__).resolve().parents[2]
 REGION = re.compile(r"^(<!-- generated: (\w+)([^>]*)-->\n)(?:(?!<!-- generated).*\n)*?<!-- end -->$", re.MULTILINE)
@@ -44,6 +45,7 @@ WRITERS: dict[str, Callable[..., str]] = {
     "overhead": overhead,
     "summary": summary,
     "goodput": goodput,
+    "mutation": mutation,
 }
 
 

@@ -1,6 +1,7 @@
-"""The headline figures of the README and the performance page, from the tables in bench/results."""
+"""The headline figures of the README and the manual, from the tables in bench/results."""
 
 import json
+import re
 import textwrap
 from pathlib import Path
 
@@ -10,6 +11,13 @@ from bench.goodput.systems import DEFAULT
 from bench.publish import RESULTS, column
 
 _RESULTS = Path(__file__).resolve().parents[2] / RESULTS
+_SAMPLES = {
+    "random_mutants": ("launcher and checkpoints", "the tests", 90),
+    "random_mutants-core": ("protocol and runtime", "the tests", 95),
+    "random_mutants-crew-hypothesis": ("the runtime's core", "the replay alone", 70),
+    "random_mutants-protocol-hypothesis": ("protocol", "the replay alone", 90),
+}
+"""The result of a mutation sample -> the code that is mutated, what judges it, and the target in percent."""
 
 
 def _read(name: str) -> str:
@@ -46,11 +54,11 @@ def summary() -> str:
     barrier = _range(column(_read("advance.md"), "times the torch elastic"), 2)
     percent = spread(cell["with_kills"], digits=0, times=100)
     rows = {
-        "[Training without faults](#savepoints)": f"{_overhead()} % longer, in the first minutes",
-        "[The pause of a savepoint](#savepoints)": f"{_range(_tracked('later pauses'), 1)} times a plain copy",
-        "[A warm restart](#savepoints)": f"{_range(_tracked('beyond the set-up'), 1)} s, plus the script's set-up",
+        "Training with savepoints, without faults": f"{_overhead()} % longer, in the first minutes",
+        "The pause of a savepoint": f"{_range(_tracked('later pauses'), 1)} times a plain copy of the state",
+        "A warm restart": f"{_range(_tracked('beyond the set-up'), 1)} s, plus the script's set-up",
         f"[Goodput](#goodput) with a kill every {cell['gap']:.0f} s": f"{percent} %",
-        "[One iteration of the protocol](#one-advance)": f"{barrier} times torch's elastic barrier",
+        "One iteration of the protocol": f"{barrier} times torch's elastic barrier",
     }
     return "| what | measured |\n|---|---|\n" + "\n".join(f"| {name} | {value} |" for name, value in rows.items())
 
@@ -64,3 +72,15 @@ def goodput() -> str:
     )
     text = textwrap.fill(f"{origin(cells)} {setting}", 110, break_on_hyphens=False)
     return f"{text}\n\n{comparison(cells)}"
+
+
+def mutation() -> str:
+    """The table of mutation scores in docs/guarantees.md, each beside its target."""
+    rows = ["| mutated code | judged by | caught, % (95 % interval) | target, % |", "|---|---|---|---|"]
+    for name, (code, judge, target) in _SAMPLES.items():
+        found = re.search(r"([\d.]+) %\*\* \(95 % Wilson interval: (\d+ to \d+) %\)", _read(f"{name}.md"))
+        if found is None:
+            raise ValueError(f"{name}.md has no score")
+        outcome = "met" if float(found[1]) >= target else "**missed**"
+        rows.append(f"| {code} | {judge} | {found[1]} ({found[2]}) | {target}, {outcome} |")
+    return "\n".join(rows)

@@ -2,11 +2,11 @@
 
 from functools import partial
 from itertools import groupby
-from pathlib import Path
 
 import pytest
 import z3
 
+from coxless_model import proof
 from coxless_model.cli.prove import all_obligations
 from coxless_model.proof import obligations
 from coxless_model.proof.logic import Not, Or
@@ -121,12 +121,12 @@ def test_without_a_guard_an_obligation_is_open(guard: str) -> None:
         assert has_small_example(smt2, seconds=1)
 
 
-def test_the_page_about_the_proof_quotes_this_table_and_names_its_file() -> None:
-    page = (Path(__file__).parents[3] / "docs/guarantees.md").read_text(encoding="utf-8")
+def test_the_docstring_of_the_proof_quotes_this_table_and_names_its_file() -> None:
+    text = " ".join(str(proof.__doc__).split())
     for guard in ("attention_first", "compare_set", "content_addressed"):
         step, conjunct = OPENED[guard]
-        assert f"| `{guard}` | {step} | {conjunct} |" in page
-    assert "`OPENED` in `tests/model/proof/test_obligations.py`" in " ".join(page.split())
+        assert f"{guard} {step} {conjunct}" in text
+    assert "`OPENED` in `tests/model/proof/test_obligations.py`" in text
 
 
 @pytest.mark.long

@@ -27,7 +27,7 @@ def requested(kind):
 
 
 def test_every_result_stands_in_the_manual_or_is_linked_from_its_method_once():
-    linked = re.findall(r"\]\(results/([\w-]+)\.md\)", (ROOT / "bench/README.md").read_text(encoding="utf-8"))
+    linked = re.findall(r"\]\(results/([\w.-]+)\.md\)", (ROOT / "bench/README.md").read_text(encoding="utf-8"))
     assert Counter(requested("result") + linked) == Counter(path.stem for path in ROOT.glob("bench/results/*.md"))
 
 

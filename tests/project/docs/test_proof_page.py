@@ -1,20 +1,19 @@
-"""The page about the proof says of its scope what the proof itself says."""
+"""The proof's docstring quotes its invariant, and the manual links to what the proof assumes."""
 
 from pathlib import Path
 
 import pytest
 
-from coxless_model.proof import ASSUMED, CONJUNCTS, OUTSIDE
+from coxless_model import proof
+from coxless_model.proof import CONJUNCTS
 
-PAGE = Path(__file__).parents[3] / "docs" / "explanation" / "verification.md"
+PAGE = Path(__file__).parents[3] / "docs" / "guarantees.md"
 
 
-@pytest.mark.parametrize(("name", "text"), [*ASSUMED.items(), *OUTSIDE.items()])
-def test_the_page_names_what_is_assumed_and_what_is_not_proved(name: str, text: str) -> None:
-    assert f"| {name} | {text} |\n" in PAGE.read_text(encoding="utf-8")
+def test_the_page_links_to_what_is_assumed_and_what_is_not_proved() -> None:
+    assert "(../model/coxless_model/proof/scope.py)" in PAGE.read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("name", ["attention_first", "record", "lists"])
-def test_the_page_quotes_the_invariant(name: str) -> None:
-    quoted = " ".join(PAGE.read_text(encoding="utf-8").replace("\n> ", " ").split())
-    assert f"{CONJUNCTS[name].why} (`{name}`)" in quoted
+def test_the_docstring_quotes_the_invariant(name: str) -> None:
+    assert f"{CONJUNCTS[name].why} (`{name}`)" in " ".join(str(proof.__doc__).split())

@@ -1,4 +1,4 @@
-"""docs/guarantees.md names, for each fault, a test that there is."""
+"""The list of real faults in tests/impl/runtime/failures/__init__.py names, for each fault, a test that there is."""
 
 import ast
 import re
@@ -6,13 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.project.docs.test_code_blocks import written
+from tests.impl.runtime import failures
 
 pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parents[2]
-PAGE = HERE.parent / "docs" / "explanation" / "testing.md"
-NAME = re.compile(r"`([a-z0-9_/]+\.py)::([a-z0-9_]+)`")
+NAME = re.compile(r"^ +([a-z0-9_/]+\.py)\n +([a-z0-9_]+)$", re.MULTILINE)
 
 
 def functions_of(file: Path) -> set[str]:
@@ -20,11 +19,10 @@ def functions_of(file: Path) -> set[str]:
 
 
 def test_each_fault_names_a_test_that_there_is() -> None:
-    section = written(PAGE).partition("\n## Real faults\n")[2].partition("\n## ")[0]
-    rows = [line for line in section.splitlines() if line.startswith("| ")][1:]
+    rows = str(failures.__doc__).split("\n- ")[1:]
     assert len(rows) > 15
     for row in rows:
-        named = NAME.findall(row.rsplit("|", 2)[1])
+        named = NAME.findall(row)
         assert named, row
         for file, test in named:
             assert test in functions_of(HERE / file), f"{file}::{test}"

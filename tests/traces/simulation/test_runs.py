@@ -231,9 +231,7 @@ def test_a_schedule_is_done_and_the_model_admits_what_was_recorded(tmp_path: Pat
     assert "1 of 1 seeds" in done.stdout and "2 faults of 2 kinds" in done.stdout
 
 
-def test_the_page_about_the_simulation_names_every_kind_of_fault() -> None:
-    page = (Path(__file__).parents[3] / "docs/guarantees.md").read_text(encoding="utf-8")
+def test_the_command_lists_every_kind_of_fault() -> None:
     listed = CliRunner().invoke(main, ["simulate", "--list-faults"])
     assert listed.exit_code == 0, listed.output
-    assert [kind for kind in KINDS if f"`{kind}`" not in page] == []
     assert dict(re.split("  +", line) for line in listed.output.splitlines()) == KINDS

@@ -16,7 +16,7 @@ from coxless_traces.testkit.differential.values import Tolerance, differences
 
 pytestmark = pytest.mark.processes
 
-PAGE = Path(__file__).parents[3] / "docs" / "how-to" / "test-under-faults.md"
+PAGE = Path(__file__).parents[3] / "docs" / "testing.md"
 TRAINING = """\
 import os, pathlib, coxless, torch
 from coxless.training import DataParallel, batch_at

@@ -28,7 +28,7 @@ from coxless_traces.testkit.store_process import StoreProcess
 
 pytestmark = pytest.mark.processes
 
-PAGE = Path(__file__).parents[3] / "docs" / "how-to" / "test-under-faults.md"
+PAGE = Path(__file__).parents[3] / "docs" / "testing.md"
 UPDATES = 12
 
 
