@@ -35,19 +35,19 @@ _USES = {
     "Train": {
         "run": "Run a script as several ranks, and restart the ranks that fail.",
         "doctor": "Check that this cluster can run a job, and say what to fix.",
-        "status": "Show what a running crew does, and whom it waits for.",
+        "status": "Show what a job's ranks are doing, and whom they wait for.",
         "checkpoints": "List the checkpoints of a folder, and verify them.",
         "serve": "Run a store server until Ctrl-C or SIGTERM.",
     },
     "Run property tests": {
-        "hypothesis": "Run the Hypothesis state machine, and print what it reached.",
+        "hypothesis": "Search for a failing run with Hypothesis, and shrink it.",
         "fuzz": "Check the properties on random runs, and save a failure.",
         "check": "Check the properties in every state, and save a failure.",
         "verify": "Check the model within large bounds, and print a table.",
-        "mutants": "Remove each guard of the model, and expect a violation.",
+        "mutants": "Remove each safety measure in turn, and expect a violation.",
         "simulate": "Run the whole library in a simulated world, with faults.",
         "prove": "Prove that the protocol is safe for any number of ranks.",
-        "refinement": "Check within bounds that the proof is about the model.",
+        "refinement": "Check within bounds that the proof describes the model.",
     },
     "Generate failure traces": {
         "trace": "Generate traces with faults, or list the named ones.",
@@ -58,7 +58,7 @@ _USES = {
         "replay": "Let the library take the steps of a trace on a real store.",
         "cover": "Replay every transition of the model on a real store.",
         "validate": "Check the recording of a real run against the model.",
-        "report": "Show a recorded run as a page.",
+        "report": "Write an HTML report on a recorded run.",
         "mapping": "Print which model action is which store operation.",
     },
 }
@@ -161,7 +161,7 @@ def main() -> None:
     store such as `coxless serve`. The survivors of a crash go on.
 
     2. An existing script, with any parallelism: start it with `coxless run` in place of torchrun. After a fault all
-    ranks restart from a savepoint in memory.
+    ranks restart from a savepoint, which is a checkpoint in host memory.
     """
 
 

@@ -10,11 +10,11 @@ from coxless.protocol.text import printable
 
 @click.command()
 @click.argument("folder")
-@click.option("--quick", is_flag=True, help="Compare only the sizes of the files. Otherwise every byte is read.")
+@click.option("--quick", is_flag=True, help="Verify only the files' sizes. By default every byte is read.")
 def checkpoints(folder: str, quick: bool) -> None:
     """List the checkpoints in FOLDER, a path or a URL, with step, time, size and integrity.
 
-    It only reads, so a job may be using the folder. To go back to one, give its step or its name to
+    The command only reads, so a job may be using the folder. To roll back to a checkpoint, give its step or its name to
     `coxless run --resume-from`.
     """
     from coxless.savepoints.checkpoints import files, listing

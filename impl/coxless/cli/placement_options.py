@@ -30,7 +30,7 @@ _OURS: tuple[_Decorator, ...] = (
         type=click.IntRange(min=0),
         default=0,
         show_default=True,
-        help="The lowest rank on this machine.",
+        help="The global rank of this machine's first process.",
     ),
     click.option(
         "--world-size",
@@ -43,8 +43,8 @@ _OURS: tuple[_Decorator, ...] = (
         cls=VariableOption,
         envvar="COXLESS_STORE",
         show_envvar=True,
-        help="The store to use: HOST:PORT (of 'coxless serve'), etcd://HOST:2379,…/RUN or file:///PATH. "
-        "Without it, a store server is started for this run.",
+        help="The key-value store through which the ranks agree: HOST:PORT (of 'coxless serve'), "
+        "etcd://HOST:2379,…/RUN or file:///PATH. Without it, a store server is started for this run.",
     ),
     click.option(
         "--run-id",
@@ -59,13 +59,13 @@ _OURS: tuple[_Decorator, ...] = (
         "--host",
         default="127.0.0.1",
         show_default=True,
-        help="Address of the store server that is started, and of --metrics-port; 0.0.0.0: all addresses.",
+        help="The address on which this run's own store server and --metrics-port listen; 0.0.0.0: all addresses.",
     ),
     click.option(
         "--port",
         default=0,
         type=click.IntRange(0, 65535),
-        help="Port of the store server that is started; 0: any free one.",
+        help="The port of this run's own store server; 0: any free one.",
     ),
 )
 _OUR_NAMES = ("ranks", "first-rank", "world-size", "store", "run-id", "host", "port")

@@ -64,7 +64,8 @@ Exit code:
 @click.option(
     "--sharded",
     is_flag=True,
-    help="This machine is one host of coxless.hosts.join_from_env(). A script with savepoints no longer needs it.",
+    help="Run this machine's ranks as one host, for a script that calls coxless.hosts.join_from_env(). A script with "
+    "savepoints does not need it.",
 )
 @click.option(
     "--restarts",
@@ -79,7 +80,7 @@ Exit code:
     callback=as_time,
     default=3600,
     show_default=True,
-    help="Seconds for which a restart counts. Older ones do not use up --restarts.",
+    help="Only the restarts within this many seconds count against --restarts.",
 )
 @click.option(
     "--backoff",
@@ -93,13 +94,14 @@ Exit code:
 @click.option(
     "--standby",
     is_flag=True,
-    help="Restart ranks from a process that has done their imports: in any job, from its start, and also with imports "
-    "that follow other code.  [default: with savepoints, for the imports where that is safe]",
+    help="Restart ranks faster by forking them from a standby, a process that has done their imports. The flag gives "
+    "any job one from its start, and also preloads imports that follow other code.  "
+    "[default: only with savepoints, and only for imports that are safe to preload]",
 )
-@click.option("--no-standby", is_flag=True, help="Restart each rank as a new Python.")
-@click.option("--standby-import", metavar="MODULE", multiple=True, help="The standby imports this module as well.")
+@click.option("--no-standby", is_flag=True, help="Restart each rank in a new Python process, never from a standby.")
+@click.option("--standby-import", metavar="MODULE", multiple=True, help="Also preload this module in the standby.")
 @click.option(
-    "--standby-exclude", metavar="MODULE", multiple=True, help="The standby does not import this module or package."
+    "--standby-exclude", metavar="MODULE", multiple=True, help="Do not preload this module or package in the standby."
 )
 @click.option(
     "--grace",
@@ -109,39 +111,43 @@ Exit code:
     show_default=True,
     help="Seconds between SIGTERM and SIGKILL when the run is stopped.",
 )
-@click.option("--min-ranks", metavar="N", help="Train only while at least so many ranks take part.")
+@click.option("--min-ranks", metavar="N", help="Train only while at least N ranks take part.")
 @click.option("--heartbeat-interval", metavar="SECONDS", help="Time between two heartbeats of a rank.")
-@click.option("--heartbeat-timeout", metavar="SECONDS", help="A rank without a heartbeat for so long is left behind.")
+@click.option(
+    "--heartbeat-timeout", metavar="SECONDS", help="Treat a rank as dead after this long without a heartbeat."
+)
 @click.option("--join-timeout", metavar="SECONDS", help="How long the first iteration waits for all ranks.")
 @click.option(
     "--advance-timeout", metavar="SECONDS", help="How long a rank waits for the next iteration before it fails."
 )
 @click.option(
-    "--stall-timeout", metavar="SECONDS", help="A rank whose training loop hangs for so long stops its heartbeats."
+    "--stall-timeout",
+    metavar="SECONDS",
+    help="Treat a rank as hung if its training loop makes no progress for this long: its heartbeats stop.",
 )
 @click.option("--collective-timeout", metavar="SECONDS", help="How long a collective may take.")
 @click.option(
     "--setup-timeout",
     metavar="SECONDS",
-    help="With savepoints: a rank that has not come to its first tracked loop after so long hangs.  "
+    help="With savepoints: treat a rank as hung if it has not reached its training loop after this long.  "
     "[default: after a restart, 5 times the first set-up, and at least 60]",
 )
 @click.option(
     "--rejoin-timeout",
     metavar="SECONDS",
-    help="How long the others wait for a rank that is being restarted, where they need it.  "
+    help="How long the other ranks wait for a lost rank or machine to come back, where they need it.  "
     "[default: 60; 0 with --restarts 0]",
 )
 @click.option(
     "--checkpoint",
     metavar="FOLDER",
-    help="Save checkpoints in this folder or URL (s3://, gs://), and go on from the newest one.",
+    help="Save checkpoints in this folder or URL (s3://, gs://), and resume from the newest one.",
 )
 @click.option(
     "--checkpoint-interval",
     metavar="SECONDS",
-    help="With savepoints: write a checkpoint every so many seconds, and at the end.  "
-    "[default: after a pause of 9 times the last write, and at most 600]",
+    help="With savepoints: the time between two checkpoints. One is also written at the end.  "
+    "[default: a pause 9 times as long as the last write, and at most 600]",
 )
 @click.option("--checkpoint-keep", metavar="N", help="With savepoints: keep the newest N checkpoints.  [default: 3]")
 @click.option(
@@ -165,38 +171,38 @@ Exit code:
     "--reset",
     metavar="NAME",
     multiple=True,
-    help="In a new launch, give this variable or attribute the value that the script builds now, in place of the saved "
-    "one.",
+    help="When a new launch resumes, do not restore this variable or attribute: keep the value that the script builds "
+    "now.",
 )
 @click.option(
     "--savepoints",
     is_flag=True,
-    help="Protect the Trainer of transformers or Lightning in an unmodified SCRIPT. The flag also tells the launcher "
-    "before the first start that SCRIPT calls coxless.track(), unless its source shows it.",
+    help="Take savepoints of the Trainer of transformers or Lightning in an unmodified SCRIPT. Also give it if SCRIPT "
+    "calls coxless.track() where the launcher cannot see that in its source.",
 )
 @click.option(
     "--savepoint-every",
     metavar="N",
     help="Take a savepoint every N steps of coxless.track() or a Trainer. DataParallel takes none.  "
-    "[default: by their cost and the failures]",
+    "[default: chosen from a savepoint's cost and the rate of failures]",
 )
 @click.option(
     "--state",
     metavar="inferred|explicit",
     help="What a savepoint holds. explicit: only what coxless.track() was given or a Trainer would save, the positions "
-    "of the loops and the global generators. inferred: also the variables that the loops change.  [default: inferred]",
+    "of the loops and the global RNG states. inferred: also the variables that the loops change.  [default: inferred]",
 )
 @click.option(
     "--exact",
     is_flag=True,
-    help="End the job, with its state saved, if the first step after a resume differs from the first run, or if "
-    "the replicas of a DDP differ. Otherwise these are warnings.",
+    help="End the job, with its state saved, if the first step after a resume gives another result than before the "
+    "fault, or if DDP's replicas differ. By default these are warnings.",
 )
 @click.option(
     "--drill",
     is_flag=True,
-    help="Kill rank 0 once, soon after the first savepoint, and say whether the resume was exact and what it has cost. "
-    "With --state explicit, also name each variable that the loops change and that is not tracked.",
+    help="Test the recovery: kill rank 0 once, soon after the first savepoint, and report whether the resume was exact "
+    "and what it cost. With --state explicit, also name each variable that the loops change and that is not tracked.",
 )
 @click.option(
     "--events",
@@ -210,12 +216,12 @@ Exit code:
 @click.option(
     "--metrics-port",
     type=click.IntRange(0, 65535),
-    help="Serve the metrics of all ranks here for Prometheus; 0: any free port.",
+    help="Serve the metrics of all ranks for Prometheus on this port; 0: any free one.",
 )
 @click.option("--module", "-m", is_flag=True, help="SCRIPT is the name of a Python module.")
 @click.option("--no-python", is_flag=True, help="SCRIPT is any program, not a Python script.")
 @click.option("--quiet", "-q", is_flag=True, help="Do not print when ranks start, end and restart.")
-@click.option("--log-times", is_flag=True, help="Begin each line, also of the ranks, with the local time in ISO 8601.")
+@click.option("--log-times", is_flag=True, help="Begin every line of output with the local time in ISO 8601.")
 @click.argument("script")
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def run(
@@ -246,15 +252,18 @@ def run(
 ) -> None:
     """Run SCRIPT as several ranks, and restart the ranks that fail.
 
-    Each rank gets the environment variables that torchrun sets, and COXLESS_STORE. When a rank dies, a script with
-    savepoints resumes from the last one. In a crew the rank is marked dead at once, so that the others continue without
-    waiting for the heartbeat timeout. Every line that a rank prints gets a prefix: "[rank 2] …".
+    Each rank gets the environment variables that torchrun sets, and COXLESS_STORE. Every line that a rank prints gets a
+    prefix: "[rank 2] …".
 
-    --min-ranks, the intervals and timeouts, and --checkpoint win over what the script says. They reach it as
+    When a rank dies, a script with savepoints (checkpoints in host memory) resumes from the last one. In a script that
+    calls `coxless.join`, the rank is marked dead at once, so that the others continue without waiting for the heartbeat
+    timeout.
+
+    --min-ranks, the intervals and timeouts, and --checkpoint override the script's own settings. They reach it as
     COXLESS_MIN_RANKS and so on.
 
-    A line of torchrun works here too, with its `PET_` variables. Without --ranks, SLURM's variables or the index of a
-    Kubernetes Job tell which machine this is. A launcher beyond --nnodes waits as a spare.
+    torchrun's flags and `PET_` variables work here too. Without --ranks, SLURM's variables or the index of a Kubernetes
+    Job tell which machine this is. A machine beyond --nnodes waits as a spare.
 
     To stop the run, each rank gets SIGTERM. A second Ctrl-C kills all ranks. SIGUSR1 and SIGUSR2 are forwarded to the
     ranks; a rank that does not handle them ends. Only the rank's own process gets a signal, not its DataLoader workers.

@@ -28,7 +28,7 @@ from coxless.cli.parameters import VariableArgument
     help="File for the server's log messages; without it they are discarded.",
 )
 def serve(host: str, port: int, log_file: Path | None) -> None:
-    """Run a store server until Ctrl-C or SIGTERM.
+    """Run a store server until Ctrl-C or SIGTERM. It is the TCPStore through which a job's ranks agree.
 
     When the server is ready, it prints one line of JSON: {"event": "ready", "host": …, "port": …, "pid": …}.
 
@@ -45,18 +45,18 @@ def serve(host: str, port: int, log_file: Path | None) -> None:
 
 @click.command()
 @click.argument("address", cls=VariableArgument, envvar="COXLESS_STORE")
-@click.option("--watch", "-w", is_flag=True, help="Look again and again, until Ctrl-C.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON; with --watch an object in each line.")
+@click.option("--watch", "-w", is_flag=True, help="Refresh the status until Ctrl-C.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON; with --watch, one object per line.")
 @click.option("--keys", is_flag=True, help="Print the store's keys instead, each with its value and its meaning.")
 def status(address: str, watch: bool, as_json: bool, keys: bool) -> None:
-    """Show what a running crew does, and whom it waits for.
+    """Show what the ranks of a running job are doing, and whom they wait for.
 
-    ADDRESS is that of its store, as for 'coxless run --store'; 'coxless run' prints it when it starts a store. Without
-    it, COXLESS_STORE is taken. For a job with savepoints it may also be the checkpoint folder, or, if the job has no
-    --store, any of the job's machines, with the port of the endpoint.
+    ADDRESS is the job's store, as for 'coxless run --store', and defaults to COXLESS_STORE. 'coxless run' prints it
+    when it starts a store. For a job with savepoints it may also be the checkpoint folder, or, if the job has no
+    --store, any of the job's machines, with the port of its rendezvous endpoint.
 
-    This only reads. It looks for a second, or for up to ten to tell which ranks are silent. The exit code is 1 if the
-    store cannot be reached, or if no crew has used it.
+    The command only reads. It watches for a second, or for up to ten to tell which ranks are silent. The exit code is 1
+    if the store cannot be reached, or if no job has used it.
     """
     if keys and watch:
         raise click.UsageError("--keys looks once: leave out --watch")

@@ -19,40 +19,40 @@ GUARDS = {name: each.guard for each in (*MUTANTS, *EQUIVALENT) for name in (each
 FAULTS = (*dict.fromkeys(budget for budgets in BUDGETS.values() for budget in budgets), "stalls")
 SIZES = ("ranks", "iterations", "min_ranks", "lag")
 JOB_HELP = {
-    "machines": "The machines of a job, each with one rank.",
-    "ballots": "How many ballots may begin.",
-    "losses": "A machine is lost with its memory.",
-    "replacements": "A new machine comes.",
-    "stops": "A machine gets SIGTERM.",
-    "cuts": "Links are cut, and may heal.",
-    "rank_failures": "The rank of a machine fails.",
-    "freezes": "A machine freezes, and may thaw.",
-    "failed_copies": "A copy of a savepoint fails, or its round is given up.",
-    "lost_aborts": "Some machines miss an abort.",
-    "lost_votes": "A yes for a savepoint ends as not committed.",
+    "machines": "The number of machines in the job, each with one rank.",
+    "ballots": "How many Paxos ballots may begin, by which the machines move the store.",
+    "losses": "How often a machine may be lost with its memory.",
+    "replacements": "How many replacement machines may come.",
+    "stops": "How often a machine may get SIGTERM.",
+    "cuts": "How often network links may be cut. They may heal again.",
+    "rank_failures": "How often the rank of a machine may fail.",
+    "freezes": "How often a machine may freeze. It may thaw again.",
+    "failed_copies": "How often the copy of a savepoint may fail or be given up.",
+    "lost_aborts": "How often some machines may miss the message that aborts a savepoint.",
+    "lost_votes": "How often a savepoint may stay uncommitted although its machine voted for it.",
 }
 """The models' own words for their bounds. Each is an option too."""
 _RANKS = click.IntRange(1, 8)
 FAULT_HELP = {
-    "crashes": "A process ends between two steps.",
-    "restarts": "A crashed rank starts again.",
-    "suspicions": "A live rank is suspected.",
-    "failed_votes": "A training step fails.",
-    "lost_replies": "An operation fails, and may have been applied.",
-    "store_losses": "The store restarts without its data.",
-    "second_processes": "A second process of the same rank starts.",
-    "leaves": "A rank leaves on purpose.",
-    "dead_marks": "The supervisor marks a rank as dead.",
-    "clock_skews": "The clocks of two hosts differ (mutants only).",
-    "join_timeouts": "The join timeout passes.",
-    "spared_wakes": "The winner does not wake ranks that wait.",
-    "stale_reads": "A read returns any earlier value.",
-    "monotonic_stale_reads": "A read returns an earlier value, not older than the last reply.",
-    "hangs": "A training loop stops, and its heartbeats go on.",
-    "link_faults": "Two ranks cannot reach each other.",
-    "wrong_blames": "A rank steps aside that is not the culprit of a cut link.",
-    "skews": "A live rank looks stale to one reader (naive only).",
-    "stalls": "A transfer, a set-up or a killed rank makes no progress (savepoints and mirrors only).",
+    "crashes": "How often a process may crash, between any two of its steps.",
+    "restarts": "How often a crashed rank may start again.",
+    "suspicions": "How often a live rank may be taken for dead.",
+    "failed_votes": "How often a training step may fail.",
+    "lost_replies": "How often a connection may break during a store operation, which may have been applied.",
+    "store_losses": "How often the store may restart without its data.",
+    "second_processes": "How often a second process of a rank may start while the first still runs.",
+    "leaves": "How often a rank may leave the job on purpose.",
+    "dead_marks": "How often the launcher may mark a crashed rank as dead in the store.",
+    "clock_skews": "How often the clocks of two hosts may differ (mutants only).",
+    "join_timeouts": "How often a rank may stop waiting for all ranks to join the first iteration.",
+    "spared_wakes": "How often the rank that decides an iteration may skip waking those that wait.",
+    "stale_reads": "How often a read may return any earlier value.",
+    "monotonic_stale_reads": "How often a read may return an earlier value, but none older than the last reply.",
+    "hangs": "How often a training loop may hang while its heartbeats go on.",
+    "link_faults": "How often two ranks may lose the link between them.",
+    "wrong_blames": "How often a rank may withdraw from the training although no cut link is its fault.",
+    "skews": "How often clock skew may make a live rank look dead to one reader (naive only).",
+    "stalls": "How often a transfer, a set-up or a killed rank may make no progress (savepoints and mirrors only).",
 }
 
 
@@ -60,27 +60,27 @@ def bounds(command: Callable[..., Any]) -> Callable[..., Any]:
     """The options that bound a system: ranks, iterations, and a budget for each fault."""
     for fault in reversed(FAULTS):
         label = fault.replace("_", "-")
-        command = click.option(
-            f"--{label}", type=COUNT, default=None, help=f"{FAULT_HELP[fault]} At most this many times."
-        )(command)
+        command = click.option(f"--{label}", type=COUNT, default=None, help=FAULT_HELP[fault])(command)
     command = click.option(
         "--beyond",
         is_flag=True,
-        help="Continue after the store-loss clause is violated, where the protocol guarantees nothing.",
+        help="Continue a run after a store loss that no rank can repair, where the protocol guarantees nothing.",
     )(command)
     command = click.option(
         "--lag",
         type=COUNT,
         default=None,
-        help="How many deletions a process may postpone.  [default: any number]",
+        help="How many deletions of old store keys a process may postpone.  [default: any number]",
     )(command)
     command = click.option(
-        "--min-ranks", type=POSITIVE, default=None, help="The job stops with fewer ranks.  [default: 1]"
+        "--min-ranks", type=POSITIVE, default=None, help="The fewest ranks with which the job goes on.  [default: 1]"
     )(command)
-    command = click.option("--iterations", type=POSITIVE, default=None, help="[default: the model's or mutant's own]")(
-        command
-    )
-    return click.option("--ranks", type=_RANKS, default=None, help="[default: the model's or mutant's own]")(command)
+    command = click.option(
+        "--iterations", type=POSITIVE, default=None, help="Iterations per run.  [default: the model's or mutant's own]"
+    )(command)
+    return click.option(
+        "--ranks", type=_RANKS, default=None, help="The number of ranks.  [default: the model's or mutant's own]"
+    )(command)
 
 
 def job_bounds(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -96,7 +96,10 @@ def job_bounds(command: Callable[..., Any]) -> Callable[..., Any]:
 def model_argument(command: str) -> Callable[..., Any]:
     """The argument that names one of the models that the command takes, and its paragraph of the help."""
     known = ", ".join(f"`{each.name}`" for each in taken_by(command))
-    paragraph = f"MODEL is one of {known}. The first is the default. `coxless mutants --list` has the mutants."
+    paragraph = (
+        f"MODEL is one of {known}. The default, `hardened`, is the library's protocol. A MUTANT is a model without one "
+        "of its safety measures: `coxless mutants --list` names them."
+    )
 
     def decorated(function: Callable[..., Any]) -> Callable[..., Any]:
         summary, _, rest = inspect.cleandoc(function.__doc__ or "").partition("\n\n")
@@ -107,7 +110,7 @@ def model_argument(command: str) -> Callable[..., Any]:
 
 
 def seconds_option(
-    meaning: str = "Stop the search after so many seconds.", *, positive: bool = False
+    meaning: str = "Stop the search after this many seconds.", *, positive: bool = False
 ) -> Callable[..., Any]:
     """The time limit. It has to be `positive` where a search that has found nothing exits with 0."""
     return click.option("--max-seconds", "--seconds", "seconds", type=Real(0, min_open=positive), help=meaning)

@@ -73,18 +73,20 @@ def _deprecated(context: click.Context, option: click.Parameter, value: object) 
 @bounds
 @job_bounds
 @click.option(
-    "--symmetry/--no-symmetry", default=True, help="Treat ranks as interchangeable (safety only).  [default: on]"
+    "--symmetry/--no-symmetry",
+    default=True,
+    help="Treat ranks as interchangeable, which makes the safety search smaller.  [default: on]",
 )
 @click.option("--por/--no-por", default=False, hidden=True, callback=_deprecated)
 @click.option(
     "--liveness",
     is_flag=True,
-    help="Also check progress and rejoins on every fair run. It takes longer.",
+    help="Also check that the job advances and restarted ranks rejoin, on every fair run. It takes longer.",
 )
 @click.option("--property", "properties", multiple=True, help="Check only this property. May be repeated.")
-@click.option("--max-states", type=click.IntRange(1))
+@click.option("--max-states", type=click.IntRange(1), help="Stop the search after this many states.")
 @seconds_option()
-@click.option("--max-memory", type=click.IntRange(1), metavar="MIB")
+@click.option("--max-memory", type=click.IntRange(1), metavar="MIB", help="Stop a search that uses this much memory.")
 @click.option(
     "--simulate", "walks", type=click.IntRange(1), metavar="N", help="Take N random walks instead of the full search."
 )
@@ -96,35 +98,38 @@ def _deprecated(context: click.Context, option: click.Parameter, value: object) 
     show_default=True,
     help="Maximum number of steps of a random walk.",
 )
-@click.option("--seed", type=int, default=0, show_default=True)
+@click.option("--seed", type=int, default=0, show_default=True, help="The seed of the random runs.")
 @click.option("--actions", is_flag=True, help="List how often each action was taken.")
 @output_option
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @click.pass_context
 def check(context: click.Context, /, what: str, **options: Any) -> None:
-    """Search all states of a protocol and check its properties.
+    """Search all states of a model, and check its properties in each.
 
-    `hardened` is the protocol of the library, `naive` the design that fails, and `two-phase-commit` tests the
-    checker. If no fault is given, one rank may crash (and
-    restart, in the hardened protocol). A violation is printed with a shortest run that leads to it. The run is saved as
-    a trace, for `coxless picture`, `coxless replay` and `coxless explore`.
+    `naive` is the design that fails, and `two-phase-commit` tests the checker. If no fault is given, one rank may crash
+    (and restart, in `hardened`). A violation is printed with a shortest run that leads to it. The run is saved as a
+    trace, for `coxless picture`, `coxless replay` and `coxless explore`.
 
     The verdict is followed by the bounds and the faults within which it is valid, and by the verdict on each property.
 
-    `training` is the library's training machine, with the properties T1 to T5; `training:GUARD` is one of its mutants.
-    If no fault is given, any one may happen. There `--crashes` counts SIGTERM too, and `--failed-votes` counts
-    exceptions and failed collectives, transfers and saves. Its traces have no store, so only `replay` opens them.
+    `training` is the state machine behind `DataParallel`, with the properties T1 to T5. If no fault is given, any one
+    may happen. There `--crashes` counts SIGTERM too, and `--failed-votes` counts exceptions and failed collectives,
+    transfers and saves. Its traces have no store, so only `replay` opens them.
 
-    `savepoints` is the model of one machine's savepoints, with P1 to P6. `--iterations` counts loop boundaries (3). If
-    no fault is given, two crashes, a failed copy and a lost vote may happen.
+    `savepoints` models how one machine takes savepoints, its checkpoints in host memory, with the properties P1 to P6.
+    `--iterations` counts loop boundaries, 3 by default. If no fault is given, two crashes, a failed copy and a lost
+    vote may happen.
 
-    `mirrors` is a job on 2 machines, with the properties M1 and up. If no fault is given, two losses and a replacement
-    may happen. A cut leaves one machine behind.
+    `mirrors` models a job on 2 machines that keep copies of each other's savepoints, with the properties M1 and up. If
+    no fault is given, two losses and a replacement may happen. A cut leaves one machine behind.
 
-    `failover` has the moves of the store among 3 machines, with F1 to F4, for each MIN of `--nnodes`, with and without
-    a checkpoint folder. If no fault is given, one cut may happen: of a link, or any partition.
+    `failover` models how 3 machines move the store to another machine, with the properties F1 to F4. It is checked for
+    each MIN of `--nnodes`, with and without a checkpoint folder. If no fault is given, one cut may happen: of a link,
+    or any partition.
 
-    `hosts` is one host in a crew of hosts, with H1 to H4. `MODEL:GUARD` is a mutant of any of these.
+    `hosts` models how the ranks of one host act as one member of a job (`coxless.hosts`), with the properties H1 to H4.
+
+    `MODEL:GUARD` names a mutant of any of these: the model without the safety measure GUARD.
 
     Exit code: 0 all properties hold, 1 violated, 2 wrong usage, 3 undetermined: a limit or Ctrl-C came first.
     """
@@ -259,16 +264,16 @@ def _show(
 
 @click.command()
 @click.argument("names", nargs=-1, metavar="[MODEL|MUTANT]...")
-@seconds_option("Stop the search of each mutant after so many seconds.")
-@click.option("--max-memory", type=click.IntRange(1), metavar="MIB")
+@seconds_option("Stop the search of each mutant after this many seconds.")
+@click.option("--max-memory", type=click.IntRange(1), metavar="MIB", help="Stop a search that uses this much memory.")
 @click.option("--list", "only_list", is_flag=True, help="List the mutants without checking them.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @click.pass_context
 def mutants(context: click.Context, /, names: tuple[str, ...], only_list: bool, as_json: bool, **options: Any) -> None:
-    """Remove the guards of a model, one at a time, and check that each mutant violates a property.
+    """Remove each safety measure (guard) of a model in turn, and check that the resulting mutant violates a property.
 
-    The models are `hardened` (the default), `savepoints`, `mirrors`, `failover` and `hosts`. Without a name, --list has
-    the mutants of them all. `--list training` has those of the training machine, for `coxless check`.
+    The models are `hardened` (the default), `savepoints`, `mirrors`, `failover` and `hosts`. Without a name, --list
+    shows the mutants of them all. `--list training` shows those of `DataParallel`'s state machine, for `coxless check`.
 
     Exit code: 0 every mutant is killed, except those listed as equivalent; 1 a mutant survives, or an equivalent one is
     killed; 2 wrong usage; 3 a limit was reached.
@@ -332,10 +337,10 @@ class _TraceCommand(click.Command):
     "--corpus",
     "folder",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Write the corpus of failure traces here.",
+    help="Write all named traces, the corpus, to this folder.",
 )
 @click.option(
-    "--check", "compare", is_flag=True, help="Write nothing. Compare the files with what the model generates."
+    "--check", "compare", is_flag=True, help="With --corpus: write nothing, and compare its files with the model."
 )
 @click.option(
     "--kind",
@@ -352,25 +357,25 @@ class _TraceCommand(click.Command):
     type=click.IntRange(1, MOST_STEPS),
     default=60,
     show_default=True,
-    help="Maximum number of steps. Without it, the run of a job goes on to its end.",
+    help="Maximum number of steps of a run. Without it, runs of the models of whole jobs go on to their end.",
 )
-@click.option("--seed", type=int, default=0, show_default=True)
-@click.option("--count", type=click.IntRange(1, ATTEMPTS), default=1, show_default=True, help="How many runs.")
-@click.option("--ranks", type=click.IntRange(1, 8), default=3, show_default=True)
-@click.option("--iterations", type=POSITIVE, default=3, show_default=True)
-@click.option("--machines", type=click.IntRange(1, 8), help="The same as --ranks of mirrors and failover.")
-@click.option("--ballots", type=POSITIVE, help="The same as --iterations of failover.")
+@click.option("--seed", type=int, default=0, show_default=True, help="The seed of the random runs.")
+@click.option("--count", type=click.IntRange(1, ATTEMPTS), default=1, show_default=True, help="How many runs to write.")
+@click.option("--ranks", type=click.IntRange(1, 8), default=3, show_default=True, help="The number of ranks.")
+@click.option("--iterations", type=POSITIVE, default=3, show_default=True, help="Iterations per run.")
+@click.option("--machines", type=click.IntRange(1, 8), help="The number of machines, for mirrors and failover.")
+@click.option("--ballots", type=POSITIVE, help="How many Paxos ballots may begin, for failover.")
 @output_option
-@click.option("--list", "only_list", is_flag=True, help="List the named traces.")
+@click.option("--list", "only_list", is_flag=True, help="List the named traces, which come with coxless.")
 @click.pass_context
 def trace(
     context: click.Context, /, what: str, folder: Path | None, compare: bool, kinds: tuple[str, ...], **options: Any
 ) -> None:
-    """Generate failure traces as ITF files: random runs with faults, a mutant's counterexample, or the corpus.
+    """Write failure traces, which are runs of the model as JSON (ITF): random ones, a mutant's, or all named ones.
 
     --corpus DIR writes the shortest trace of each flaw of the naive protocol, of each mutant of the hardened
-    protocol, and of each property that a stale read can violate. It also writes one run for each part of the
-    store-loss clause. The files are the same each time. They come with coxless as the named traces, which --list
+    protocol, and of each property that a stale read can violate. It also writes one run for each condition under which
+    a store loss does damage. The files are the same each time. They come with coxless as the named traces, which --list
     shows: `coxless picture`, `coxless replay` and `coxless explore` take such a name in place of a file.
 
     --kind FAULT writes random runs of the model, as input for tests. The fault strikes when all ranks

@@ -28,14 +28,14 @@ FORMATS: Mapping[str, Callable[[Scene], str]] = {
     "-o",
     required=True,
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Where to write the picture. Its ending says which kind: .svg, .html or .mmd (Mermaid).",
+    help="The file to write. Its extension chooses the format: .svg, .html or .mmd (Mermaid).",
 )
 def picture(file: str, output: Path) -> None:
-    """Draw a trace: what each rank asked the store, what came back, and which step broke what.
+    """Draw a trace as a sequence diagram: each rank's store calls, their replies, and the step that breaks a property.
 
     TRACE is a file, a name from `coxless trace --list`, or a mutant such as `mirrors:mirror_first`. Each process or
     machine has a lane. A cross marks what is lost, and a broken line a cut link. Green boxes say who holds which copy.
-    For a mutant, purple marks the missing guard and the first step that the sound model would not take.
+    For a mutant, purple marks the missing safety measure and the first step that the correct model would not take.
 
     Exit code: 0 done, 2 wrong usage, or a file that is no run of the model.
     """

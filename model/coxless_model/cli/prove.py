@@ -34,16 +34,20 @@ PATIENCE = 5.0
 @click.command()
 @click.argument("what", metavar="[hardened|MUTANT]", default="hardened")
 @click.option(
-    "--solver", "solvers", multiple=True, type=click.Choice(tuple(SOLVERS)), help="Ask only this one.  [default: both]"
+    "--solver",
+    "solvers",
+    multiple=True,
+    type=click.Choice(tuple(SOLVERS)),
+    help="Use only this solver.  [default: both]",
 )
 @click.option(
     "--max-seconds",
     type=click.IntRange(1, 3600),
     default=5,
     show_default=True,
-    help="Processor time for each obligation and solver, more or less.",
+    help="The approximate limit of CPU seconds for each obligation and solver.",
 )
-@click.option("--cache/--no-cache", default=True, help="Use the answers of earlier runs.  [default: on]")
+@click.option("--cache/--no-cache", default=True, help="Reuse the solvers' answers from earlier runs.  [default: on]")
 @click.option(
     "--smt2",
     "folder",
@@ -53,7 +57,7 @@ PATIENCE = 5.0
 @click.option(
     "--picture",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Draw the counterexample, if there is one: .svg, .html or .mmd.",
+    help="Draw the counterexample, if there is one, to this file: .svg, .html or .mmd.",
 )
 @click.pass_context
 def prove(context: click.Context, /, what: str, solvers: tuple[str, ...], **options: Any) -> None:
@@ -61,9 +65,9 @@ def prove(context: click.Context, /, what: str, solvers: tuple[str, ...], **opti
 
     The argument is `hardened` (the protocol of the library, the default), or the name of a mutant.
 
-    The proof is an invariant. Each obligation says that one step keeps one part of it, or that a property follows from
-    it, or that a step function of the model takes only such steps. Two solvers, z3 and cvc5, have to prove every
-    obligation. If one does not hold, a state and a step show why.
+    The proof is by an inductive invariant, and is split into obligations. Each says that one step preserves one part of
+    the invariant, or that a property follows from it, or that a step function of the model takes only such steps. Two
+    SMT solvers, z3 and cvc5, have to prove every obligation. If one does not hold, a state and a step show why.
 
     Exit code: 0 all obligations are proved, 1 one of them does not hold, or a step function cannot run for all sizes,
     2 wrong usage, 3 undetermined: a solver gave up or reached its limit, or Ctrl-C ended it.

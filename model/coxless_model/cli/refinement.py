@@ -32,11 +32,13 @@ def verified() -> dict[str, Hardened]:
 @click.command()
 @click.argument("what", metavar="[hardened|verified|MUTANT]", default="hardened")
 @bounds
-@click.option("--sample", type=click.IntRange(1), help="Take so many transitions of random walks.  [default: all]")
-@click.option("--seed", type=int, default=1, show_default=True, help="Of the random walks.")
+@click.option(
+    "--sample", type=click.IntRange(1), help="Check only this many transitions, from random runs.  [default: all]"
+)
+@click.option("--seed", type=int, default=1, show_default=True, help="The seed of the random runs of --sample.")
 @click.pass_context
 def refinement(context: click.Context, /, what: str, sample: int | None, seed: int, **options: Any) -> None:
-    """Check within bounds that the proof is about the model.
+    """Check within bounds that the proof of `coxless prove` describes the executable model.
 
     Each state that the model reaches has to satisfy the invariant of `coxless prove`, and each transition has to
     consist of steps of the proof. `verified` takes the bounds of `coxless verify`, one after the other: without

@@ -291,13 +291,23 @@ def _processor() -> str:
 
 @click.command()
 @click.option(
-    "--jobs", "processes", type=click.IntRange(1, 1024), default=1, show_default=True, help="Rows searched at once."
+    "--jobs",
+    "processes",
+    type=click.IntRange(1, 1024),
+    default=1,
+    show_default=True,
+    help="How many searches run at once.",
 )
-@click.option("--max-seconds", type=Real(0), help="For each row.")
-@click.option("--max-memory", type=click.IntRange(1), metavar="MIB", help="For each row.")
-@click.option("--only", multiple=True, type=Name("kind of row", dict.fromkeys(job.kind for job in JOBS)))
+@click.option("--max-seconds", type=Real(0), help="Stop each search after this many seconds.")
+@click.option("--max-memory", type=click.IntRange(1), metavar="MIB", help="Stop a search that uses this much memory.")
 @click.option(
-    "--row", "places", multiple=True, type=click.IntRange(1), help="Only this row of the table; may be repeated."
+    "--only",
+    multiple=True,
+    type=Name("kind of row", dict.fromkeys(job.kind for job in JOBS)),
+    help="Run only the rows of this kind; may be repeated.",
+)
+@click.option(
+    "--row", "places", multiple=True, type=click.IntRange(1), help="Run only this row of the table; may be repeated."
 )
 @click.pass_context
 def verify(
@@ -308,7 +318,7 @@ def verify(
     only: tuple[str, ...],
     places: tuple[int, ...],
 ) -> None:
-    """Search the hardened protocol within large bounds, and print the results as a Markdown table.
+    """Model-check the library's protocol within large bounds, and print a Markdown table with a row for each search.
 
     Exit code: 0 every row has the expected result, 1 a row differs, 2 wrong usage, 3 a limit was reached.
     """

@@ -18,7 +18,7 @@ from rich.table import Table
 
 from coxless.protocol.operations import Add
 from coxless_model.checker.mapping import TooMany
-from coxless_model.cli.bounds import subject_for
+from coxless_model.cli.bounds import FAULT_HELP, subject_for
 from coxless_model.cli.next_commands import as_given
 from coxless_model.cli.trace_files import WrongInput
 from coxless_model.cli.values import COUNT, POSITIVE, Real
@@ -46,16 +46,14 @@ from coxless_traces.conformance.targets import Target
 def _budgets(command: Any) -> Any:
     for name in reversed(Budgets._fields):
         label = f"--{name.replace('_', '-')}"
-        command = click.option(label, type=COUNT, default=0, help=f"How many {name.replace('_', ' ')} may happen.")(
-            command
-        )
+        command = click.option(label, type=COUNT, default=0, help=FAULT_HELP[name])(command)
     return command
 
 
 @click.command()
 @click.argument("what", metavar="[hardened]", default="hardened")
-@click.option("--ranks", type=click.IntRange(1, 6), default=2, show_default=True)
-@click.option("--iterations", type=POSITIVE, default=2, show_default=True)
+@click.option("--ranks", type=click.IntRange(1, 6), default=2, show_default=True, help="The number of ranks.")
+@click.option("--iterations", type=POSITIVE, default=2, show_default=True, help="Iterations per run.")
 @_budgets
 @target_options
 @click.option(
@@ -75,7 +73,7 @@ def _budgets(command: Any) -> Any:
 @click.option(
     "--save",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Write the replayed transitions to this file, with those that the file of --against has.",
+    help="Write the replayed transitions to this file, together with those in the file of --against.",
 )
 @click.option(
     "--against",
@@ -102,11 +100,11 @@ def cover(
     as_json: bool,
     **budgets: int,
 ) -> None:
-    """Replay every transition of the hardened model at least once on a real store.
+    """Let the library take every transition of the protocol's model at least once, on a real store.
 
-    The runs that take all transitions are computed from the state graph. --share replays only some of them. The
-    transitions that the library's fast path can take are replayed twice: by the protocol's generators, and through the
-    fast path and the driver.
+    The runs that take all transitions are computed from the state graph. --share replays only some of them. The library
+    has a shortcut for iterations without a fault, its fast path. Transitions that it can take are replayed twice: by
+    the protocol's generators, and through the fast path and the driver.
     """
     if (subject := subject_for("cover", what)).guard:
         raise click.UsageError(f"the library is not the mutant {subject.name}: run `coxless replay {subject.name}`")

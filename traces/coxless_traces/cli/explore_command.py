@@ -24,8 +24,10 @@ COMMANDLINE = click.core.ParameterSource.COMMANDLINE
 
 @click.command()
 @click.argument("what", metavar="[naive|hardened|MUTANT|TRACE[@STEP]]", default="hardened")
-@click.option("--from", "begin", metavar="TRACE[@STEP]", help="The same as the argument TRACE[@STEP].")
-@click.option("--port", type=click.IntRange(0, 65535), default=0, help="[default: a free one]")
+@click.option(
+    "--from", "begin", metavar="TRACE[@STEP]", help="Begin with this trace, as the argument TRACE[@STEP] does."
+)
+@click.option("--port", type=click.IntRange(0, 65535), default=0, help="The page's port.  [default: a free one]")
 @bounds
 @click.pass_context
 def explore(context: click.Context, /, what: str, begin: str | None, port: int, **options: Any) -> None:
@@ -41,7 +43,7 @@ def explore(context: click.Context, /, what: str, begin: str | None, port: int, 
 
     TRACE is a file, or a name from `coxless trace --list`. The page begins with that run, after STEP or at its end.
 
-    The page is for this machine only, and for whoever has the address that is printed. Ctrl-C ends it.
+    The page can be opened only on this machine, and only with the address that is printed. Ctrl-C ends the server.
 
     Exit code: 0 ended by Ctrl-C, 2 wrong usage.
     """

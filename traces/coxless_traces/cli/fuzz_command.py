@@ -40,23 +40,28 @@ SHORTENING = 60.0
     type=Real(0, min_open=True),
     default=60,
     show_default=True,
-    help="Stop the search after so many seconds.",
+    help="Stop the search after this many seconds.",
 )
-@click.option("--max-examples", type=click.IntRange(1), help="At most so many runs.")
+@click.option("--max-examples", type=click.IntRange(1), help="Stop the search after this many runs.")
 @click.option(
-    "--steps", "--length", type=click.IntRange(1, 1000), default=300, show_default=True, help="The most steps of a run."
+    "--steps",
+    "--length",
+    type=click.IntRange(1, 1000),
+    default=300,
+    show_default=True,
+    help="Maximum number of steps of a run.",
 )
 @random_options
 @click.pass_context
 def fuzz(context: click.Context, /, what: str, output: Path, **options: Any) -> None:
-    """Look for a failure with random runs, within bounds that no search of all states reaches.
+    """Look for a violation in random runs of a model, within bounds too large for a search of all states.
 
-    With a store as the target, the library takes each step as well, and has to do what the model does. A run that
+    If --target names a store, the library takes each step as well, and has to do what the model does. A run that
     fails is shortened, written as a trace, and drawn.
 
     Unless you say otherwise, there are 4 ranks and 6 iterations, and each fault may happen twice, except for stale
-    reads, hangs, link faults and wrong blames. A mutant has its own bounds. The models of jobs have those of
-    `coxless hypothesis`.
+    reads, hangs, link faults and wrong blames. A mutant has its own bounds. `savepoints`, `mirrors` and `failover`
+    have those of `coxless hypothesis`.
 
     Exit code: 0 no run failed, 1 one did, 2 wrong usage, or the store does not answer, 130 Ctrl-C.
     """

@@ -23,7 +23,7 @@ _OTHER_SEEDS = 1 << 32
 
 @click.command()
 @model_argument("hypothesis")
-@seconds_option("Stop the search after so many seconds. Shrinking a failure may take as long again.", positive=True)
+@seconds_option("Stop the search after this many seconds. Shrinking a failure may take as long again.", positive=True)
 @click.option(
     "--max-examples",
     type=click.IntRange(1),
@@ -38,14 +38,14 @@ _OTHER_SEEDS = 1 << 32
 @click.option(
     "--max-delay",
     type=Real(0),
-    help="With --code: the most seconds by which the ranks of a run are held up, in all.  [default: 60]",
+    help="With --code: the total number of seconds by which a run may delay its ranks.  [default: 60]",
 )
 @random_options
 @click.pass_context
 def hypothesis(context: click.Context, /, what: str, seconds: float | None, **options: Any) -> None:
-    """Run the Hypothesis state machine, and print what its runs have reached.
+    """Search for a failing run of a model with Hypothesis, and print what the runs have covered.
 
-    Every property is checked after each step. With a store as the target, the library takes each step as well, through
+    Every property is checked after each step. If --target names a store, the library takes each step as well, through
     `coxless.join` and its `Crew`, and has to do what the model does. A run that fails is shrunk, and saved as a trace.
 
     Unless you say otherwise, there are 3 ranks and 3 iterations, and each fault that the protocol tolerates may happen

@@ -30,7 +30,7 @@ def random_options(command: Callable[..., Any]) -> Callable[..., Any]:
         bounds,
         output_option,
         click.option("--verbose", is_flag=True, help="Also print which rare situations the runs have met."),
-        click.option("--seed", type=click.IntRange(0), help="Makes the same runs again.  [default: a new one]"),
+        click.option("--seed", type=click.IntRange(0), help="The same seed gives the same runs.  [default: a new one]"),
         click.option(
             "--address",
             metavar="ADDRESS",
@@ -42,7 +42,7 @@ def random_options(command: Callable[..., Any]) -> Callable[..., Any]:
             type=Name("target", (MODEL, *NAMES)),
             default=MODEL,
             show_default=True,
-            help="What runs: the model alone, or also the library, on this store.",
+            help="Test the model alone, or also the library on this kind of store.",
         ),
     ):
         command = parameter(command)

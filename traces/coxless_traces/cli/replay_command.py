@@ -89,14 +89,15 @@ def replay(
     TRACE is a file, a name from `coxless trace --list`, or a mutant such as `mirrors:mirror_first`. It has to be a run
     of the model, and to violate the property that it names. A property of your own is not checked again.
 
-    In a trace of the hardened protocol the implementation has to do what the model does. If the trace goes beyond the
-    store-loss clause, or if a read returns an old value, the implementation has to show the same damage.
+    For a trace of the library's protocol, `hardened`, the library has to do what the model does. After a store loss
+    that no rank can repair, or a read that returns an old value, it has to show the same damage as the model.
 
     For a trace of the naive protocol the command shows the damage on the store. Then it tries the same schedule on the
-    hardened protocol. A trace of `coxless check training` needs no store: the library's training machine takes its
-    steps. A trace of `coxless check savepoints` runs on the library's ledger, on slots in memory and on a crew of one.
-    One of `mirrors` or of a `JobScenario` runs on real launchers, with their slots, mirrors and checkpoints.
-    One of `failover` runs on their voters.
+    hardened protocol.
+
+    A trace of `training` needs no store: the state machine of `DataParallel` takes its steps. One of `savepoints` runs
+    on the library's code for one machine's savepoints, with real memory. One of `mirrors` or of a `JobScenario` runs on
+    real launchers, with their savepoints and checkpoints. One of `failover` runs on their code that moves the store.
 
     With --processes, a saved `Scenario` runs freely on a TCPStore that the command starts: each rank calls
     `coxless.join`, and each iteration is compared with the model's. If a race would decide its result, and for any
@@ -421,5 +422,5 @@ _REPLAYS: Mapping[str, Callable[[Opened, _Asked], int]] = dict.fromkeys(DRIVERS,
 
 @click.command()
 def mapping() -> None:
-    """Print the table of the model's steps and the implementation's steps."""
+    """Print a table of the model's steps, each with its store operation and its place in the library."""
     click.echo(table.page(), nl=False)

@@ -28,9 +28,9 @@ from coxless_traces.report.run import read_run, reason
     type=click.Path(dir_okay=False, path_type=Path),
     help="A file to write for the viewer at https://ui.perfetto.dev, in the trace-event format (JSON).",
 )
-@click.option("--quick", is_flag=True, help="Leave out the verdict of the validator, which takes most of the time.")
+@click.option("--quick", is_flag=True, help="Skip the check by 'coxless validate', which takes most of the time.")
 def report(folder: Path, output: Path | None, perfetto: Path | None, quick: bool) -> None:
-    """Show what a run did that was recorded with COXLESS_TRACE=FOLDER: who waited for whom, and what went wrong.
+    """Write a report on a run that was recorded with COXLESS_TRACE=FOLDER: who waited for whom, and what went wrong.
 
     The page also has the verdict of 'coxless validate'. FOLDER may hold the files of several machines. Their clocks
     are aligned by the decisions that the ranks learned together, so a moment can be off by the time that takes.
@@ -38,7 +38,8 @@ def report(folder: Path, output: Path | None, perfetto: Path | None, quick: bool
     Where no supervisor saw a process end, as under torchrun, it counts as dead if its recording breaks off and the
     others go on without it, or a new process replaces it. A process that hangs for good looks the same.
 
-    Of a job with savepoints it shows these, and for each fault the savepoint's age, the pause and the steps repeated.
+    For a job with savepoints the page shows them, and for each fault the savepoint's age, the pause and the steps
+    repeated.
 
     If files are missing, cut off or damaged, the first sentence says so. They may be compressed (.gz, .bz2, .xz).
 

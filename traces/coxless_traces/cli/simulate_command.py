@@ -53,29 +53,34 @@ def _list_faults(context: click.Context, _: click.Parameter, asked: bool) -> Non
     "--ranks",
     type=click.IntRange(2, MOST_RANKS),
     default=5,
-    help="The ranks of a crew.  [default: 5, or 2 for each host]",
+    help="The number of ranks.  [default: 5, or 2 for each host]",
 )
-@click.option("--store", type=Name("store", ("tcp", "etcd")), default="tcp", show_default=True, help="The job's store.")
+@click.option(
+    "--store", type=Name("store", ("tcp", "etcd")), default="tcp", show_default=True, help="The kind of store."
+)
 @click.option(
     "--loop",
     type=Name("loop", (*LOOPS, SAVEPOINTS, LAUNCHERS)),
     default="numbers",
     show_default=True,
-    help="What the ranks run: the bare crew, DataParallel with a small model, a whole script with checkpoints, or "
-    "one with savepoints on several machines. 'launchers' adds the rendezvous and the failover of the store.",
+    help="What the ranks run. numbers: coxless.join alone. training: DataParallel with a small model. job: a whole "
+    "script with checkpoints. savepoints: a script with savepoints on several machines. launchers: the same, with the "
+    "rendezvous and the failover of the store.",
 )
 @click.option(
     "--hosts",
     type=click.IntRange(2, MOST_RANKS),
-    help="Make it a crew of so many hosts, which share the ranks. With --loop savepoints each rank has one otherwise.",
+    help="Spread the ranks over this many hosts. Without it, --loop savepoints gives each rank its own host.",
 )
-@click.option("--guided", is_flag=True, help="Vary the runs that cover something new, in place of two in three seeds.")
+@click.option(
+    "--guided", is_flag=True, help="Replace two in three seeds by variations of runs that covered something new."
+)
 @click.option(
     "--faults",
     "schedule",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help='A JSON list of the faults to do, such as [{"at": 12, "kind": "kill", "rank": 0, "lasts": 5}], in seconds. '
-    "Without it each seed draws its own.",
+    help='A JSON list of the faults to inject, such as [{"at": 12, "kind": "kill", "rank": 0, "lasts": 5}], with times '
+    "in seconds. Without it each seed draws its own.",
 )
 @click.option(
     "--list-faults",
@@ -89,14 +94,14 @@ def _list_faults(context: click.Context, _: click.Parameter, asked: bool) -> Non
     "--validate",
     "validated",
     is_flag=True,
-    help="Let the model judge each recording, too. It takes many times as long as the runs.",
+    help="Also check each run with 'coxless validate'. That takes many times as long as the runs.",
 )
 @click.option(
     "--out",
     type=click.Path(file_okay=False, path_type=Path),
     default=Path("out/simulate"),
     show_default=True,
-    help="Where the recording of a failing seed goes.",
+    help="The folder for the recordings of failing seeds.",
 )
 @click.pass_context
 def simulate(

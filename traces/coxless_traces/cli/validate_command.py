@@ -26,22 +26,23 @@ from coxless_traces.validate.verdict import validate as validate_folder
 @click.option(
     "--prefix",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="The trace file for the longest explained prefix of a rejected recording. Default: FOLDER/prefix.itf.json.",
+    help="Where to save the part of a rejected run that the model allows.  [default: FOLDER/prefix.itf.json]",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @click.option(
     "--teeth",
     type=click.IntRange(min=1),
     metavar="N",
-    help="Test the validator: change the recording in many ways, each N times, and show whether it is then rejected.",
+    help="Test the validator: corrupt the recording in many ways, each N times, and show whether it is rejected.",
 )
 @click.pass_context
 def validate(context: click.Context, folder: Path, prefix: Path | None, as_json: bool, teeth: int | None) -> None:
-    """Tell whether the model could have done what a run has recorded (with COXLESS_TRACE=FOLDER).
+    """Check that the model allows everything that a real run did, as recorded with COXLESS_TRACE=FOLDER.
 
     FOLDER may hold the files of several machines and of several runs. Each run is judged, and the worst verdict counts.
     The files may be compressed (.gz, .bz2, .xz). A line names each part of the training that could not be checked.
-    Of a job with savepoints, the launchers' crew is judged, and each slot write, mirror, vote, commit and resume.
+    In a job with savepoints, the protocol runs between the launchers. The command checks that, and how each savepoint
+    was written, copied to another machine, voted on, committed and resumed.
 
     \b
     Exit code:

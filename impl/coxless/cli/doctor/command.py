@@ -72,12 +72,12 @@ def _as_seconds(context: click.Context, parameter: click.Parameter, seconds: flo
     show_default=True,
     callback=_as_backend,
     metavar="NAME",
-    help="gloo, nccl, or MODULE:FUNCTION for a function that makes a process group.",
+    help="The backend to test: gloo, nccl, or MODULE:FUNCTION for a function that makes a process group.",
 )
 @click.option(
     "--device",
     metavar="TYPE",
-    help="Where the model is, such as cuda; each rank takes the GPU of its local rank.  [default: cuda with nccl, "
+    help="The device to test, such as cuda; each rank takes the GPU of its local rank.  [default: cuda with nccl, "
     "else cpu]",
 )
 @click.option(
@@ -113,12 +113,12 @@ def doctor(
 ) -> None:
     """Check that a job can run on these hosts, and say what to fix.
 
-    Start it on every host as you would start the job, with 'doctor' for 'run' and without the script. Without flags it
-    runs two ranks on this machine.
+    Start it on every host as you would start the job, with 'doctor' in place of 'run' and without the script. Without
+    flags it runs two ranks on this machine.
 
-    It checks the store, the interfaces, the links between the hosts and the checkpoint folder. Then it starts ranks of
-    its own on the backend, kills one, lets it rejoin, and compares the weights. A job may use the store meanwhile.
-    Those ranks need torch 2.8, and with a GPU backend room on the GPUs.
+    It checks the store, the network interfaces, the links between the hosts and the checkpoint folder. Then it starts
+    test ranks on the backend, kills one, lets it rejoin, and compares the weights. The test ranks need torch 2.8, and
+    with a GPU backend some free GPU memory. A job may use the store meanwhile.
     """
     from coxless.cli.doctor.examination import Examination, Job
     from coxless.launcher.auth_token import read_token

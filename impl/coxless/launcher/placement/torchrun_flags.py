@@ -15,25 +15,25 @@ Differences:
 """
 
 PLACING = {
-    "nproc-per-node": ("N", "As --ranks; also gpu, cpu or auto: one rank for each such device."),
+    "nproc-per-node": ("N", "Ranks on this machine, as --ranks; or gpu, cpu or auto for one rank per device."),
     "nnodes": ("N|MIN:MAX", "Number of machines. With MIN:MAX, training goes on while MIN machines' ranks take part."),
     "node-rank": ("N", "The number of this machine, from 0.  [default: from the scheduler, or a free one]"),
     "standalone": ("", "All ranks run on this machine, whatever the scheduler says."),
     "master-addr": ("HOST", "The machine whose launcher runs the store. Not used with --store."),
     "master-port": ("PORT", "The port of that store.  [default: 29500]"),
-    "rdzv-endpoint": ("HOST[:PORT]", "As --master-addr and --master-port, over which it wins."),
+    "rdzv-endpoint": ("HOST[:PORT]", "The address of the store. It overrides --master-addr and --master-port."),
     "rdzv-backend": ("NAME", "static or c10d. With c10d, a --node-rank that is taken is replaced by a free one."),
 }
 """Name -> (its value in the help, "" for a switch; the help). With one of these, a line is one of torchrun's."""
 
 TRANSLATED = {
-    "rdzv-id": ("NAME", "As --run-id."),
+    "rdzv-id": ("NAME", "The name of the run, as --run-id."),
     "rdzv-conf": (
         "KEY=VALUE,…",
         "join_timeout: seconds to wait for the store (600). last_call_timeout: as --join-timeout.",
     ),
-    "max-restarts": ("N", "As --restarts."),
-    "shutdown-timeout": ("SECONDS", "As --grace."),
+    "max-restarts": ("N", "How often a rank may be restarted, as --restarts."),
+    "shutdown-timeout": ("SECONDS", "Seconds between SIGTERM and SIGKILL, as --grace."),
     "numa-binding": ("MODE", "Bind each rank to CPUs near its GPU: node, socket, exclusive or core-complex."),
 }
 
