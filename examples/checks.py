@@ -1,4 +1,4 @@
-"""What the demos have to show: claims, and whether they hold."""
+"""Checks and prints the claims that the demos make about their runs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from coxless_traces.validate.verdict import validate
 
 @dataclass(frozen=True)
 class Check:
-    """A claim about a run, and the numbers that it was decided by."""
+    """A claim about a run, whether it holds, and the evidence that is printed beside it."""
 
     claim: str
     holds: bool
@@ -23,7 +23,7 @@ class Check:
 
 
 def show(checks: Iterable[Check], console: Console) -> bool:
-    """Prints every check. Returns whether all hold."""
+    """Print a table of the checks, and return whether all hold."""
     table = Table("", "", "", title="Verdict", show_header=False)
     good = True
     for check in checks:
@@ -34,7 +34,7 @@ def show(checks: Iterable[Check], console: Console) -> bool:
 
 
 def recorded(folder: Path) -> Check:
-    """Whether the model allows what all processes did on the store. `coxless validate FOLDER` says more."""
+    """Check a run's recording against the protocol's model, as `coxless validate FOLDER` does."""
     began = time.perf_counter()
     verdict = validate(folder)
     shown = f"{verdict.explained} of {verdict.lines} lines explained in {time.perf_counter() - began:.1f} s"

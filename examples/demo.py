@@ -1,4 +1,4 @@
-"""`make demo`: a property test, a failure trace, a conformance test, and training through kills.
+"""The script of `make demo`: shows a property test, a failure trace, a conformance test, and training through kills.
 
 The first three parts run the commands that they print. Exits with 1 when a claim does not hold.
 """
@@ -21,7 +21,7 @@ TRACE, PICTURE, REPORT = "naive.itf.json", "naive.svg", "report.html"
 FAULTS = "--ranks 2 --crashes 1 --restarts 1"
 KILLS = (Kill("collective", 42, 1, "early"), Kill("collective", 120, 2, "never"))
 PLAN = Plan(ranks=3, steps=200, kills=KILLS, step_time=0.01)
-LIMIT = 600  # seconds, after which a training that hangs is given up
+LIMIT = 600  # seconds until a hung training is aborted
 
 
 def explain(console: Console, title: str, text: str) -> None:
@@ -29,7 +29,7 @@ def explain(console: Console, title: str, text: str) -> None:
 
 
 def command(console: Console, folder: Path, line: str, *, shown: str = "", code: int = 0) -> str:
-    """Run a command of coxless in the folder, print the lines that begin with `shown`, and return all its output.
+    """Run a coxless command in `folder`, print the lines that match `shown`, and return all its output.
 
     Any other exit code than `code` ends the demo.
     """

@@ -1,4 +1,7 @@
-"""Training on a crew of hosts. On each host: coxless run --ranks 2 examples/hosts.py STORE HOST HOSTS."""
+"""Trains with whole hosts as the members of the job, so that the ranks of a host fail and rejoin together.
+
+On each host: coxless run --ranks 2 examples/hosts.py STORE HOST HOSTS
+"""
 
 import os
 import sys

@@ -30,33 +30,33 @@ LOOPBACK = "lo0" if sys.platform == "darwin" else "lo"
 
 
 @click.command()
-@click.option("--ranks", default=4, show_default=True, type=click.IntRange(min=2))
-@click.option("--steps", default=300, show_default=True, type=click.IntRange(min=10), help="Updates to commit.")
-@click.option("--seed", default=7, show_default=True, help="Draws the kills, when none are given.")
+@click.option("--ranks", default=4, show_default=True, type=click.IntRange(min=2), help="The number of ranks.")
+@click.option("--steps", default=300, show_default=True, type=click.IntRange(min=10), help="Updates to train.")
+@click.option("--seed", default=7, show_default=True, help="The seed that draws the kills if none are given.")
 @click.option(
     "--kill",
     "kills",
     multiple=True,
     metavar="PLACE@ITERATION:RANK:RETURN",
-    help="One kill; may be repeated. 'help' explains.",
+    help="Kill a rank at this point; may be repeated. '--kill help' explains the format.",
 )
-@click.option("--step-time", default=0.03, show_default=True, help="Seconds that a step lasts at least.")
-@click.option("--accuracy", default=0.95, show_default=True, help="What has to be reached.")
+@click.option("--step-time", default=0.03, show_default=True, help="The shortest duration of a step, in seconds.")
+@click.option("--accuracy", default=0.95, show_default=True, help="The test accuracy that the run has to reach.")
 @click.option("--limit", default=170, show_default=True, help="Seconds after which the run is given up.")
 @click.option(
     "--store",
     metavar="ADDRESS",
-    help="A store that runs already, such as etcd://HOST:2379/RUN, and holds nothing; else one is started.",
+    help="Use this running, empty store, such as etcd://HOST:2379/RUN. Without it, one is started.",
 )
 @click.option(
     "--etcd",
     is_flag=True,
-    help="On an etcd of three members, of which the leader and another one are killed meanwhile.",
+    help="Use an etcd cluster of three members, and kill its leader and another member during the run.",
 )
 @click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Where everything is written; else a folder below out/.",
+    help="The folder for all output.  [default: a new one below out/]",
 )
 def main(
     ranks: int,
@@ -70,7 +70,7 @@ def main(
     etcd: bool,
     out: Path | None,
 ) -> None:
-    """Four ranks learn handwritten digits while some of them are killed. Exits with 1 when a promise is not kept."""
+    """Train on handwritten digits while ranks are killed, and check the result. Exits with 1 if a check fails."""
     console = Console()
     if "help" in kills:
         for title, words in (("PLACE", schedule.PLACES), ("RETURN", schedule.RETURNS)):
@@ -135,7 +135,7 @@ def run(
     store: str | None = None,
     member_kills: members.MemberKills | None = None,
 ) -> bool:
-    """Runs all processes and shows their progress. Returns whether they ended in time."""
+    """Run the planned job and show its progress. Return whether it ended within `limit` seconds."""
 
     def restart(exited: Exited) -> timedelta | None:
         kill = plan.kill_of(exited.rank, exited.restarts)
@@ -182,7 +182,7 @@ def run(
 
 
 class _Show:
-    """The progress bar, and a line for each event."""
+    """Displays the run: a progress bar, and a line for each event."""
 
     def __init__(self, plan: Plan, progress: Progress) -> None:
         self.plan = plan
@@ -193,7 +193,7 @@ class _Show:
         self._updates = 0
 
     def event(self, event: Event) -> None:
-        """Prints an event of the supervisor."""
+        """Print a line if a rank has died, restarted or finished."""
         if event.rank is None or event.kind in (Kind.STARTED, Kind.MARKED_DEAD, Kind.GAVE_UP):
             return
         text = f"rank {event.rank} "
@@ -211,7 +211,7 @@ class _Show:
         self._progress.console.print(f"{event.at - self._began:6.1f} s  {text}")
 
     def iterations(self, folder: Path) -> int:
-        """Reads what the ranks have written since the last call. Returns the number of updates so far."""
+        """Update the display from the ranks' new log lines, and return the number of updates so far."""
         for path in folder.glob("rank*.jsonl"):
             with path.open("rb") as file:
                 file.seek(self._read.get(path, 0))
@@ -242,7 +242,7 @@ def _progress(plan: Plan, console: Console) -> Iterator[_Show]:
 
 
 def timeline(history: History) -> Table:
-    """A table with one row for each epoch: who took part, and why it began."""
+    """Return a table with a row for each membership epoch: who took part, and why it began."""
     table = Table("iterations", "epoch", "participants", "what happened", title="Timeline")
     before: set[str] = set()
     faults, steps = history.faults(), history.plan.steps
@@ -268,7 +268,7 @@ def timeline(history: History) -> Table:
 
 
 def _name(member: str) -> str:
-    """The rank, with a prime for each restart."""
+    """Return a member's rank as text, with a prime for each restart."""
     rank, _, incarnation = member.partition(".")
     return rank + "'" * (int(incarnation.partition("-")[0]) - 1)
 
@@ -278,7 +278,7 @@ def _how(fault: Fault | None) -> str:
 
 
 def recoveries(history: History) -> Table:
-    """A table that says how long each kill delayed the crew."""
+    """Return a table of how long each kill delayed the training."""
     table = Table("killed", "where", "iteration", "SIGKILL to the next committed update", "back", title="Recovery")
     for fault in history.faults():
         kill: Kill = fault.kill
@@ -309,7 +309,7 @@ def verdict(
     *,
     member_kills: members.MemberKills | None = None,
 ) -> bool:
-    """Prints every check. Returns whether all hold."""
+    """Check the run, print a table of the checks, and return whether all hold."""
     # These import torch, so they wait until the ranks have started.
     from examples.checks import Check, recorded, show
     from examples.digits.verdict import checks
@@ -322,7 +322,7 @@ def verdict(
 
 
 def _last_words(folder: Path) -> list[str]:
-    """The last lines that the ranks have printed."""
+    """Return the last lines that the ranks have printed."""
     return (folder / "output.log").read_text(encoding="utf-8").splitlines()[-20:]
 
 

@@ -29,7 +29,7 @@ SLOW_STEP = 0.5  # seconds
 
 
 class Drill:
-    """One process of a run: `rank`, started for the n-th time (`restarts`, from 0)."""
+    """Logs the events of one process of `rank`, and kills the process where the plan says so."""
 
     def __init__(self, plan: Plan, folder: Path, rank: int, restarts: int) -> None:
         self.plan = plan
@@ -37,7 +37,7 @@ class Drill:
         self._file = (folder / f"rank{rank}.{restarts}.jsonl").open("a", buffering=1, encoding="utf-8")
 
     def arm(self, environment: dict[str, str] | os._Environ[str]) -> None:
-        """Prepares a kill inside the library. Call this before joining the crew."""
+        """Set up a planned kill that has to happen inside the library. Call this before `coxless.join`."""
         if self.kill is None:
             return
         if self.kill.place == "barrier":
@@ -51,7 +51,7 @@ class Drill:
             mock.patch("coxless.runtime.peers.links.own_host", return_value=None).start()
 
     def write(self, event: str, **details: object) -> None:
-        """Writes one line, with the time of a clock that all processes of the machine share."""
+        """Log an event as one line of JSON, with the time of a clock that all processes of the machine share."""
         self._file.write(json.dumps({"t": time.monotonic(), "event": event, **details}) + "\n")
 
     def observe(self, name: str, iteration: IterationLike, details: Mapping[str, object]) -> None:
@@ -75,7 +75,7 @@ class Drill:
         self.write(name, **what)
 
     def before_step(self, step: Step) -> None:
-        """Makes a step last long enough to be watched. Near the end, waits for the ranks that have to come back."""
+        """Slow a step down so that it can be watched. Near the end, slow it more while a rank has yet to come back."""
         waiting = step.position >= SLOW_END * self.plan.steps and step.size < self.plan.final_size
         time.sleep(SLOW_STEP if waiting else self.plan.step_time)
 

@@ -15,7 +15,7 @@ Line = dict[str, Any]
 
 @dataclass(frozen=True)
 class Life:
-    """One process: `rank`, started for the n-th time (`restarts`, from 0), and its lines in order."""
+    """One process of `rank`, with the events that it logged. `restarts` counts the rank's earlier processes."""
 
     rank: int
     restarts: int
@@ -23,7 +23,7 @@ class Life:
 
     @property
     def members(self) -> frozenset[str]:
-        """The members that the process was in the crew."""
+        """The names (`rank.number-nonce`) under which the process took part in the job."""
         return frozenset(line["me"] for line in self.lines if line["event"] == "decided")
 
     @property
@@ -37,9 +37,9 @@ class Life:
 
 @dataclass(frozen=True)
 class Decision:
-    """An iteration as it was agreed on.
+    """One iteration as the ranks agreed on it: its participants, and the rank whose proposal won.
 
-    `committed` says whether its own update counts. The record of the next iteration has this.
+    `committed` says whether its own update counts, which the ranks learn with the next iteration.
     """
 
     number: int
@@ -57,7 +57,7 @@ class Decision:
 
 @dataclass(frozen=True)
 class Fault:
-    """A kill that took place."""
+    """A kill that took place, with the times and iterations of the recovery from it."""
 
     kill: Kill
     life: Life
@@ -74,13 +74,13 @@ class Fault:
 
     @property
     def recovery(self) -> float | None:
-        """Seconds from the kill to the next update that counts."""
+        """The seconds from the kill to the next committed update."""
         return None if self.recovered is None else self.recovered - self.at
 
 
 @dataclass
 class History:
-    """A whole run."""
+    """Everything that happened in a run: its processes, and the iterations that they agreed on."""
 
     plan: Plan
     lives: list[Life]
@@ -101,7 +101,7 @@ class History:
         return [life for life in self.lives if life.finished is not None]
 
     def epochs(self) -> list[list[Decision]]:
-        """The decisions in order, grouped by epoch."""
+        """Return the decisions in order, grouped by epoch: a run of iterations with one membership list."""
         runs: list[list[Decision]] = []
         for _, decision in sorted(self.decisions.items()):
             if not runs or runs[-1][-1].epoch != decision.epoch:
@@ -110,7 +110,7 @@ class History:
         return runs
 
     def faults(self) -> list[Fault]:
-        """The kills that took place, in order."""
+        """Return the kills that took place, in order."""
         found = []
         for life in self.lives:
             kill = self.plan.kill_of(life.rank, life.restarts)
@@ -134,7 +134,7 @@ class History:
         return sorted(found, key=lambda fault: fault.at)
 
     def _hit(self, kill: Kill, life: Life) -> bool:
-        """Whether the last lines of the process are those of a kill at this place."""
+        """Return whether the process's last logged event shows that it died at the point that `kill` names."""
         event, number = life.last["event"], life.last.get("iteration")
         if kill.place == "collective":
             return bool(event == "killed" and number == kill.iteration)
@@ -145,7 +145,7 @@ class History:
 
 
 def read(folder: Path, plan: Plan) -> History:
-    """Reads the files of a run. If two processes have different data about an iteration, that is a contradiction."""
+    """Read a run's history from the ranks' logs in `folder`, and note where two processes disagree on an iteration."""
     lives = []
     for path in sorted(folder.glob("rank*.*.jsonl")):
         rank, restarts = path.stem.removeprefix("rank").split(".")

@@ -1,4 +1,4 @@
-"""An etcd cluster of three members for the run. Some members are killed while ranks are killed."""
+"""Runs the demo on an etcd cluster of three members, and kills some of them during the training."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ AWAY = 3.0  # seconds
 
 
 class MemberKills:
-    """Kills members during the run, and restarts them."""
+    """Kills members of the etcd cluster during the run, and restarts them."""
 
     def __init__(self, cluster: LocalEtcd, steps: int, tell: Callable[[str], None]) -> None:
         self.address = cluster.address("digits")
@@ -30,7 +30,7 @@ class MemberKills:
         self._tell = tell
 
     def look(self, updates: int) -> None:
-        """Kills or restarts the member that is due after this number of updates. Never waits."""
+        """Kill or restart the etcd member that is due after this number of updates. Never blocks."""
         if self._away is not None:
             number, until = self._away
             if time.monotonic() < until:
@@ -56,7 +56,7 @@ class MemberKills:
 
 @contextmanager
 def etcd(steps: int, tell: Callable[[str], None]) -> Iterator[MemberKills]:
-    """A running cluster. Raises CoxlessError if etcd is not installed."""
+    """Start an etcd cluster, and yield the object that kills its members. Raises CoxlessError without etcd."""
     from coxless_traces.testkit.local_etcd import LocalEtcd
 
     with LocalEtcd(MEMBERS) as cluster:

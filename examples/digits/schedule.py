@@ -24,12 +24,12 @@ RETURNS = {
 
 @dataclass(frozen=True)
 class Kill:
-    """A SIGKILL at one point of one iteration."""
+    """A planned SIGKILL: the point and the iteration at which a rank dies, and when it comes `back`."""
 
     place: str
     iteration: int
     rank: int | None
-    """None for the winner, which is not known beforehand."""
+    """None kills the rank whose proposal wins this iteration, which is not known beforehand."""
     back: str
 
     def __str__(self) -> str:
@@ -37,14 +37,14 @@ class Kill:
         return f"{self.place}@{self.iteration}{who}:{self.back}"
 
     def in_words(self) -> str:
-        """Who is killed, and where."""
+        """Return a sentence that says which rank is killed, and where."""
         who = "the winner" if self.rank is None else f"rank {self.rank}"
         return f"{who} is killed {PLACES[self.place].partition(':')[0]} (iteration {self.iteration})"
 
 
 @dataclass(frozen=True)
 class Plan:
-    """Everything that the processes of a run have to know."""
+    """The plan of a run, which all its processes read: the number of ranks and of steps, and the kills."""
 
     ranks: int
     steps: int
@@ -53,7 +53,7 @@ class Plan:
     """The shortest duration of a step, in seconds."""
 
     def kill_of(self, rank: int, restarts: int) -> Kill | None:
-        """The kill that is planned for a process: its own, or that of the winner.
+        """Return the next kill that is planned for `rank`, or else the kill of an iteration's winner, or None.
 
         `restarts` says how often `rank` was restarted before this process.
         """
@@ -75,7 +75,7 @@ def load(path: Path) -> Plan:
 
 
 def parse(text: str) -> Kill:
-    """Reads `collective@45:1:late`, `barrier@120:2:early` or `winner@220:never`. Raises ValueError."""
+    """Parse a kill such as `collective@45:1:late`, `barrier@120:2:early` or `winner@220:never`. Raises ValueError."""
     match = re.fullmatch(r"(\w+)@(\d+)(?::(\d+))?:(\w+)", text)
     if match is None or match[1] not in PLACES or match[4] not in RETURNS:
         raise ValueError(
@@ -96,7 +96,7 @@ def parse(text: str) -> Kill:
 
 
 def check(plan: Plan) -> None:
-    """Raises ValueError for a plan that cannot be carried out."""
+    """Raise ValueError if the plan cannot be carried out."""
     last = 0
     for kill in plan.kills:
         if kill.rank is not None and kill.rank >= plan.ranks:
@@ -117,7 +117,7 @@ def check(plan: Plan) -> None:
 
 
 def draw(seed: int, ranks: int, steps: int) -> tuple[Kill, ...]:
-    """One kill at each place. One rank comes back late, one early, one never. The arguments determine the kills."""
+    """Draw three kills from `seed`, one at each of PLACES. One rank comes back late, one early, and one never."""
     chance = random.Random(seed)
     first, second = chance.sample(range(ranks), 2)
     places = chance.sample(["collective", "barrier"], 2)

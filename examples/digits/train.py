@@ -30,7 +30,7 @@ HELD_OUT = 360  # of the 1797 images, for the test
 
 @dataclass(frozen=True)
 class Result:
-    """The result of a rank at the end."""
+    """What a rank reports at the end of the training."""
 
     iteration: int
     position: int
@@ -40,7 +40,7 @@ class Result:
 
 
 def data() -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """Images and labels for the training, then images and labels for the test."""
+    """Return the training images and labels, and then the test images and labels."""
     images, labels = load_digits(return_X_y=True)
     x, y = torch.tensor(images / 16, dtype=torch.float32), torch.tensor(labels)
     order = torch.randperm(len(x), generator=torch.Generator().manual_seed(0))
@@ -84,20 +84,20 @@ def train(
 
 
 def accuracy(model: nn.Module, x: Tensor, y: Tensor) -> float:
-    """The share of the images whose label is predicted correctly."""
+    """Return the share of the images whose label is predicted correctly."""
     with torch.no_grad():
         return float((model(x).argmax(dim=1) == y).double().mean())
 
 
 def digest(model: nn.Module) -> str:
-    """A digest that is equal for two models only if all their bits are equal."""
+    """Return a hash of the model's weights, which differs if any bit does."""
     return hashlib.sha256(b"".join(tensor.numpy().tobytes() for tensor in model.state_dict().values())).hexdigest()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Train on scikit-learn's digits as one rank of a crew.")
-    parser.add_argument("--steps", type=int, default=300, help="updates to commit")
-    parser.add_argument("--min-ranks", type=int, default=1, help="never go on with fewer")
+    parser.add_argument("--steps", type=int, default=300, help="the number of updates to train")
+    parser.add_argument("--min-ranks", type=int, default=1, help="train only while at least this many ranks take part")
     arguments = parser.parse_args()
     _, result = train(arguments.steps, min_ranks=arguments.min_ranks)
     # One write for the whole line. torchrun runs its ranks unbuffered, so print would write the newline separately,

@@ -1,4 +1,4 @@
-"""Checks what a run has to show."""
+"""Checks the digits demo's claims: that the ranks agreed, survived the kills, and trained the right weights."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ROUNDING = 1e-3  # sums in another order differ a little, and some hundred steps
 
 
 def checks(history: History, folder: Path, *, accuracy: float) -> Iterator[Check]:
-    """Every claim about the run, and whether it holds."""
+    """Yield each claim about the run, with whether it holds."""
     faults = {fault.kill: fault for fault in history.faults()}
     for kill in history.plan.kills:
         yield _killed(kill.in_words(), faults.get(kill))
@@ -94,7 +94,7 @@ def _back(fault: Fault) -> str:
 
 
 def replay(history: History) -> nn.Module:
-    """Make the committed updates in one process. Each is averaged over as many shards as it had participants."""
+    """Repeat the run's committed updates in one process, with the same shards of each batch, and return the model."""
     torch.set_num_threads(1)
     x, y, _, _ = data()
     model, optimizer = build()
@@ -110,5 +110,5 @@ def replay(history: History) -> nn.Module:
 
 
 def difference(model: nn.Module, other: dict[str, torch.Tensor]) -> float:
-    """The largest difference between two weights."""
+    """Return the largest absolute difference between the model's weights and those in `other`."""
     return max(float((tensor - other[name]).abs().max()) for name, tensor in model.state_dict().items())

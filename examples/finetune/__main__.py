@@ -24,7 +24,7 @@ from examples.finetune.demo import Plan, run
 @click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
-    help="An empty folder, for everything that is written; else one below out/.",
+    help="An empty folder for all output.  [default: a new one below out/]",
 )
 def main(model: str, every: int, limit: int, out: Path | None) -> None:
     """Two ranks fine-tune a language model with LoRA through the Trainer of transformers, while they are killed.

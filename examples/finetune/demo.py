@@ -18,7 +18,7 @@ _TIMINGS = ("runtime", "per_second", "preparation_time")
 
 
 class Plan(NamedTuple):
-    """See the options of `python -m examples.finetune`."""
+    """The settings of the demo, from the options of `python -m examples.finetune`."""
 
     folder: Path
     model: str
@@ -27,11 +27,11 @@ class Plan(NamedTuple):
 
 
 class JobFailedError(RuntimeError):
-    """A job did not come to its end."""
+    """A fine-tuning job has failed or run out of time."""
 
 
 def run(plan: Plan) -> bool:
-    """Returns whether all claims hold."""
+    """Fine-tune without and with kills, print how the results compare, and return whether they are the same."""
     kills = [
         Kill(1, plan.every * 3 // 2, "loss", "training"),
         Kill(0, plan.every * 3, "loss", "evaluation"),
@@ -55,7 +55,7 @@ def run(plan: Plan) -> bool:
 
 
 def compared(usual: History, killed: History, kills: int) -> dict[str, bool]:
-    """The claims, and whether each holds. kills: how many were planned."""
+    """Return the demo's claims about the two jobs, each with whether it holds. `kills` is how many were planned."""
     losses = killed.curve("eval_loss")[1]
     return {
         f"{kills} ranks were killed": len(killed.kills) == kills,
@@ -102,7 +102,7 @@ def _train(plan: Plan, name: str, kills: list[Kill]) -> History:
 
 
 def _wait_for(checkpoint: Path) -> None:
-    """Until its writing has begun."""
+    """Wait, for at most a minute, until the Trainer has begun to write this checkpoint."""
     deadline = time.monotonic() + 60
     while not checkpoint.exists() and time.monotonic() < deadline:
         time.sleep(0.001)

@@ -1,4 +1,4 @@
-"""What one job has done."""
+"""The record of one fine-tuning job: its updates, its kills and its results."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ class Kill(NamedTuple):
     rank: int
     update: int
     after: str
-    """What the line of that update reports."""
+    """The kind of log line that triggers the kill: "loss" or "held-out loss"."""
     during: str
-    """What the job does next."""
+    """What the job is doing when the kill comes."""
 
 
 @dataclass
 class History:
-    """Times are seconds since the job's start."""
+    """What happened in one fine-tuning job. Times are seconds since its start."""
 
     updates: dict[int, float] = field(default_factory=dict)
     """When each update was first reported."""
@@ -29,9 +29,9 @@ class History:
     best: str = ""
     """The name of the best checkpoint."""
     adapter: bytes = b""
-    """The file of the final weights."""
+    """The contents of the file with the final LoRA weights."""
 
     def curve(self, name: str) -> tuple[list[int], list[float]]:
-        """The updates at which a value was logged, and the values."""
+        """Return the steps at which the metric `name` was logged, and its values."""
         lines = [line for line in self.log if name in line]
         return [line["step"] for line in lines], [line[name] for line in lines]

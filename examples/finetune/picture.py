@@ -10,7 +10,7 @@ JOB, USUAL, FAULT = "#1d4ed8", "#f59e0b", "#dc2626"
 
 
 def draw(usual: History, killed: History, model: str, path: Path) -> None:
-    """Writes the picture. The ending of the path says in which format."""
+    """Draw the losses and the progress of both jobs. The extension of `path` chooses the format."""
     import matplotlib
 
     matplotlib.use("Agg")

@@ -2,7 +2,7 @@
 
     coxless run --ranks 2 examples/finetune/train.py --folder out/finetune/mine
 
-It is a usual script for transformers, but for the marked line. Kill a rank while it runs.
+It is an ordinary transformers script, except for the marked line. Kill a rank while it runs.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ HELD_OUT = 8  # samples
 
 
 def read(model: str) -> tuple[list[dict[str, torch.Tensor]], list[dict[str, torch.Tensor]]]:
-    """The text that Python's help() shows about the language, as samples to train on and to evaluate on."""
+    """Return the text of Python's help() about the language, as tokenized samples for training and for evaluation."""
     tokenizer = AutoTokenizer.from_pretrained(model, model_max_length=10**6)  # the text is cut into samples below
     paragraphs = list(dict.fromkeys("\n\n".join(topics.values()).split("\n\n")))  # some topics contain others
     tokens = [
@@ -37,7 +37,7 @@ class Report(TrainerCallback):  # type: ignore[misc]
     """Prints a line for each update and each evaluation."""
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **_: Any) -> None:
-        """Called with each line of the log."""
+        """Print the training loss or the evaluation loss in `logs`, on rank 0."""
         for name, words in (("loss", "loss"), ("eval_loss", "held-out loss")):
             if name in logs and state.is_world_process_zero:
                 print(f"update {state.global_step}: {words} {logs[name]:.4f}", flush=True)

@@ -1,9 +1,9 @@
-"""Several backward passes for one update, and clipped gradients.
+"""Gradient accumulation and gradient clipping with `DataParallel`.
 
     coxless run --ranks 2 examples/loops/accumulate_and_clip.py
 
-Each rank cuts its samples into pieces that fit into its memory. When a rank dies, the others have more pieces each, and
-the updates stay the same.
+Each rank splits its samples into micro-batches that fit into its memory. When a rank dies, each of the others runs more
+micro-batches, so the updates stay the same.
 """
 
 import coxless  # before torch
@@ -27,7 +27,7 @@ with coxless.join_from_env() as crew:
         rows = step.shard(batch_at(step.position, samples=len(x), batch_size=64))
         for piece in rows.split(PIECE):
             loss = nn.functional.mse_loss(model(x[piece]), y[piece])
-            (loss * len(piece) / len(rows)).backward()  # the ranks exchange the sum of all pieces, once
+            (loss * len(piece) / len(rows)).backward()  # accumulates locally, without an all-reduce
         step.average()  # until here, each rank has the gradients of its own samples
         norm = nn.utils.clip_grad_norm_(model.parameters(), max_norm=1.0)
         if step.first and step.position % 10 == 0:

@@ -1,9 +1,9 @@
-"""Errors in the loop body: the step is made again, on all ranks.
+"""Exceptions in a training step with `DataParallel`: all ranks repeat the step.
 
     coxless run --ranks 2 examples/loops/errors.py
 
 Here each rank fails to read its samples now and then, and the weights come out as if nothing had happened. An error
-that comes each time ends the training after ten attempts. It names the rank and the cause.
+that keeps coming back ends the training after ten attempts, with a message that names the rank and the cause.
 """
 
 import random
@@ -37,5 +37,5 @@ with coxless.join_from_env() as crew:
                 inputs, wanted = read(step.shard(batch_at(step.position, samples=len(x), batch_size=64)))
                 nn.functional.mse_loss(model(inputs), wanted).backward()
     except AttemptsFailedError as error:
-        torch.save(trainer.state_dict(), f"position-{trainer.position}.pt")  # the model is still whole
+        torch.save(trainer.state_dict(), f"position-{trainer.position}.pt")  # the model is still intact
         raise SystemExit(str(error)) from None

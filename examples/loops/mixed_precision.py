@@ -1,4 +1,4 @@
-"""A forward pass in float16, with a GradScaler.
+"""Mixed precision with `DataParallel`: a forward pass in float16, and a GradScaler.
 
     coxless run --ranks 2 examples/loops/mixed_precision.py
 

@@ -1,4 +1,4 @@
-"""Two models that learn from each other, with an optimizer each, and a moving average of one of them.
+"""A GAN with `DataParallel`: two models with an optimizer each, and a moving average of one of them.
 
     coxless run --ranks 2 examples/loops/several_models.py
 
@@ -26,7 +26,7 @@ average = AveragedModel(artist, multi_avg_fn=get_ema_multi_avg_fn(0.9))
 
 
 def follow(event: str, *_: object) -> None:
-    if event == "applied":  # an update is in the models
+    if event == "applied":  # the optimizers have stepped
         average.update_parameters(artist)
 
 
@@ -34,7 +34,7 @@ with coxless.join_from_env(min_ranks=2) as crew:  # one rank alone waits until t
     trainer = DataParallel(crew, [artist, critic], optimizers, observer=follow)
     trainer.register("average", average)
     for step in trainer.steps(100):
-        # By position: an attempt that is made again draws the same numbers.
+        # Seeded by the step's position, so that a repeated step draws the same numbers.
         noise = torch.randn(BATCH, 2, generator=generator(0, step.position))
         mine = step.shard(noise)
         drawn = artist(mine)

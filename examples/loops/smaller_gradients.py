@@ -1,9 +1,9 @@
-"""Gradients that are sent in another type than they have.
+"""All-reduce gradients in another dtype than the model's, with `DataParallel`'s `reduce_dtype`.
 
     coxless run --ranks 2 examples/loops/smaller_gradients.py
 
-Here float32 gradients are sent as bfloat16, in half the bytes: for a slow network. It is of use the other way round,
-too. With a bfloat16 model and `reduce_dtype=torch.float32`, nothing is lost in the sum over many ranks.
+Here float32 gradients are sent as bfloat16, which halves the traffic on a slow network. The reverse is useful too: with
+a bfloat16 model and `reduce_dtype=torch.float32`, the sum over many ranks keeps its precision.
 """
 
 import coxless  # before torch

@@ -1,4 +1,4 @@
-"""A loop with what people do in one: workers, mixed precision, micro-batches, early stopping, checkpoints.
+"""A full loop with `DataParallel`: loader workers, mixed precision, micro-batches, early stopping and checkpoints.
 
     coxless run --ranks 2 examples/loops/whole_loop.py --checkpoint /tmp/digits --out /tmp/best.pt
 
@@ -13,7 +13,7 @@ import copy
 import os
 import signal
 
-import coxless  # before torch, which is otherwise loud about a store that does not answer
+import coxless  # before torch, which otherwise logs every store call that times out
 from coxless.training import Batches, DataParallel
 
 import torch
@@ -30,9 +30,9 @@ HELD_OUT = 360  # images for the evaluation
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--checkpoint", help="a folder")
+    parser.add_argument("--checkpoint", help="the folder for checkpoints")
     parser.add_argument("--out", help="a file for the best model")
-    parser.add_argument("--kill", type=int, help="all ranks kill themselves at this position, to show what follows")
+    parser.add_argument("--kill", type=int, help="all ranks kill themselves at this step, to show the resume")
     options = parser.parse_args()
     pixels, digits = load_digits(return_X_y=True)
     images, labels = torch.tensor(pixels / 16, dtype=torch.float32), torch.tensor(digits)
@@ -50,7 +50,7 @@ def main() -> None:
 
     with coxless.join_from_env() as crew:
         trainer = DataParallel(crew, model, optimizer, scheduler, checkpoint=options.checkpoint, every=20)
-        # A plain variable would begin anew on a rank that comes back.
+        # Unlike plain variables, these are restored on a rank that restarts.
         kept = trainer.keep(best=-1, weights=None, waited=0)
         for step in trainer.steps(steps):
             epoch = batches.epoch(step.position)

@@ -1,4 +1,4 @@
-"""Loops on the store barriers of torch and of nvidia-resiliency-ext, which are used as they are.
+"""Training loops for the property tests, on the unmodified store barriers of torch and of nvidia-resiliency-ext.
 
 coxless hypothesis --code examples/own_code/barriers.py:torch_barrier --ranks 3
 
@@ -23,7 +23,7 @@ TIMEOUT = timedelta(minutes=5)
 
 
 def loop(store: Store, meet: Callable[[int], object]) -> Iterator[int]:
-    """Meet under a new name in each iteration. A restarted rank reads the number, and meets the others there."""
+    """Yield iteration numbers, with the barrier `meet` before each. A restarted rank reads the latest number."""
     iteration = store.add("iteration", 0)
     while True:
         meet(iteration)

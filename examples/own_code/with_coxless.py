@@ -1,4 +1,4 @@
-"""The same loop on `coxless.join`. It passes.
+"""The training loop of naive.py, written with `coxless.join`. It passes the property tests.
 
 coxless hypothesis --code examples/own_code/with_coxless.py:train --crashes 1 --restarts 1
 """

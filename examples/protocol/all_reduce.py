@@ -1,4 +1,7 @@
-"""A bare crew with an all-reduce of its own: coxless run --ranks 3 examples/protocol/all_reduce.py."""
+"""Data-parallel training on `coxless.join` alone, with its own all-reduce and its own transfer of the state.
+
+coxless run --ranks 3 examples/protocol/all_reduce.py
+"""
 
 import time
 
@@ -13,7 +16,7 @@ Y = X.sum(dim=1, keepdim=True).tanh()
 
 
 def train(crew: coxless.Crew) -> torch.nn.Module:
-    torch.manual_seed(0)  # so all founders begin with the same state
+    torch.manual_seed(0)  # so that all ranks of the first iteration begin with the same model
     model = torch.nn.Sequential(torch.nn.Linear(8, 32), torch.nn.Tanh(), torch.nn.Linear(32, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.9)
     step, epoch, background = 0, "", Background()
@@ -30,7 +33,7 @@ def train(crew: coxless.Crew) -> torch.nn.Module:
         try:
             if iteration.epoch != epoch:  # the members have changed, or a step has failed
                 epoch = iteration.epoch
-                # Unlike a plain Gloo group, this one gives up as soon as `watch` names a reason.
+                # Unlike a plain Gloo group, this one aborts a collective as soon as `watch` reports a failure.
                 group = open_group(crew.store, epoch, index, size, watch=crew.trouble, background=background)
             if iteration.source is not None and not all(iteration.holders):
                 state = broadcast_state(group, (step, model.state_dict(), optimizer.state_dict()), iteration.source)

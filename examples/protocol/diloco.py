@@ -1,8 +1,9 @@
 """DiLoCo on handwritten digits, with ranks that come and go: coxless run --ranks 3 examples/protocol/diloco.py.
 
-A round is two iterations of a bare crew. In the first, each rank trains a copy of the model alone. In the second, those
-who are there average their changes, and an outer optimizer applies the mean. So ranks wait for each other only in
-`advance`, a death costs only that rank's share of a round, and a joiner gets the state before the next round.
+It uses `coxless.join` alone, and a round takes two of its iterations. In the first, each rank trains its own copy of
+the model. In the second, the live ranks average their changes, and an outer optimizer applies the mean. So ranks wait
+for each other only between iterations, a death costs only that rank's share of a round, and a restarted rank gets the
+state before the next round.
 
 With OUTER = {"lr": 1.0} this is local SGD: the new model is the mean of the copies. It needs the extra `demo`.
 """
@@ -21,7 +22,7 @@ from torch.nn.utils import parameters_to_vector
 
 ROUNDS, INNER_STEPS, BATCH = 30, 20, 32
 OUTER = {"lr": 0.7, "momentum": 0.6, "nesterov": True}
-TIMEOUT = timedelta(hours=1)  # longer than a round: a joiner waits for its end
+TIMEOUT = timedelta(hours=1)  # longer than a round, since a restarted rank waits for the round's end
 
 digits = load_digits()
 images, labels = torch.tensor(digits.data / 16, dtype=torch.float32), torch.tensor(digits.target)
@@ -53,15 +54,15 @@ def outer_step(model: nn.Module, outer: torch.optim.Optimizer, mean: Tensor) -> 
 
 
 def train(crew: coxless.Crew) -> nn.Module:
-    torch.manual_seed(0)  # so all founders begin with the same state
+    torch.manual_seed(0)  # so that all ranks of the first iteration begin with the same model
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     local = copy.deepcopy(model)
     outer = torch.optim.SGD(model.parameters(), **OUTER)
     inner = torch.optim.AdamW(local.parameters(), lr=0.01)  # its state stays with this process
     done, averaging = 0, False  # all ranks agree on these, and on `model` and `outer`
-    change: Tensor | None = None  # of this rank's copy, in this round
+    change: Tensor | None = None  # how this rank's copy has changed in this round
     total = torch.empty(0)  # the sum of the changes
-    trained: list[int] = []  # the ranks that have made them
+    trained: list[int] = []  # the ranks whose changes are in the sum
     epoch, background = "", Background()
 
     for iteration in crew.iterations():
@@ -101,7 +102,7 @@ def train(crew: coxless.Crew) -> nn.Module:
                 group.all_reduce(total)
                 group.all_reduce(counts)
                 trained = [member.rank for member, count in zip(iteration.participants, counts, strict=True) if count]
-            elif change is None:  # it is kept when an iteration is repeated
+            elif change is None:  # a repeated iteration does not train again
                 local.load_state_dict(model.state_dict())
                 train_alone(local, inner, crew.rank, done)
                 change = weights(model) - weights(local)

@@ -21,7 +21,7 @@ _SHOWN = re.compile(r"loss|holds|SIGKILL|savepoint|resume|restarted")
 
 
 def train(killed_at: int) -> str:
-    """Returns what the job has printed, and shows the lines that matter. Ends the demo if the job fails."""
+    """Run the job with rank 1 killed in step `killed_at` (0: never), and return its output. Exits if the job fails."""
     scripts = [str(HERE / "watched.py"), str(HERE / "fsdp2.py")]
     arguments = ["--ranks", "2", "--savepoint-every", "7", *scripts, str(killed_at)]
     output = ""
@@ -36,7 +36,7 @@ def train(killed_at: int) -> str:
 
 
 def checks(calm: str, killed: str) -> list[Check]:
-    """What the demo claims, from the output of its two jobs."""
+    """Return the demo's claims, judged from the output of the job without a kill (`calm`) and with one."""
     shards, shards_after = (
         sorted(re.findall(r"\[rank (\d)\] holds (\d+) of (\d+) weights, with the digest (\w+)", each))
         for each in (calm, killed)

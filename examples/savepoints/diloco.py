@@ -1,4 +1,4 @@
-"""An ordinary DiLoCo script, in which two lines are changed. The ranks differ between outer steps, and resume so.
+"""An ordinary DiLoCo script with two lines changed. Between outer steps each rank has its own weights to resume from.
 
     coxless run --ranks 2 examples/savepoints/diloco.py
 

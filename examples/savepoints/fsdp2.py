@@ -1,4 +1,4 @@
-"""An ordinary FSDP2 script, in which two lines are changed. Each rank's shards outlive a kill of any rank.
+"""An ordinary FSDP2 script with two lines changed. After a kill, every rank resumes with its own shards.
 
     coxless run --ranks 2 examples/savepoints/fsdp2.py
 

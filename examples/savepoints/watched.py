@@ -1,9 +1,9 @@
-"""Runs a script as it is, kills rank 1 once, and prints a digest of each rank's part of `model` at the end.
+"""Runs an unmodified script, kills rank 1 once, and prints a digest of each rank's part of `model` at the end.
 
     coxless run --ranks 2 examples/savepoints/watched.py SCRIPT STEP
 
-The kill comes after update STEP, and never for 0. It comes from within, since a short script may have ended before a
-signal from outside arrives.
+Rank 1 dies after update STEP; 0 means never. It kills itself, since a short script may have ended before a signal from
+outside arrives.
 """
 
 import hashlib

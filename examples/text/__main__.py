@@ -10,8 +10,8 @@ import click
 
 
 @click.command()
-@click.option("--ranks", default=3, show_default=True, type=click.IntRange(min=2))
-@click.option("--updates", default=600, show_default=True, type=click.IntRange(min=20))
+@click.option("--ranks", default=3, show_default=True, type=click.IntRange(min=2), help="The number of ranks.")
+@click.option("--updates", default=600, show_default=True, type=click.IntRange(min=20), help="Updates to train.")
 @click.option(
     "--every", default=100, show_default=True, type=click.IntRange(min=4), help="Updates between two checkpoints."
 )
@@ -22,10 +22,10 @@ import click
 @click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
-    help="An empty folder, for everything that is written; else one below out/.",
+    help="An empty folder for all output.  [default: a new one below out/]",
 )
 def main(ranks: int, updates: int, every: int, limit: int, compare: bool, out: Path | None) -> None:
-    """Three ranks learn to write like the documentation of Python, while they are killed, and then the whole job.
+    """Train a small language model while ranks are killed, and then the whole job, and check the result.
 
     Exits with 1 when a claim does not hold.
     """

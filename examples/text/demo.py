@@ -20,16 +20,16 @@ from rich.console import Console
 
 SCRIPT = os.path.relpath(Path(__file__).with_name("train.py"))
 Faults = Sequence[tuple[float, int | None]]
-"""After which share of the updates which rank is killed; None: the whole job."""
+"""The kills of a run, each as (share of the updates after which it comes, rank). None kills the whole job."""
 Tell = Callable[..., None]
 
 
 @dataclass(frozen=True)
 class Plan:
-    """What a run of the demo does."""
+    """The settings of the demo: the job's size, and which ranks are killed when."""
 
     folder: Path
-    """An empty one, for everything that is written."""
+    """An empty folder for all output."""
     ranks: int
     updates: int
     every: int
@@ -39,13 +39,13 @@ class Plan:
     compare: bool = True
     """Whether the job runs without faults, too."""
     first: Faults = ((0.25, 0), (0.6, None))
-    """Who is killed until the whole job is."""
+    """The kills of the first launch, which end with that of the whole job."""
     second: Faults = ((0.8, 1),)
-    """Who is killed after that."""
+    """The kills of the second launch, which resumes from the checkpoint."""
 
 
 def run(plan: Plan) -> bool:
-    """Runs the demo, and prints what happens. Returns whether all claims hold."""
+    """Run the demo and print what happens. Return whether all its claims hold."""
     began = time.monotonic()
 
     def tell(line: str, colour: str | None = None) -> None:
@@ -68,12 +68,12 @@ def run(plan: Plan) -> bool:
 
 
 def start(plan: Plan, name: str, faults: Faults, tell: Tell) -> History:
-    """Runs the job until it has ended.
+    """Launch the job once with these kills, wait for its end, and return what happened.
 
     Args:
-        plan: of the demo.
-        name: of a folder. If it has checkpoints, the job goes on from there.
-        faults: who is killed.
+        plan: the settings of the demo.
+        name: the name of the job's folder. If it has checkpoints, the job resumes from them.
+        faults: which ranks are killed when.
         tell: prints a line.
     """
     folder = plan.folder / name
@@ -92,11 +92,11 @@ def start(plan: Plan, name: str, faults: Faults, tell: Tell) -> History:
 
 
 def follow(job: Job, faults: Faults, log: Path, tell: Tell) -> list[Kill]:
-    """Shows what the job prints until it ends, and kills who is due.
+    """Print the job's output until it ends, send each kill when it is due, and return the kills that were sent.
 
     Args:
-        job: it prints now and then how many updates are made.
-        faults: after how many updates who is killed.
+        job: the running job, which regularly prints its number of updates.
+        faults: the kills, each as (number of updates, rank).
         log: the folder in which the ranks write about their updates.
         tell: prints a line.
     """

@@ -11,21 +11,21 @@ from typing import NamedTuple
 
 
 class Update(NamedTuple):
-    """An update that is in the model."""
+    """One optimizer update that the job has applied."""
 
     ranks: tuple[int, ...]
-    """Who made it."""
+    """The ranks that computed it."""
     loss: float
-    """Of its samples, before it."""
+    """The loss on its batch, before the update."""
     held_out: float | None = None
     """The loss on the held-out text, where it was measured."""
 
 
 class End(NamedTuple):
-    """What a rank has at the end."""
+    """A rank's result at the end of the training."""
 
     weights: str
-    """A digest of all their bits."""
+    """A hash of the weights."""
     held_out: float
 
 
@@ -35,26 +35,26 @@ class Kill(NamedTuple):
     rank: int | None
     """None for the whole job."""
     updates: int
-    """How many updates were in the model."""
+    """How many updates had been applied at the kill."""
 
 
 @dataclass
 class History:
-    """One start of the job."""
+    """What happened in one `coxless run` of the job: its kills, its updates and its results."""
 
     kills: Sequence[Kill] = ()
     code: int = 0
     """The exit code of `coxless run`."""
     updates: dict[int, Update] = field(default_factory=dict)
-    """By position."""
+    """The updates by their position, counted from 0."""
     ends: dict[int, End] = field(default_factory=dict)
-    """By rank."""
+    """The result of each rank that finished."""
     contradictions: list[str] = field(default_factory=list)
-    """Where two processes have written different things about an update."""
+    """A message for each update about which two processes have logged different things."""
 
     @property
     def reached(self) -> int:
-        """The number of updates in the model."""
+        """The number of updates that the model has had."""
         return max(self.updates, default=-1) + 1
 
     @property
@@ -64,7 +64,7 @@ class History:
 
 
 def read(folder: Path, kills: Sequence[Kill] = (), code: int = 0) -> History:
-    """Reads what the ranks of one start have written."""
+    """Read the history of one `coxless run` from the ranks' logs in `folder`."""
     history = History(kills, code)
     for path in sorted(folder.glob("rank*.jsonl")):
         rank = int(path.name.removeprefix("rank").partition(".")[0])

@@ -1,4 +1,4 @@
-"""`coxless run` as a process that can be killed together with everything that it has started."""
+"""Runs `coxless run` as a subprocess that can be killed together with everything that it has started."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ STORE = "the store"
 
 
 class Job:
-    """One start of a job. After the `with` block none of its processes is left."""
+    """One `coxless run` in a subprocess, whose ranks can be killed. None of its processes outlives the `with` block."""
 
     def __init__(self, arguments: Sequence[str], *, recording: Path, limit: float) -> None:
-        """Start it.
+        """Start the job.
 
         Args:
-            arguments: those of `coxless run`.
+            arguments: the arguments of `coxless run`.
             recording: a new folder for the recording of the run.
-            limit: after so many seconds all of it is killed.
+            limit: the seconds after which the whole job is killed.
         """
         self._recording = recording
         # A supervisor that is killed leaves files in the temporary directory. So it gets one of its own.
@@ -52,17 +52,17 @@ class Job:
         self._watch.start()
 
     def lines(self) -> Iterator[str]:
-        """What the job prints, until it has ended."""
+        """Yield the lines that the job prints, until it has ended."""
         assert self._process.stdout is not None
         for line in self._process.stdout:
             yield line.rstrip("\n")
 
     def wait(self) -> int:
-        """Returns the exit code, or minus the number of the signal that ended it."""
+        """Wait for the job's end, and return its exit code, or minus the number of the signal that ended it."""
         return self._process.wait()
 
     def processes(self) -> dict[str, int]:
-        """The process ids of the store and of the ranks, by name, as the recording of `coxless run` has them."""
+        """Return the process ids of the running store and ranks by name, from the job's recording."""
         running: dict[str, int] = {}
         for path in self._recording.glob("supervisor.*"):
             for event in map(json.loads, path.read_text(encoding="utf-8").rpartition("\n")[0].splitlines()):
@@ -74,12 +74,12 @@ class Job:
         return running
 
     def kill_rank(self, rank: int) -> bool:
-        """Sends SIGKILL to a rank. Returns False if it has no process."""
+        """Send SIGKILL to a rank. Return False if it has no process."""
         pid = self.processes().get(f"rank {rank}")
         return pid is not None and _kill(pid)
 
     def kill(self) -> None:
-        """Sends SIGKILL to the supervisor, then to the store and all ranks."""
+        """Send SIGKILL to the launcher, and then to the store and all ranks."""
         if self._process.poll() is None:
             self._process.kill()  # first, or it would start the others again
             for pid in self.processes().values():

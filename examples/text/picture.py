@@ -12,7 +12,7 @@ JOB, USUAL, FAULT = "#1d4ed8", "#f59e0b", "#dc2626"
 
 
 def draw(first: History, second: History, usual: History | None, path: Path) -> None:
-    """Writes the picture, as SVG or PNG.
+    """Draw the loss curves and the kills of the demo's runs, as SVG or PNG.
 
     Args:
         first: the start that ended with the death of the whole job.
@@ -71,7 +71,7 @@ def draw(first: History, second: History, usual: History | None, path: Path) -> 
 
 
 def _spans(numbers: list[int]) -> list[tuple[int, int]]:
-    """The first number and the length of each part without a gap."""
+    """Return the start and the length of each run of consecutive numbers."""
     parts = groupby(enumerate(numbers), lambda pair: pair[1] - pair[0])
     return [(part[0][1], len(part)) for part in (list(pairs) for _, pairs in parts)]
 

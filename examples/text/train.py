@@ -17,7 +17,7 @@ from pathlib import Path
 from pydoc_data.topics import topics
 from typing import NamedTuple
 
-import coxless  # before torch, which is otherwise loud about a store that does not answer
+import coxless  # before torch, which otherwise logs every store call that times out
 from coxless.training import DataParallel, batch_at, generator
 from coxless.training.state.transfer import digest_of
 from coxless.training.trainer import IterationLike
@@ -38,17 +38,17 @@ BFLOAT16 = hasattr(torch.cpu, "get_capabilities") and bool(torch.cpu.get_capabil
 
 
 class Text(NamedTuple):
-    """Windows of CONTEXT + 1 characters, as numbers."""
+    """The data set: windows of CONTEXT + 1 characters, each character as its index in `characters`."""
 
     characters: str
-    """The character of each number."""
+    """The vocabulary."""
     windows: Tensor
     held_out: Tensor
-    """For the evaluation."""
+    """The windows for the evaluation."""
 
 
 def read() -> Text:
-    """The text that Python's help() shows about the language. Every twentieth paragraph is held out."""
+    """Return the text of Python's help() about the language as a data set. Every twentieth paragraph is held out."""
     paragraphs = list(dict.fromkeys("\n\n".join(topics.values()).split("\n\n")))  # some topics contain others
     characters = "".join(sorted(set("\n".join(paragraphs))))
     numbers = {character: number for number, character in enumerate(characters)}
@@ -62,7 +62,7 @@ def read() -> Text:
 
 
 class Block(nn.Module):  # type: ignore[misc]
-    """Attention to the characters before, then a layer for each character."""
+    """A transformer block: causal self-attention, and then an MLP."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -84,7 +84,7 @@ class Block(nn.Module):  # type: ignore[misc]
 
 
 class Writer(nn.Module):  # type: ignore[misc]
-    """Guesses each next character of a text."""
+    """A character-level transformer that predicts each next character of a text."""
 
     def __init__(self, characters: int) -> None:
         super().__init__()
@@ -110,17 +110,17 @@ def loss_of(model: Writer, windows: Tensor) -> Tensor:
 
 
 def evaluate(trainer: DataParallel, model: Writer, windows: Tensor) -> float:
-    """The mean loss of the windows, which the ranks share."""
+    """Return the mean loss of the windows. Each rank computes a part of it."""
     total: float = trainer.evaluate(lambda part: loss_of(model, part) * len(part), windows, batch_size=64)
     return total / len(windows)
 
 
 def write(model: Writer, characters: str, length: int = 400) -> str:
-    """Some text by the model."""
+    """Sample `length` characters of text from the model."""
     text, chance = torch.tensor([characters.index("\n")]), generator(0, "text")
     for _ in range(length):
         with torch.no_grad():
-            guess = model(text[None, -CONTEXT:])[0, -1] / 0.6  # below 1, the likely characters come more often
+            guess = model(text[None, -CONTEXT:])[0, -1] / 0.6  # the sampling temperature
         text = torch.cat([text, torch.multinomial(guess.softmax(0), 1, generator=chance)])
     return "".join(characters[number] for number in text).strip()
 
@@ -130,13 +130,13 @@ def tell(model: Writer, text: Text, result: str) -> None:
 
 
 class Log:
-    """Writes a line about each update that is in the model of this process."""
+    """Writes a line of JSON for each update that this process has applied."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._file = (folder / f"rank{os.environ['RANK']}.{time.time_ns()}.jsonl").open("x", encoding="utf-8")
         self.attempt: dict[str, object] = {}
-        """What there is to say about the update, once it counts."""
+        """The line to write for the present step, if its update is applied."""
 
     def write(self, **line: object) -> None:
         print(json.dumps(line), file=self._file, flush=True)
@@ -161,7 +161,7 @@ def main() -> None:
             crew, model, optimizer, scheduler, checkpoint=folder, every=options.every, observer=log.observe
         )
         for step in trainer.steps(options.updates):
-            with step:  # when a rank dies, the others repeat the step without it, and do not wait for its part of a sum
+            with step:  # if a rank dies, the others repeat the step without it, and do not wait for it in a reduction
                 rows = step.shard(batch_at(step.position, samples=len(text.windows), batch_size=BATCH))
                 loss = loss_of(model, text.windows[rows])
                 loss.backward()

@@ -1,4 +1,4 @@
-"""Checks what the demo has to show."""
+"""Checks the text demo's claims: that the job survived the kills, resumed, and learned as it does without faults."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NEAR = 0.05  # fewer ranks add the same numbers in another order, and some hundr
 
 
 def checks(updates: int, every: int, first: History, second: History, usual: History | None) -> Iterator[Check]:
-    """Every claim, and whether it holds.
+    """Yield each claim about the demo's runs, with whether it holds.
 
     Args:
         updates: how many were asked for.
@@ -64,7 +64,7 @@ def checks(updates: int, every: int, first: History, second: History, usual: His
 
 
 def others_go_on(start: History) -> Iterator[Check]:
-    """For each rank that was killed, whether updates were made without it."""
+    """Check for each killed rank that the others made updates without it."""
     for kill in start.kills:
         if kill.rank is not None:
             later = [update for position, update in start.updates.items() if position >= kill.updates]
@@ -74,7 +74,7 @@ def others_go_on(start: History) -> Iterator[Check]:
 
 
 def same_bits(when: str, one: History, other: History) -> Check:
-    """Whether two starts have the same losses, as long as the same ranks make the updates."""
+    """Check that two launches have bit-identical losses, for as long as the same ranks make the updates."""
     both = sorted(one.updates.keys() & other.updates.keys())
     same = list(takewhile(lambda position: one.updates[position].ranks == other.updates[position].ranks, both))
     return Check(
@@ -86,7 +86,7 @@ def same_bits(when: str, one: History, other: History) -> Check:
 
 @cache
 def by_frequency() -> float:
-    """The loss on held-out text of a guess that only knows how often each character occurs."""
+    """Return the held-out loss of a baseline that only knows how often each character occurs."""
     text = read()
     counts = torch.bincount(text.windows.flatten(), minlength=len(text.characters)) + 1.0
     seen = text.held_out[:, 1:].flatten()
