@@ -17,6 +17,7 @@ The terms of the model:
 
 - A *move* is one store operation of a process, together with the process's state after the reply.
 - A *guard* is one named safety measure of the protocol, and a *mutant* is the protocol without one.
+- A *variant* is a user's function that changes one step of the protocol.
 - A *budget* is the number of faults of one kind that may still happen in a run.
-- The *ghost* is history that only the properties read.
+- The *ghost* is the history of a run, which only the properties read.
 """

@@ -1,4 +1,4 @@
-"""The former name of `naive`, for programs that were written against it."""
+"""Keeps `drawn`, the former name of the naive protocol's model, working for older programs."""
 
 from coxless_model.spec.naive import Naive, naive
 

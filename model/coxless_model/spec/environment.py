@@ -1,4 +1,4 @@
-"""The environment of the hardened protocol: faults, heartbeats and replies. Together they form a system to check.
+"""Adds faults, heartbeats and store replies to the protocol's steps, to form a system for the model checker.
 
 Each fault has a budget in the shared state. Once the budget is spent, the fault no longer happens. Some events are no
 faults and may happen at any time: a patience or a join timeout runs out, or the heartbeat of a dead member goes stale.
@@ -84,7 +84,7 @@ class Budgets(NamedTuple):
     """Suspicions caused by clock skew. Only a mutant compares the clocks of two hosts."""
     join_timeouts: int = 0
     spared_wakes: int = 0
-    """How often a winner may skip `wake`, which is no fault.
+    """How often the rank that decided an iteration may skip waking the others (`wake`), which is no fault.
 
     The library skips it when its clock shows that no wait can have timed out. The model has no clock, so a winner may
     skip it at any time.
@@ -102,13 +102,13 @@ class Budgets(NamedTuple):
 
 
 STALE = ("stale_reads", "monotonic_stale_reads")
-"""The names of the budgets for stale reads. Recordings and random walks have none."""
+"""The fields of `Budgets` that limit stale reads. In recordings and random walks they are 0."""
 GRAY = ("hangs", "link_faults", "wrong_blames")
-"""The names of the budgets for gray failures. In a recording, an eviction counts as a wrong suspicion instead."""
+"""The fields of `Budgets` that limit gray failures. In a recording, an eviction counts as a wrong suspicion instead."""
 
 
 class Shared(NamedTuple):
-    """The part of the model's state that belongs to no rank: the store, the heartbeats, the budgets and the history."""
+    """The global part of a model state: the store, the heartbeats, the remaining faults and the run's history."""
 
     store: Store
     pulse: tuple[tuple[Member, str], ...]
@@ -116,7 +116,7 @@ class Shared(NamedTuple):
     budgets: Budgets
     ghost: Ghost
     leaked: tuple[Key, ...] = ()
-    """The keys that may stay behind because a fault destroyed the intention to delete them."""
+    """The keys that may stay in the store for good, because a fault hit the process that was to delete them."""
     sickness: sick.Sickness = sick.HEALTHY
 
 
@@ -132,11 +132,11 @@ class Rank(NamedTuple):
     gone: Member | None = None
     """The newest of the rank's processes that have ended while an older one still runs."""
     truths: tuple[GroundTruth, ...] = (GroundTruth(),)
-    """For each process, what has really happened to it, whatever it believes."""
+    """For each process, its real state as the model tracks it, which a buggy protocol cannot falsify."""
 
 
 def room(key: Key) -> int:
-    """Return how many bits the checker reserves to number the values of a key.
+    """Return how many bits the checker's compressed state reserves for the value of this store key.
 
     A membership list's key needs few: its name determines its contents.
     """
@@ -144,7 +144,7 @@ def room(key: Key) -> int:
 
 
 def spend(shared: Shared, name: str) -> Shared | None:
-    """Return the shared state with one fault taken from the budget `name`, or None if that budget is used up."""
+    """Return the shared state with one fault of kind `name` deducted from its limit, or None if none is left."""
     if not name:
         return shared
     left: int = getattr(shared.budgets, name)
@@ -154,12 +154,12 @@ def spend(shared: Shared, name: str) -> Shared | None:
 
 
 def leaking(shared: Shared, keys: tuple[Key, ...]) -> Shared:
-    """Return the shared state with `keys` excused from clean-up, since a fault has kept them from being deleted."""
+    """Return the shared state with `keys` marked as leaked by a fault, so that the check for old keys ignores them."""
     return shared if not keys else shared._replace(leaked=tuple(sorted({*shared.leaked, *keys})))
 
 
 def pulse(shared: Shared, member: Member) -> str:
-    """Return the status of a member's heartbeat: alive, fading, dead, left or silent."""
+    """Return a member's heartbeat status: alive, fading (crashed, but still fresh), dead, left or silent (stale)."""
     return next((status for other, status in shared.pulse if other == member), "silent")
 
 
@@ -205,7 +205,7 @@ class Hardened(NamedTuple):
 
     @property
     def layout(self) -> Layout:
-        """How the checker splits the shared state for compression: by store key, budget and field of the ghost.
+        """How the checker splits the shared state for compression: by store key, kind of fault and history field.
 
         Few steps read more than two of these components.
         """
@@ -264,7 +264,10 @@ class Hardened(NamedTuple):
                     yield Step(action._replace(note=note), *self.followed(after, local, i, q, action, truth))
 
     def _moves(self, rank: int, shared: Shared, p: Process) -> Iterator[tuple[Move, Shared]]:
-        """Yield the moves that hangs and cut links leave to a process, each with the shared state to make it in."""
+        """Yield the store operations that a process can make despite hangs and cut links, each with a shared state.
+
+        That state is the one in which the operation is made. It records any step that a cut link has made fail.
+        """
         for move in moves(self.setting, rank, p):
             if not self.gray or move.name == "clean_up" or not sick.is_training(p):
                 yield move, shared
@@ -334,7 +337,10 @@ class Hardened(NamedTuple):
         yield from self._falls_behind(rank, shared, p, note)
 
     def _falls_behind(self, rank: int, shared: Shared, p: Process, note: str) -> Iterator[Step]:
-        """Yield steps that freeze a key's present value for a process, which may read it until its next fresh reply."""
+        """Yield the steps that begin a stale read: each keeps a key's present value, for the process to read later.
+
+        The process may read that value until its next fresh reply.
+        """
         behind = spend(shared, "monotonic_stale_reads")
         if behind is None:
             return
@@ -355,9 +361,10 @@ class Hardened(NamedTuple):
     def followed(
         self, shared: Shared, local: Rank, i: int, after: Process, action: Action, truth: GroundTruth
     ) -> tuple[Shared, Rank]:
-        """Apply what a step of a process means for its heartbeat, the ghost and the keys that it was to delete.
+        """Return the shared state and the rank's state after the step `action` has taken process `i` to `after`.
 
-        Returns the shared part and the rank after the step. `truth` includes what was decided when the step was taken.
+        This updates the process's heartbeat, the run's history and the leaked keys. `truth` already includes the vote
+        that the step casts.
         """
         before = local.processes[i]
         told = answered(action, shared.store)
@@ -529,15 +536,15 @@ def renamed_process(p: Process, perm: Perm) -> Process:
 
 Outcome = tuple[Action, Shared, Process]
 SPARED = "spared"
-"""The note and the result of a `wake` step that the winner has skipped."""
+"""The note and the result in a trace when the rank that decided an iteration skips waking the others."""
 
 
 def outcomes(
     setting: Setting, rank: int, shared: Shared, p: Process, move: Move, truth: GroundTruth
 ) -> Iterator[Outcome]:
-    """Yield each way in which a move's store operation can end: with a reply, a stale reply or a broken connection.
+    """Yield each outcome of a store operation (reply, stale reply or broken connection) as (action, shared, process).
 
-    `truth` already includes the vote that the move casts (`voted`).
+    The last two are the states after it. `truth` already includes the vote that the move casts (`voted`).
     """
     paid = shared if sick.LINK_DOWN in move.note else spend(shared, move.cost)
     if paid is None:
@@ -577,7 +584,10 @@ def outcomes(
 
 
 def keeping(p: Process, after: Process, op: Operation, reply: Any) -> Process:
-    """Return `after` without its stale values if the reply was fresh, so that it reads nothing older from now on."""
+    """Return the process state `after`, with the values kept for its stale reads dropped if `reply` was fresh.
+
+    So the process never reads anything older than that reply.
+    """
     kept = p.kept if shows_nothing(op, reply) else ()
     return after if after.kept == kept else after._replace(kept=kept)
 
@@ -613,7 +623,7 @@ def replies(
 
 
 def beat(status: str) -> str:
-    """Return what a read of a heartbeat with this status answers."""
+    """Return what a rank reads from a heartbeat with this status: "beating" while it is fresh, else the status."""
     return "beating" if status in ("alive", "fading") else status
 
 
@@ -625,7 +635,10 @@ def held(shared: Shared, key: Key) -> Any:
 def stale(
     setting: Setting, shared: Shared, p: Process, op: Operation
 ) -> Iterator[tuple[Any, Shared, tuple[Kept, ...], str]]:
-    """Yield the possible stale replies, each as (reply, shared state after it, the process's stale values, note)."""
+    """Yield each outdated reply that a read or wait may get, as (reply, shared state after it, kept values, note).
+
+    The kept values are the outdated ones that the process may still read afterwards.
+    """
     key = op[1]
     offered = {told(op, held(shared, key))}
     spent = spend(shared, "stale_reads")
@@ -650,14 +663,14 @@ def impatient(op: Operation, reply: Any) -> str:
 
 
 def looked(setting: Setting, shared: Shared, p: Process, op: Operation, reply: Any) -> Shared:
-    """Return the shared state after a read of a heartbeat or of the signatures, with the reply noted in the history."""
+    """Return the shared state with `reply` added to the run's history, if `op` reads a heartbeat or the votes."""
     if op[0] != "read" or (op[1][0] != "heartbeat" and p.at != "read_arrived"):
         return shared
     return shared._replace(ghost=heard(setting, shared.ghost, p, op, reply))
 
 
 def seen(setting: Setting, shared: Shared, p: Process, truth: GroundTruth, op: tuple[Any, ...]) -> Shared:
-    """Return the shared state after the store has applied an operation, with the properties' history updated."""
+    """Return the shared state after the store has applied `op`, with the operation added to the run's history."""
     if op[0] in SILENT_WHEN_LOST:
         return shared
     store, _ = execute(shared.store, op)
@@ -675,9 +688,10 @@ def seen(setting: Setting, shared: Shared, p: Process, truth: GroundTruth, op: t
 def hardened(
     ranks: int, iterations: int, min_ranks: int = 1, lag: int = 99, missing: Iterable[str] = (), **budgets: int
 ) -> Hardened:
-    """Build the model of the library's protocol for these bounds and fault budgets. `missing` names guards to omit.
+    """Build the model of the library's protocol for a job of this size, with at most `budgets` faults of each kind.
 
-    Raises ValueError for min_ranks above ranks, with which nothing could ever be decided.
+    `missing` names the safety measures to switch off. Raises ValueError for min_ranks above ranks, with which nothing
+    could ever be decided.
     """
     if min_ranks > ranks:
         raise ValueError(f"min_ranks ({min_ranks}) must be at most the number of ranks ({ranks})")

@@ -1,4 +1,4 @@
-"""The ghost: history that the properties of the hardened protocol need, and that no process can change.
+"""Ghost state: the history of a run, which the protocol's properties read and no process can see or change.
 
 Some properties can be read off a state (properties.py). Others are about what has happened. For those the ghost keeps
 the highest decided iteration, who has arrived at the open barrier, and how the training step of each went. When a step
@@ -51,28 +51,31 @@ class Violation(NamedTuple):
 
 
 class GroundTruth(NamedTuple):
-    """What has really happened to one process, kept apart from what the process believes."""
+    """The real state of one process as the model tracks it: its step's result, and whether it has the model state.
+
+    The properties compare it with what the process believes, which a buggy protocol may get wrong.
+    """
 
     went: str = ""
-    """How the process's training step went: o if it worked, f if it failed; empty while it trains, and for a joiner."""
+    """The result of the training step: o if it worked, f if it failed; empty while the process trains or joins."""
     holds: bool = False
     """Whether the process has the model state: one of its steps has worked, and it has missed no iteration since."""
     told: Record | None = None
-    """The last register value that the store sent the process, if newer than the record that it has accepted.
+    """The last decision that the store sent the process, if newer than the one that it has accepted.
 
     A broken connection clears it, since the process then forgets that value too.
     """
     waited: bool = False
-    """Whether the process's join timeout has passed during the present founding of the job."""
+    """Whether the process's join timeout has passed while it waits for the job's first iteration."""
 
     @property
     def flag(self) -> str:
-        """The vote that the process would have to cast at the barrier now: o, f or j, as in `Signature.flag`."""
+        """The correct vote for the process now: o (step worked), f (failed) or j (it lacks the model state)."""
         return "o" if self.went == "o" else "f" if self.holds else "j"
 
 
 def voted(truth: GroundTruth, p: Process, move: Move) -> GroundTruth:
-    """Return `truth` with the result of the training step, if `move` ends that step.
+    """Return `truth` updated with whether the process's training step worked, if `move` ends that step.
 
     A step that has failed stays failed.
     """
@@ -93,7 +96,7 @@ def broke(action: Action) -> bool:
 
 
 def answered(action: Action, store: Store) -> Record | None:
-    """Return the register value that the action's reply gave the process, or None.
+    """Return the iteration decision (`Record`) that the process got from the store in this action, or None.
 
     A `set` has no reply, so it gives the value that was set; only mutants do that. `store` is the store after the
     operation.
@@ -114,7 +117,11 @@ def accepts_other_record(before: Process, after: Process) -> bool:
 def truth_after(
     truth: GroundTruth, before: Process, after: Process, action: Action, told: Record | None
 ) -> GroundTruth:
-    """Return what is really true of a process after a step. `told` is the register value in the step's reply."""
+    """Return `truth`, the model's own account of a process, updated for one store operation of that process.
+
+    The account has the result of its training step, whether it has the model state, and what the store last sent it.
+    `before` and `after` are the process around that step. `told` is the decision in the store's reply, if any.
+    """
     if after.record is None:
         return GroundTruth()
     went, holds = truth.went, truth.holds
@@ -130,9 +137,9 @@ def truth_after(
 def contradictions(
     truth: GroundTruth, before: Process, after: Process, action: Action, told: Record | None, last: int
 ) -> Iterator[Violation]:
-    """Yield a violation for each false belief that a process has after a step.
+    """Yield the property violations in one step of a process, such as accepting a decision that the store never sent.
 
-    `truth` is the state before the step, `last` the last iteration of the run.
+    `truth` is its real state before the step, `told` the decision in the reply, and `last` the run's last iteration.
     """
     latest = told or truth.told
     if accepts_other_record(before, after) and (latest is None or not latest.same(after.record)):  # type: ignore[arg-type]
@@ -148,7 +155,7 @@ def contradictions(
 
 
 class Silence(NamedTuple):
-    """A note that member `by`, in its present attempt to decide, has read that member `of` is silent, dead or gone."""
+    """A history entry: member `by`, in its present attempt to decide, has found no live heartbeat of member `of`."""
 
     by: Member
     of: Member
@@ -164,7 +171,7 @@ class Ghost(NamedTuple):
     arrivals: Signatures = ()
     """The processes that have really arrived at the open barrier, each with the vote that it had to cast."""
     promised: tuple[Member, ...] = ()
-    """The joiners that the next decision must list, since they have signed and raised attention."""
+    """The processes that have asked to join in time, so that the next decision must list them."""
     silent: tuple[Silence, ...] = ()
     losing: bool = False
     """Whether the store may lose its data in this run. The next four fields are kept only then."""
@@ -176,7 +183,7 @@ class Ghost(NamedTuple):
     astray: tuple[Member, ...] = ()
     """The live members that were left out of a decision and do not know it yet."""
     adrift: bool = False
-    """Whether the store has lost its data, and the register has not been restored yet."""
+    """Whether the store has lost its data, and no rank has written the last decision back yet."""
     void: bool = False
     """Whether a store loss has happened that no live rank could repair. From then on nothing is guaranteed.
 
@@ -197,7 +204,7 @@ def observe(
     stores: tuple[Store, Store],
     alive: Callable[[Member], bool],
 ) -> Ghost:
-    """Return the history after the store has applied an operation, whether or not the reply arrives.
+    """Return the run's history updated for the store operation `op` of process `p`, whether or not the reply arrives.
 
     `stores` holds the store before and after the operation.
     """
@@ -216,7 +223,7 @@ def observe(
 
 
 def arriving(ghost: Ghost, p: Process, truth: GroundTruth) -> Ghost:
-    """Return the history with the process's arrival at the barrier. A member that is still training does not count."""
+    """Return the run's history with the process's arrival at the barrier added, unless it is still training."""
     training = p.member and not truth.went
     if p.me is None or p.k != ghost.decided or training:
         return ghost
@@ -232,9 +239,9 @@ def set_to(
     now: Record,
     alive: Callable[[Member], bool],
 ) -> Ghost:
-    """Return the history after the register has changed from `was` to `now`, with any violations by that change.
+    """Return the run's history after the decision in the store has changed from `was` to `now`, with any violations.
 
-    The two values tell what the change means, whichever step made it.
+    The two values tell whether that is a request to join, a restore or a new decision, whichever step made it.
     """
     if was is not None and now.same(was):
         if now.attention and not p.member and p.me is not None:
@@ -264,7 +271,10 @@ def set_to(
 
 
 def heard(setting: Setting, ghost: Ghost, p: Process, op: Operation, answer: Any) -> Ghost:
-    """Return the history after a process has read the signatures or a heartbeat, on which its proposal will rest."""
+    """Return the run's history after `p` has read a heartbeat or the votes, noting which members it found silent.
+
+    A read of the votes begins a new attempt to decide, so it clears the earlier notes of `p`.
+    """
     assert p.me is not None
     if op[1] == arrived_key(setting, p.k):
         kept = tuple(each for each in ghost.silent if each.by != p.me)
@@ -278,7 +288,7 @@ def heard(setting: Setting, ghost: Ghost, p: Process, op: Operation, answer: Any
 
 
 def evicted(ghost: Ghost, p: Process, member: Member) -> Ghost:
-    """Return the history after a process has suspected a live member because that member is evicted."""
+    """Return the run's history with a note that `p` has evicted `member`: it treats that live member as dead."""
     assert p.me is not None
     return ghost._replace(evicted=tuple(sorted({*ghost.evicted, Silence(p.me, member)})))
 
@@ -390,7 +400,7 @@ def with_violations(ghost: Ghost, *wrong: Violation) -> Ghost:
 
 
 def forgotten(ghost: Ghost) -> Ghost:
-    """Return the history after the store has lost its data.
+    """Return the run's history after the store has lost its data.
 
     A decision that nobody had learned did not happen, and everyone must arrive again.
     """
@@ -401,9 +411,9 @@ def forgotten(ghost: Ghost) -> Ghost:
 
 
 def given_up(ghost: Ghost, member: Member | None) -> Ghost:
-    """Return the history after a member can no longer restore the register: it crashed, left or was replaced.
+    """Return the run's history with `member` removed from those that could restore a lost store.
 
-    During a restore, a suspicion counts too.
+    That happens when it crashes, leaves or is replaced, and during a restore also when it is suspected.
     """
     if member in ghost.astray:
         ghost = ghost._replace(astray=tuple(other for other in ghost.astray if other != member))
@@ -413,7 +423,10 @@ def given_up(ghost: Ghost, member: Member | None) -> Ghost:
 
 
 def replacing(ghost: Ghost, p: Process) -> Ghost:
-    """Return the history after a process has signed: during a restore, earlier processes of its rank stop counting."""
+    """Return the run's history after `p` has voted: older processes of its rank can no longer restore a lost store.
+
+    This applies only while a restore is outstanding.
+    """
     if ghost.adrift and p.me is not None:
         for member in ghost.knowers:
             if member.rank == p.me.rank and member != p.me:
@@ -422,7 +435,7 @@ def replacing(ghost: Ghost, p: Process) -> Ghost:
 
 
 def founded_early(ghost: Ghost) -> Ghost:
-    """Return the history after a join timeout, which voids all guarantees if a lost register is not yet restored."""
+    """Return the run's history after a join timeout, which voids all guarantees if a lost store is not yet restored."""
     return ghost._replace(void=True) if ghost.adrift else ghost
 
 

@@ -1,4 +1,4 @@
-"""Mutants of the hardened protocol, each with one guard taken away. They show what each guard is for.
+"""Mutants of the library's protocol: each lacks one safety measure (a guard), to show what that measure is for.
 
 A mutant names the property that it violates, and the smallest bounds within which the model finds the violation. A
 mutant that nothing can kill would mean that its guard is not needed, or that a property is missing. EQUIVALENT has the
@@ -12,7 +12,7 @@ from coxless_model.spec.environment import Hardened, hardened
 
 
 class Mutant(NamedTuple):
-    """The protocol without the safety measure `guard`, with the property that then fails and the bounds to show it."""
+    """The protocol without the safety measure `guard`, with the property that then fails and a job size to show it."""
 
     guard: str
     removed: str
@@ -37,12 +37,12 @@ class Mutant(NamedTuple):
 
 
 def mutant(which: Mutant) -> Hardened:
-    """Build the model of the protocol without the mutant's guard, within the mutant's bounds."""
+    """Build the checker's model of a mutant: the protocol without one safety measure, at the mutant's job size."""
     return hardened(which.ranks, which.iterations, min_ranks=which.min_ranks, missing=(which.guard,), **which.budgets)
 
 
 def by_name(name: str) -> Mutant:
-    """Return the mutant with this name or guard. Raises ValueError if there is none."""
+    """Return the mutant with this name, with or without the prefix `without_`. Raises ValueError if there is none."""
     for each in (*MUTANTS, *EQUIVALENT):
         if name in (each.name, each.guard):
             return each
@@ -514,4 +514,4 @@ EQUIVALENT: tuple[Mutant, ...] = (
         "", 2, 2, {"crashes": 1, "restarts": 1},
     ),
 )  # fmt: skip
-"""The mutants whose guard affects only speed, so that no property may fail. `suffers` holds the argument."""
+"""The mutants that are only slower than the protocol, so that no property may fail. `suffers` holds the argument."""

@@ -1,4 +1,4 @@
-"""The naive protocol, phase by phase, with its flaws.
+"""The model of the naive protocol, in which a winner increments a counter, and the list of its flaws.
 
 Its keys contain neither the iteration nor the incarnation. A rank is active while its heartbeat is fresh on the clock
 of the *reader*. Consensus may start when every active rank is in `arrived`. Every rank then sets `consensus` to its own
@@ -33,7 +33,7 @@ NAMES = (
     *("signal_global_iteration_ready", "clean_arrived", "clean_consensus", "await_ready", "read_ready"),
     *("read_last_iteration", "catch_up"),
 )
-"""The names of the moves."""
+"""The names of the naive protocol's steps, as they appear in a trace."""
 
 
 class Process(NamedTuple):
@@ -69,14 +69,14 @@ class Ghost(NamedTuple):
     arrivals: tuple[tuple[int, int], ...] = ()
     """The (rank, iteration) of each arrival by a rank's present process."""
     died_at: str = ""
-    """The step before which a winner died."""
+    """If a winner has crashed, the name of the step that it was about to take."""
     wrong: tuple[tuple[str, str], ...] = ()
     counted: tuple[int, ...] = ()
     """The ranks that the last winner to increment the counter had read as arrived."""
 
 
 class Shared(NamedTuple):
-    """The part of the model's state that belongs to no rank: the store, the heartbeats, the budgets and the history."""
+    """The global part of a model state: the store, the heartbeats, the remaining faults and the run's history."""
 
     store: Store
     pulse: tuple[str, ...]
@@ -98,7 +98,7 @@ def constantly(after: Process) -> Callable[[Any], Process]:
 
 
 def steps(ranks: int, bound: int, rank: int, p: Process) -> Iterator[Move]:
-    """Yield the moves that a rank can take next in the naive protocol. `bound` is the model's last iteration."""
+    """Yield each store operation that a rank can make next in the naive protocol. `bound` is the last iteration."""
     everyone = tuple(range(ranks))
     k = p.iteration
     match p.at:
@@ -178,7 +178,7 @@ def steps(ranks: int, bound: int, rank: int, p: Process) -> Iterator[Move]:
 
 
 def begin(bound: int, iteration: int) -> Process:
-    """Return a rank at the start of `iteration`, or done if that is the model's last one, `bound`."""
+    """Return a rank's state at the start of `iteration`: training, or done if that is the model's last one, `bound`."""
     return Process("train" if iteration < bound else "done", iteration)
 
 
@@ -390,7 +390,7 @@ def nobody_left(state: State) -> bool:
 
 
 def naive(ranks: int, iterations: int, **budgets: int) -> Naive:
-    """Build the model of the naive protocol for these bounds and fault budgets."""
+    """Build the model of the naive protocol for a job of this size, with at most `budgets` faults of each kind."""
     return Naive(ranks, iterations, Budgets(**budgets))
 
 
@@ -398,7 +398,7 @@ def naive(ranks: int, iterations: int, **budgets: int) -> Naive:
 
 
 class Flaw(NamedTuple):
-    """One way in which the naive protocol fails, with the smallest bounds that show it."""
+    """One way in which the naive protocol fails, with the smallest model in which that happens."""
 
     name: str
     story: str
@@ -415,7 +415,7 @@ def _wrong(name: str, words: str) -> Callable[[State], bool]:
 
 
 def _alone(name: str, words: str, *died_at: str) -> Callable[[State], bool]:
-    """Return a test for states whose only violation is of property `name`, with `words` in its message.
+    """Return a predicate for states whose only violation is of property `name`, with `words` in its message.
 
     So the trace shows a single flaw. With `died_at`, a winner must also have died before one of those steps.
     """

@@ -1,4 +1,4 @@
-"""The state of one process in the hardened protocol, its moves, and the names of the store keys that it uses."""
+"""The state of one process in the model of the library's protocol, and the names of the store keys that it uses."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
@@ -8,7 +8,7 @@ from coxless_model.spec.values import Epoch, Member, Members, Record, Signatures
 
 
 class Setting(NamedTuple):
-    """The settings that all processes share."""
+    """The configuration of the modelled protocol: the job's size and length, and any changes to its steps."""
 
     ranks: int
     min_ranks: int
@@ -38,22 +38,22 @@ class Process(NamedTuple):
     """The store instance that the process is connected to; BROKEN after a message was lost."""
     me: Member | None = None
     record: Record | None = None
-    """The latest register value that the process has accepted, exactly as last read. R in docs/protocol.md."""
+    """The latest decision that the process has accepted, exactly as last read. R in docs/protocol.md."""
     members: Members | None = None
     """The membership list of `record`, or None while it has not been read. L in docs/protocol.md."""
     member: bool = False
-    """Whether the process takes part in the iteration of `record`. Otherwise it is a joiner."""
+    """Whether the process takes part in the iteration of `record`. Otherwise it is waiting to join."""
     flag: str = "j"
     """The process's vote at this barrier, as in `Signature.flag`; empty while it trains."""
     holds: bool = False
-    """Whether the process has the model state. Only in a mutant can `flag` say otherwise."""
+    """Whether the process has the model state. `flag` disagrees only if a safety measure is switched off."""
     signed: bool = False
     full: bool = False
     """Whether the process knows that all members have arrived at the barrier."""
     mode: str = ""
     """Why the process takes its next step, for steps that can continue in several ways."""
     pending: Record | None = None
-    """The newer record whose list the process has to read. During a restore, the older one that it found."""
+    """The newer decision whose membership list is yet to be read. During a restore, the older one in the store."""
     signatures: Signatures = ()
     unheard: tuple[Member, ...] = ()
     """The missing members whose heartbeats the process has yet to read."""
@@ -75,7 +75,7 @@ class Process(NamedTuple):
 
     @property
     def k(self) -> int:
-        """The iteration of the latest record that the process has accepted."""
+        """The number of the latest iteration whose decision the process has accepted."""
         assert self.record is not None
         return self.record.iteration
 
@@ -92,19 +92,19 @@ class Move(NamedTuple):
     then: Callable[[Any], Process]
     note: str = ""
     cost: str = ""
-    """The name of the fault budget that the move uses up; empty if the move is no fault."""
+    """The kind of fault that this move is, as a field of `Budgets`; empty if the move is no fault."""
 
 
 Moves = Iterator[Move]
 
 
 def constantly(after: Process) -> Callable[[Any], Process]:
-    """Return a `Move.then` that ignores the store's reply and gives `after`."""
+    """Return a reply handler for `Move.then` that ignores the store's reply and always returns the state `after`."""
     return lambda _: after
 
 
 def start(conn: int) -> Process:
-    """Return a process that has just started and is connected to store instance `conn`."""
+    """Return the initial state of a process that is connected to the store's server number `conn`."""
     return Process("take_incarnation", conn)
 
 
@@ -130,7 +130,7 @@ def barrier_keys(setting: Setting, k: int) -> tuple[Key, ...]:
 
 
 def at_barrier(p: Process, at: str, **changes: Any) -> Process:
-    """Return the process at step `at` of the same barrier, without the findings of its last attempt to decide."""
+    """Return `p` with `at` as its next step and `changes` applied, and what it had read for its last proposal reset."""
     forgotten: dict[str, Any] = {
         "mode": "",
         "pending": None,
@@ -150,12 +150,18 @@ def newest_of_my_rank(p: Process, others: Iterable[Member]) -> Member | None:
 
 
 def predecessor(p: Process, me: Member) -> Member:
-    """Return the listed member that has the rank of `me`, or else `me`. Only a mutant signs with that name."""
+    """Return the entry of `p`'s membership list that has the same rank as `me`, or `me` if there is none.
+
+    Only the mutant without the guard `own_name` votes under that identity.
+    """
     return next((member for member in names(p.members or ()) if member.rank == me.rank), me)
 
 
 def votes(p: Process) -> Iterator[tuple[str, str, str]]:
-    """Yield the votes that a process may cast, each as (flag, note, fault budget). A vote once cast is kept."""
+    """Yield each vote that a process may cast on its training step, as (vote, note for the trace, kind of fault).
+
+    A process that has voted already keeps its vote.
+    """
     if p.flag:
         yield p.flag, "", ""
     else:
@@ -165,15 +171,15 @@ def votes(p: Process) -> Iterator[tuple[str, str, str]]:
 
 
 def vote(p: Process, flag: str) -> Process:
-    """Return the process after it has voted `flag`. A step that worked gives it the model state."""
+    """Return the process's state with `flag` as its vote. With the vote "o" (ok) it also holds the model state."""
     return p._replace(flag=flag, holds=p.holds or flag == "o")
 
 
 def nonces(setting: Setting, p: Process) -> Iterator[tuple[int, str]]:
-    """Yield the nonces that a new member may draw, each with a note. A nonce never repeats, and does not show age.
+    """Yield the possible nonces (random parts) of a new process's identity, each with a note for the trace.
 
-    Incarnation numbers repeat only after a store loss, so only there does the nonce matter: it may be higher or lower
-    than the one before.
+    A nonce never repeats, and does not show age. Incarnation numbers repeat only after a store loss, so only there
+    does the nonce matter: it may be higher or lower than the one before.
     """
     if p.conn == 0 or not setting.guards("nonce"):
         yield 0, ""

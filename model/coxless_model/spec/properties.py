@@ -1,4 +1,4 @@
-"""The properties of the hardened protocol, one function each.
+"""The safety and liveness properties of the library's protocol, one function each.
 
 Some properties can be read off a state. Others are about what has happened: the ghost (ghost.py) keeps their
 violations. A *situation* is an event that a search has to reach, so that the properties do not hold vacuously.
@@ -198,13 +198,13 @@ def bounded_store(state: State) -> str | None:
 
 
 FOR_GOOD = ("register", "incarnation")
-"""The kinds of keys that are never deleted. Their number does not grow, unlike those of epochs and iterations."""
+"""The kinds of store keys that are never deleted. Their number does not grow with the iterations."""
 
 
 def garbage_keys(shared: Any) -> tuple[int, tuple[Key, ...]] | None:
-    """Return the register's iteration, and the old keys that should be deleted unless a process still needs them.
+    """Return the latest decided iteration and the store keys left from earlier ones, or None if there are no such keys.
 
-    None if there are none.
+    They should be deleted, unless a process still needs them.
     """
     register = shared.store.get(REGISTER)
     k = register.iteration if register is not None else 0
@@ -251,12 +251,15 @@ def leak(p: Process, store: Store) -> tuple[Key, ...]:
 
 
 def present(store: Store, wanted: Iterable[Key]) -> tuple[Key, ...]:
-    """Return those of `wanted` that exist. They are read one by one, so that the step depends on no other key."""
+    """Return those keys of `wanted` that exist in the store.
+
+    They are read one by one, so that the step depends on no other key.
+    """
     return tuple(key for key in wanted if store.get(key) is not None)
 
 
 def register_and_violations(shared: Any) -> Hashable:
-    """Return what the safety properties read of the shared state: the register, and the violations so far."""
+    """Return what the safety properties read of the shared state: the latest decision, and the violations so far."""
     return shared.store.get(REGISTER), shared.ghost.wrong
 
 
@@ -285,13 +288,13 @@ INVARIANTS = (
     Invariant("L3", bounded_store, GARBAGE),
 )
 OF_EVICTIONS = (Invariant("S9", last_holder, TAKING_PART), Invariant("L4", one_failure, TAKING_PART))
-"""The properties of evictions, which are checked only if a budget allows a gray failure."""
+"""The properties of evictions, which are checked only if the model allows a gray failure, such as a hang."""
 
 # --- Liveness ---------------------------------------------------------------------------------------------------------
 
 
 def out_of_action(state: State, rank: int, p: Process) -> bool:
-    """Return whether a process hangs, or is kept out because its link is still cut. Neither has to end."""
+    """Return whether a process hangs or is kept out by a cut link, so that liveness does not expect it to advance."""
     sickness = state.shared.sickness
     left_behind = p.me in sickness.aside and state.shared.ghost.decided > p.k
     return p.me in sickness.hung or (left_behind and sickness.blames(rank))
@@ -338,7 +341,7 @@ def goals(min_ranks: int) -> tuple[Goal, ...]:
 
 
 def situations(setting: Setting, budgets: Any) -> tuple[Situation, ...]:
-    """Return the events that a search with these bounds has to reach, such as a lost race or a rejoin."""
+    """Return the coverage targets of a search of this model: events that it has to reach, such as a rejoin."""
     return tuple(_wanted(setting, budgets))
 
 
@@ -384,9 +387,9 @@ def _wanted(setting: Setting, budgets: Any) -> Iterator[Situation]:
 
 
 def expected(setting: Setting, budgets: Any) -> tuple[str, ...]:
-    """Return the names of the actions that a search with these bounds should take.
+    """Return the names of the actions that a search of this model should take at least once, for its coverage report.
 
-    An action that is never taken is no error. It shows that the bounds are too small for it.
+    An action that is never taken is no error. It shows that the job or the fault limits are too small for it.
     """
     several, longer, losing = setting.ranks > 1, setting.iterations > 1, budgets.store_losses > 0
     again = bool(budgets.crashes and budgets.restarts)
@@ -437,7 +440,7 @@ def worked(action: Action) -> bool:
 
 
 def won(step: str, iteration: int) -> Callable[[State, Action, State], bool]:
-    """Return a test for a successful proposal by the step named `step`, for `iteration` or a later one."""
+    """Return a predicate for actions in which the step named `step` decides `iteration` or a later one."""
     return lambda _, action, __: (
         action.name == step and worked(action) and action.op is not None and action.op[3].iteration >= iteration
     )
@@ -457,12 +460,15 @@ def failed_vote(before: State, action: Action, after: State) -> bool:
 
 
 def attention_close(before: State, action: Action, after: State) -> bool:
-    """Return whether the action decides an iteration after the first while the attention bit is set."""
+    """Return whether the action decides an iteration after the first while a failed or joining rank asks to be seen.
+
+    That is, the attention bit is set in the decision that it replaces.
+    """
     return won("propose_new_epoch", 2)(before, action, after) and action.op is not None and bool(action.op[2].attention)
 
 
 def slow_close(before: State, action: Action, after: State) -> bool:
-    """Return whether the action decides an iteration after the first by the slow path."""
+    """Return whether the action decides an iteration after the first from the votes, with a new membership list."""
     return won("propose_new_epoch", 2)(before, action, after) and any(
         p.at == "wake" for p in after.ranks[action.rank].processes
     )
@@ -499,7 +505,7 @@ def superseded(before: State, action: Action, after: State) -> bool:
 
 
 def recovered_proposal(before: State, action: Action, after: State) -> bool:
-    """Return whether in this action a winner whose reply was lost finds its own name in the register."""
+    """Return whether in this action a rank whose reply was lost finds out from the store that its proposal won."""
     result: Any = action.result
     now = after.ranks[action.rank].processes[0] if action.rank >= 0 and after.ranks[action.rank].processes else None
     return (
@@ -512,7 +518,7 @@ def recovered_proposal(before: State, action: Action, after: State) -> bool:
 
 
 def founded_without(ranks: int) -> Callable[[State, Action, State], bool]:
-    """Return a test for an action that starts the job's first iteration with fewer than `ranks` members."""
+    """Return a predicate for actions that start the job's first iteration with fewer than `ranks` members."""
 
     def holds(before: State, action: Action, after: State) -> bool:
         found = (

@@ -11,7 +11,10 @@ from coxless_model.spec.values import Record
 
 
 def reconnected(setting: Setting, p: Process, instance: int) -> Process:
-    """Return the process after it has reconnected, not knowing whether its interrupted operation was applied."""
+    """Return the process's next state after it has reconnected to the store's server number `instance`.
+
+    It does not know whether its interrupted operation was applied.
+    """
     q = p._replace(conn=instance, queue=())
     if p.at in ("arrive", "count_in", "await_barrier") and not setting.guards("add_once"):
         return q._replace(at="count_in")
@@ -21,7 +24,7 @@ def reconnected(setting: Setting, p: Process, instance: int) -> Process:
 
 
 def disconnected(setting: Setting, p: Process, move: Move, instance: int) -> Process:
-    """Return the process after the connection broke during `move`. A vote that it cast with that move is kept."""
+    """Return the process's next state after its connection broke during `move`. A vote cast with that move is kept."""
     if move.name == "clean_up":
         return p._replace(queue=())
     voted = p._replace(flag="o", holds=True) if p.at == "arrive" and move.name == "arrive" else p
@@ -29,7 +32,9 @@ def disconnected(setting: Setting, p: Process, move: Move, instance: int) -> Pro
 
 
 def look_at_count(setting: Setting, rank: int, p: Process) -> Moves:
-    """Read the barrier's count with compare_set, which wrongly releases the waiters. Only a mutant does so (step 22).
+    """Read the barrier's count with compare_set, which wrongly releases the waiters: a deliberate bug (step 22).
+
+    Only the mutant without the guard `peek` takes this step.
 
     After a closed connection the library checks whether the count is no number, but in a way that changes nothing.
     """
@@ -38,14 +43,14 @@ def look_at_count(setting: Setting, rank: int, p: Process) -> Moves:
 
 
 def look_at_register(setting: Setting, rank: int, p: Process) -> Moves:
-    """Read the register after a reconnection, to find out whether the store has lost its data (step 22)."""
+    """Read the latest decision after a reconnection, to find out whether the store has lost its data (step 22)."""
     yield Move("read_register", ("read", REGISTER), lambda v: found(setting, p, None if v == PROBE else v))
 
 
 def found(setting: Setting, p: Process, v: Record | None) -> Process:
-    """Return the reconnected process after it has read `v` from the register, or None for a missing key (step 22).
+    """Return a reconnected process's next state, given the store's latest decision `v`, or None if that is missing.
 
-    It restores its own record if the store has none or an older one. Otherwise it continues from `v`.
+    It writes its own decision back if the store has none or an older one. Otherwise it continues from `v` (step 22).
     """
     assert p.record is not None
     if v is None or v.iteration < p.k:

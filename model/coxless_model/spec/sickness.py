@@ -1,4 +1,4 @@
-"""Gray failures: a member is alive and reaches the store, but the others cannot train with it.
+"""Models gray failures: a member is alive and reaches the store, but the others cannot train with it.
 
 Its loop hangs, or the link between two ranks is cut. The answer to both is an *eviction*: a rank that waits at the
 barrier suspects the member although it beats. So the steps in hardened.py know nothing of this file. It says when such
@@ -23,7 +23,7 @@ from coxless_model.spec.process import Process, Setting
 from coxless_model.spec.values import Member, Perm, names, rename
 
 EVICTED = "evicted"
-"""The note of a heartbeat that is read as silent because of an eviction."""
+"""The note in a trace when a rank treats a live member's heartbeat as stale, in order to evict that member."""
 LINK_DOWN = "link down"
 """The note of a step that fails because of a cut link."""
 EARLY = "early"
@@ -38,7 +38,7 @@ class Cut(NamedTuple):
 
 
 class At(NamedTuple):
-    """A member together with an iteration, as an eviction names them."""
+    """A member and an iteration number, such as the iteration in which that member was evicted."""
 
     member: Member
     iteration: int
@@ -50,15 +50,15 @@ class Sickness(NamedTuple):
     hung: tuple[Member, ...] = ()
     cuts: tuple[Cut, ...] = ()
     aside: tuple[Member, ...] = ()
-    """The members that have evicted themselves and do not vote. They are in quarantine once the others go on."""
+    """The members that have evicted themselves and do not vote. If left out, they wait for their link to heal."""
     back: tuple[Member, ...] = ()
-    """The members that had evicted themselves, and are about to vote after all that their step failed."""
+    """The members that had evicted themselves, and are now about to vote that their step failed."""
     reported: tuple[At, ...] = ()
-    """The evictions in the store that a waiter has written about a hung member. Supervisors act on them."""
+    """The evictions in the store that a waiting rank has written about a hung member. Supervisors act on them."""
     declared: tuple[At, ...] = ()
-    """The evictions in the store that members have written about themselves. Waiters act on them."""
+    """The evictions in the store that members have written about themselves. Waiting ranks act on them."""
     blamed: tuple[At, ...] = ()
-    """For each culprit, the first iteration that its cut link made fail. Only property L4 reads it."""
+    """For each member blamed for a cut link, the first iteration that the link made fail. Only L4 reads it."""
 
     def idle(self, member: Member | None) -> bool:
         """Return whether the member's training loop stands still, because it hangs or has evicted itself."""
@@ -95,7 +95,7 @@ class Event(NamedTuple):
     name: str
     after: Sickness
     cost: str = ""
-    """The name of the fault budget that the event uses up; empty if the event is no fault."""
+    """The kind of fault that this event is, as a field of `Budgets`; empty if the event is no fault."""
     note: str = ""
 
 
@@ -121,9 +121,9 @@ def is_training(p: Process) -> bool:
 
 
 def known_holders(p: Process) -> tuple[Member, ...]:
-    """Return the members that hold the model state, according to the process's latest record.
+    """Return the members that hold the model state, according to the latest decision that the process knows.
 
-    In an epoch that began before this iteration, all members do (S7).
+    If the membership list is older than this iteration, all members do (property S7).
     """
     assert p.record is not None
     return tuple(member for member, holds in p.members or () if holds or p.record.epoch.since < p.k)
@@ -180,12 +180,12 @@ def _blaming(sickness: Sickness, p: Process) -> Sickness:
 
 
 def failed(sickness: Sickness, p: Process) -> Sickness:
-    """Return the state after a process has voted that its step failed, as a gray failure forced it to."""
+    """Return `sickness` updated after `p` has voted that its step failed, because of a cut link or its own eviction."""
     return _blaming(sickness, p)._replace(back=_minus(sickness.back, p.me))
 
 
 def entering(setting: Setting, sickness: Sickness, p: Process) -> Sickness:
-    """Return the state after a process has entered a new iteration, which voids its earlier evictions."""
+    """Return `sickness` without the earlier evictions of `p`, which expire when it enters a new iteration."""
     reported = _not_of(sickness.reported, p.me) if setting.guards("void_eviction") else sickness.reported
     return sickness._replace(reported=reported, declared=_not_of(sickness.declared, p.me))
 
@@ -265,7 +265,7 @@ def link_events(setting: Setting, sickness: Sickness) -> Iterator[tuple[Cut, Eve
 
 
 def failing_again(sickness: Sickness, p: Process) -> Iterator[Violation]:
-    """Yield a violation of L4 if a cut link that has failed an earlier iteration now fails this process's step."""
+    """Yield a violation if a cut link fails this process's step after it has failed an earlier one (property L4)."""
     culprits = {cut.culprit for cut in cuts_within(sickness, p)}
     for member, iteration in sickness.blamed:
         if member.rank in culprits and iteration < p.k and member in names(p.members or ()):
@@ -273,7 +273,7 @@ def failing_again(sickness: Sickness, p: Process) -> Iterator[Violation]:
 
 
 def killing(ghost: Ghost, p: Process) -> Iterator[Violation]:
-    """Yield a violation of S9 if killing this process may destroy the last copy of the model state."""
+    """Yield a violation if killing this process may destroy the last copy of the model state (property S9)."""
     assert p.me is not None
     another = any(each.member != p.me and each.flag != "j" for each in ghost.arrivals)
     if p.k == ghost.decided and p.me in known_holders(p) and not another:

@@ -1,4 +1,4 @@
-"""Stale reads: the answers that a read or a wait may get although the store has changed.
+"""Models stale reads: outdated answers that a read or a wait may get although the store has changed.
 
 Writes are never stale. The store orders every compare_set (successful or not), add, set, append, barrier count and
 deletion. Stale reads come in two strengths, each with its own budget:
@@ -72,7 +72,10 @@ def shows_nothing(operation: Operation, reply: Value) -> bool:
 
 @lru_cache(maxsize=1 << 16)
 def yet_to_read(setting: Setting, rank: int, p: Process, instance: int, losing: bool) -> tuple[Key, ...]:
-    """Return the keys that a process may read before its next fresh reply. `losing`: replies may be lost."""
+    """Return the keys that a process may read before its next up-to-date reply, so that a stale read could hit them.
+
+    `losing` says whether replies may be lost.
+    """
     found: dict[Key, None] = {}
     known, waiting = {p}, [p]
     while waiting:
@@ -89,7 +92,7 @@ def yet_to_read(setting: Setting, rank: int, p: Process, instance: int, losing: 
 def _going_on(
     setting: Setting, rank: int, p: Process, instance: int, losing: bool
 ) -> Iterator[tuple[Key | None, Process | None]]:
-    """Yield (key, None) for each key that a process may read next, and (None, state) for its moves without a reply."""
+    """Yield what a process can do without an up-to-date reply: (key, None) to read a key, (None, state) to move on."""
     for move in moves(setting, rank, p):
         name, key = move.op[0], move.op[1]
         if name in SILENT_WHEN_LOST:

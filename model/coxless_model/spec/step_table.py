@@ -53,11 +53,11 @@ STEPS: dict[str, Callable[[Setting, int, Process], Moves]] = {
 }
 
 NAMES = (*(name for name in STEPS if name not in ("count_in", "look_at_count", "recover", "done")), "clean_up")
-"""The names that a move can have. The other four keys of STEPS yield moves with these names, or serve only a mutant."""
+"""The step names that appear in a trace. The other four keys of STEPS use these names, or serve only a mutant."""
 
 
 def moves(setting: Setting, rank: int, p: Process) -> Moves:
-    """Yield every move that the process can take next, with the user's variants applied."""
+    """Yield each store operation (`Move`) that the process can make next, with the user's changes to steps applied."""
     usual = _usual_moves(setting, rank, p)
     if not setting.variants:
         return usual

@@ -1,4 +1,4 @@
-"""The store: an immutable mapping with the operations of torch's TCPStore, including their special cases.
+"""The model of the store: an immutable mapping with the operations of torch's TCPStore and their special cases.
 
 Keys and values are small tuples, numbers and strings instead of text, so that the checker can compare and rename
 them. `key_text` gives the key as it is written in the real store. The operations behave as in TCPStore:
@@ -27,7 +27,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 PROBE = "PROBE"
-"""A value that no key ever holds."""
+"""A value that no key ever holds. A `read` returns it for a missing key."""
 MISSING = ""
 """The expected value with which compare_set creates a key."""
 THERE = "there"
@@ -57,7 +57,7 @@ class Store(NamedTuple):
     instance: int
     """How often the server has restarted. A client of an earlier instance finds its connection broken."""
     entries: tuple[tuple[Key, Value], ...]
-    """Sorted by key."""
+    """The (key, value) pairs, sorted by key."""
     past: Past = ()
     """The earlier values of each key (None: it was missing). Kept only while stale reads may happen."""
 
@@ -189,9 +189,9 @@ def member_text(member: tuple[int, int, int]) -> str:
 
 
 def epoch_text(epoch: tuple[Any, ...]) -> str:
-    """Format an epoch as its first iteration and its members. The real store has a digest in place of the members.
+    """Format a membership list (epoch) as its first iteration and its members, for use in the name of a key.
 
-    `*` marks members without the model state.
+    The real store has a digest in place of the members. `*` marks members without the model state.
     """
     since, *listed = epoch
     if not listed:

@@ -1,4 +1,4 @@
-"""The values that the ranks write to the store: members, lists of members, records and signatures.
+"""The values that ranks write to the store: process identities, membership lists, decisions and votes.
 
 The implementation names an epoch by a digest of its list. The model uses the list itself, together with the iteration
 from which it is valid. Both identify the content.
@@ -39,10 +39,13 @@ class Epoch(NamedTuple):
 
 
 class Record(NamedTuple):
-    """The decision of one iteration, as the register holds it."""
+    """The agreed decision of one iteration: its number, its members, and whether the last update counts.
+
+    The latest one is the value of a single store key, the register.
+    """
 
     generation: int
-    """Tells one founding of the job from another."""
+    """Identifies one start of the job from iteration 0. It differs if the job starts anew after a store loss."""
     iteration: int
     epoch: Epoch
     committed: bool
@@ -51,20 +54,20 @@ class Record(NamedTuple):
     winner: Member | None
 
     def raised(self) -> "Record":
-        """Return this record with its attention bit set."""
+        """Return a copy with the `attention` bit set, which makes the ranks read all votes before they decide."""
         return self._replace(attention=True)
 
     def lowered(self) -> "Record":
-        """Return this record with its attention bit cleared."""
+        """Return a copy with the `attention` bit cleared, so that the ranks may decide without reading the votes."""
         return self._replace(attention=False)
 
     def same(self, other: "Record") -> bool:
-        """Return whether both records are the same decision, ignoring the attention bit."""
+        """Return whether both records are the same decision: equal in every field but `attention`."""
         return self.lowered() == other.lowered()
 
 
 class Signature(NamedTuple):
-    """A member's name and vote, as it appends them to the barrier's `arrived` key."""
+    """A member's identity and its vote on the training step, as it writes them to the store at a barrier."""
 
     member: Member
     flag: str
@@ -75,14 +78,17 @@ Signatures = tuple[Signature, ...]
 
 
 def worst(signatures: Signatures) -> dict[Member, str]:
-    """Return each signer's vote, or the worse one if it signed twice: j outweighs f, and f outweighs o."""
+    """Return each member's vote, or the worse one if it voted twice.
+
+    From best to worst: o (the step worked), f (it failed), j (the member lacks the model state).
+    """
     said = frozenset(signatures)
     signers = dict.fromkeys(signature.member for signature in signatures)
     return {member: "j" if (member, "j") in said else "f" if (member, "f") in said else "o" for member in signers}
 
 
 def genesis(generation: int) -> Record:
-    """Return the first record of a job: iteration 0, without members."""
+    """Return the placeholder decision with which a job starts: iteration 0, without members."""
     return Record(generation, 0, Epoch(0, ()), committed=False, attention=True, winner=None)
 
 
@@ -123,7 +129,7 @@ class Indexed(tuple[Member, ...]):
 
 
 def rename(thing: Any, perm: Perm) -> Any:
-    """Return a value of this module's types with each rank r replaced by `perm[r]`, for symmetry reduction.
+    """Return a copy of a model value with each rank r in it replaced by `perm[r]`, for symmetry reduction.
 
     Tuples that stand for sets are sorted again.
     """
