@@ -39,7 +39,7 @@ class CounterexampleError(AssertionError):
 
 
 def folder_named(output: Folder) -> Path:
-    """Convert the argument `output` to a Path. Raises TypeError, so call it before a long search."""
+    """Convert the argument `output` to a Path. Raises TypeError if it is no path, so call it before a long search."""
     if not isinstance(output, str | os.PathLike):
         raise TypeError(f"output is {output!r:.60}: give the path of a folder")
     return Path(output)
@@ -62,7 +62,7 @@ def trace_file(system: System, failure: Failure, origin: str) -> itf.TraceFile:
 
 
 def counterexample(system: System, failure: Failure, folder: Folder, origin: str) -> CounterexampleError:
-    """Save the failure in the folder, and return the error that reports it. `origin` is as for `trace_file`."""
+    """Save the failure in the folder, and return the error that reports it. `origin` says how it was found."""
     path: Path | None
     try:
         path, following = _save(system, failure, Path(folder), origin)
@@ -114,6 +114,6 @@ def _name(failure: Failure) -> str:
 
 
 def _meaning(system: System, failure: Failure) -> list[str]:
-    """The line that says what the property asks for, if it has a docstring."""
+    """Return the message line that explains the violated property, or no line if that has no docstring."""
     meaning = claims.meaning(system, failure.broken, failure.trace.states[-1])
     return [files.printable(f"{failure.broken}: {meaning}")] if meaning else []

@@ -18,7 +18,7 @@ USUAL = {
     "lose_request": ("lost_replies", "not applied"),
     "lose_store": ("store_losses", "lose_store"),
 }
-"""For each event that has a rule of its own: the budget that allows it, and the name or note of its action."""
+"""For each event with its own Hypothesis rule: the fault limit that allows it, and the name or note of its action."""
 RARE = {
     "second_process": ("second_processes", "second_process"),
     "leave": ("leaves", "leave"),
@@ -86,7 +86,7 @@ class EventRun:
 
     @property
     def untidy(self) -> tuple[int, ...]:
-        """The ranks that have keys to delete."""
+        """The ranks that still have old store keys to delete."""
         return tuple(dict.fromkeys(each.action.rank for each in self.run.options(()) if each.action.name == "clean_up"))
 
     @property
@@ -116,7 +116,7 @@ class EventRun:
                 return
 
     def advance(self) -> None:
-        """Run the unfrozen ranks in turn until they reach the next iteration, or are stuck.
+        """Run the ranks in turn, except paused ones, until they reach the next iteration or are stuck.
 
         Time passes only when nothing else helps: first the waits and heartbeats run out, then the join timeout.
         """
@@ -178,7 +178,7 @@ class EventRun:
             self._due.append((event, rank))
 
     def run_without_faults(self) -> None:
-        """Run to the next decision, or until the job has finished or is stuck. Faults that are due strike first."""
+        """Run to the next decision, or until the job has finished or is stuck. Only faults already scheduled happen."""
         self._begin()
         if self._frozen or self._due:
             self.advance()
@@ -204,7 +204,7 @@ class EventRun:
         return False
 
     def _note_hang(self, loop: int | None) -> None:
-        """Record a hang if a liveness goal is unmet. `loop`: the index of the state to which the run has returned."""
+        """Record a hang if a liveness property is unmet. `loop` is the index of the state that the run repeats."""
         state = self.run.state
         missed = [goal for goal in self.system.goals if not goal.reached(state) and not goal.excused(state)]
         if missed and self.run.failure is None and not self._lacks_a_join_timeout():
@@ -213,7 +213,7 @@ class EventRun:
             self.violations.setdefault(HANG, hang._replace(loop=None if loop == len(self.run.actions) else loop))
 
     def _lacks_a_join_timeout(self) -> bool:
-        """Whether a new job waits only because the budget of join timeouts is spent, which is no real hang."""
+        """Return whether a new job waits only because the model allows no more join timeouts, which is no real hang."""
         waiting = (p for rank in self.running for p in self._processes(rank) if getattr(p, "record", None))
         return not self.has_left("join_timeouts") and any(p.k == 0 and not p.join_timeout for p in waiting)
 
@@ -302,7 +302,7 @@ def _is_time_passing(action: Action) -> bool:
 
 
 def _struck(action: Action) -> int | None:
-    """Return the rank that an action affects: the culprit for a cut link, and None for a fault of the store."""
+    """Return the rank that an action affects: the blamed end for a cut link, and None for a fault of the store."""
     if isinstance(action.result, Cut):
         return action.result.culprit
     return None if action.rank == ENVIRONMENT else action.rank

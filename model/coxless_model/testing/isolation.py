@@ -1,4 +1,4 @@
-"""Isolates a random search from the rest of the process, so that it is reproducible and fast."""
+"""Context managers that make a random search reproducible and fast, whatever else the process has loaded."""
 
 import gc
 from collections.abc import Iterator

@@ -16,17 +16,19 @@ _BALLOTS = 2
 def elect(
     crew: Sequence[int], lost: Collection[int], cut: Collection[int], leaving: Collection[int], least: int
 ) -> tuple[int, Run]:
-    """Run an election among the reachable machines until the job has a store. Assumes a checkpoint folder.
+    """Run the election of a new store host after a fault, and return that machine and the model's run.
+
+    The job is assumed to have a checkpoint folder.
 
     Args:
         crew: The machines before the faults, the store's host first. The run numbers them in this order.
         lost: The machines that are gone.
-        cut: The machines that reach neither the others nor the folder.
+        cut: The machines that reach neither the others nor the checkpoint folder.
         leaving: The machines that received SIGTERM.
-        least: MIN of --nnodes.
+        least: The fewest machines with which the job trains: MIN of `--nnodes MIN:MAX`.
 
     Returns:
-        The machine that has the store from now on, and the run.
+        The machine that hosts the store from now on, and the run of the election.
 
     Raises:
         ValueError: The remaining machines have no quorum.

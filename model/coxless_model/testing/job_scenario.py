@@ -81,7 +81,7 @@ class JobScenario:
 
     @property
     def states(self) -> tuple[JobSnapshot, ...]:
-        """The first state, and the state after each step."""
+        """The job's initial state, and its state after each step so far."""
         return tuple(job_snapshot(trace.states[steps]) for trace, steps in self._moments())
 
     @property
@@ -215,7 +215,7 @@ class JobScenario:
         return self
 
     def fail_rank(self, machine: int) -> Self:
-        """The rank on this machine crashes. All ranks restart in `recover`."""
+        """Crash the rank on this machine. All ranks restart in `recover`."""
         with self._call(f"fail_rank({machine!r})"):
             self._take("fail_rank", self._machine(machine), "its rank does not run: recover() first")
         return self
@@ -247,7 +247,7 @@ class JobScenario:
         return self
 
     def finish(self) -> Self:
-        """End the training at its last savepoint, committed or only begun, and write that as a checkpoint.
+        """End the training, and write its last savepoint as a checkpoint, even one that was only begun.
 
         Savepoints that a fault has lost are repeated first.
         """
@@ -264,7 +264,7 @@ class JobScenario:
         return self
 
     def check(self, *properties: Callable[[JobSnapshot], bool | str | None]) -> Self:
-        """Check your own properties in every state so far, as `Scenario.check` does.
+        """Check your own properties, which are functions of a `JobSnapshot`, in every state so far.
 
         Raises:
             CounterexampleError: A property is violated. The run up to that state is saved.
@@ -382,7 +382,7 @@ class JobScenario:
         raise ValueError(f"machine {who} cannot, since {otherwise}")
 
     def _take_all(self, steps: tuple[str, ...]) -> bool:
-        """Take steps with these names while there are any, the earlier names first. Returns whether there were."""
+        """Take steps with these names until none is possible, earlier names first. Return whether any was taken."""
         count = len(self._run.actions)
         while options := [each for each in self._run.options() if each.action.name in steps and self._wants(each)]:
             before = self._job.present

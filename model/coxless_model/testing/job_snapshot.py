@@ -1,4 +1,4 @@
-"""`JobSnapshot`, the view of a job's state that user properties get, and their conversion to invariants."""
+"""Defines `JobSnapshot`, the view of a job's state that a user's properties get, and wraps those as invariants."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -25,7 +25,7 @@ class JobSnapshot(NamedTuple):
     rescued: int
     """The savepoint in the rescue folder, which is used if the last checkpoint cannot be written."""
     outcome: str
-    """ "finished", "stopped" or "failed"; empty while the job goes on."""
+    """How the job has ended: "finished", "stopped" or "failed"; empty while it goes on."""
 
 
 JobProperty = Callable[[JobSnapshot], bool | str | None]

@@ -1,4 +1,4 @@
-"""The plumbing of `ProtocolMachine`: its run, the strategies of its rules, and the report of a failure."""
+"""The base class of `ProtocolMachine`, which holds its run and reports failures, and the strategies of its rules."""
 
 import atexit
 import inspect
@@ -54,7 +54,7 @@ RARE_EVENTS = _one_of(lambda run: run.rare_events)
 
 
 def allows(*budgets: str) -> Callable[["MachineBase"], bool]:
-    """Return a rule precondition that holds while any of these fault budgets is left."""
+    """Return a Hypothesis rule precondition that holds while a fault of any of these kinds may still happen."""
 
     def has_budget(machine: MachineBase) -> bool:
         return any(map(machine._run.has_left, budgets))
@@ -153,7 +153,7 @@ class MachineBase(RuleBasedStateMachine):
                 raise
 
     def _explain(self, error: BaseException | None) -> None:
-        """Add the steps of the run to a failed assertion of the user's."""
+        """Attach the steps of the run as a note to `error`, if it is a failed assertion in the user's code."""
         if isinstance(error, AssertionError) and not isinstance(error, CounterexampleError) and _is_shown():
             name = traceback.extract_tb(error.__traceback__)[-1].name
             failure = violation(self._run.run.trace, name, str(error).partition("\n")[0] or "an assertion fails")

@@ -92,9 +92,9 @@ class Model:
         self._variants = tuple(entry_of(system).variants(system))
 
     def run_hypothesis(self, *, max_examples: int = 100, seed: int | None = None, output: Folder = ".") -> Reach:
-        """Let the Hypothesis state machine look for a run that violates a property. Finding none proves nothing.
+        """Search random runs with Hypothesis for one that violates a property, and return coverage statistics.
 
-        It warns if no run has decided an iteration, or taken a step that has a variant.
+        Finding none proves nothing. It warns if no run has decided an iteration, or taken a step that has a variant.
 
         Args:
             max_examples: How many examples Hypothesis tries. Each has several runs.
@@ -117,9 +117,9 @@ class Model:
         return reach
 
     def search(self, *, liveness: bool = False, timeout: timedelta = timedelta(minutes=2), output: Folder = ".") -> int:
-        """Check every state within the bounds, as `coxless check` does. It also finds deadlocks.
+        """Check the properties in every reachable state, as `coxless check` does, and return the number of states.
 
-        It warns if no run takes a step that has a variant.
+        It also finds deadlocks. It warns if no run takes a step that has a variant.
 
         Args:
             liveness: Also check that every fair run makes progress (L1 and L2). This is a second search.

@@ -1,4 +1,4 @@
-"""Turns a scenario's `advance` into steps of the naive protocol, in the order that its author had in mind.
+"""Turns a scenario's `advance` into steps of the naive protocol, in an order that avoids its races.
 
 All ranks finish a phase before one begins the next, and the winner is done before the others look for its signal. So
 without a fault nothing goes wrong. The races are left to the searches of `Model`.
@@ -18,7 +18,7 @@ _PHASE_OF = {place: number for number, places in enumerate(_PHASES) for place in
 
 
 class NaiveScheduler:
-    """Takes steps until every running rank trains iteration `target`."""
+    """Schedules the steps of the naive protocol for a scenario, until every running rank trains iteration `target`."""
 
     def __init__(self, run: Run, target: int, order: Sequence[int], strikes: Sequence[Strike] = ()) -> None:
         """Prepare the advance. `order` lists the running ranks; the first of them that competes wins the race."""
@@ -31,7 +31,7 @@ class NaiveScheduler:
         """The polling ranks: those that have repeated a state since the store or a heartbeat last changed."""
 
     def run(self) -> None:
-        """Take the steps, and stop early at a violation, such as a hang. Raises ImpossibleError."""
+        """Run the ranks to the target iteration, or to a violation such as a hang. May raise ImpossibleError."""
         run = self._run
         most = self._start + 100 * len(run.state.ranks) ** 2
         while run.failure is None and self._behind() and len(run.actions) < most:

@@ -41,24 +41,24 @@ class ProtocolMachine(MachineBase):
 
     @rule(rank=RUNNING, operations=st.integers(1, 12))
     def take_steps(self, rank: int, operations: int) -> None:
-        """Run `operations` store operations of one rank while the others are paused. Waits for them time out."""
+        """Run `operations` store operations of one rank while the others are paused. If it waits, it times out."""
         self._run.take_steps(rank, operations)
 
     @rule()
     def all_advance(self) -> None:
-        """The ranks take turns, one operation each, until they are in the next iteration or cannot get there."""
+        """Run the ranks in turn, one operation each, until they are in the next iteration or cannot get there."""
         self._run.advance()
 
     @precondition(lambda self: self._run.untidy)
     @rule(rank=UNTIDY)
     def clean_up(self, rank: int) -> None:
-        """The rank deletes the keys of past iterations. It does that in the background, so at any moment."""
+        """Let the rank delete the store keys of past iterations. This is background work, so it may come any time."""
         self._run.clean_up(rank)
 
     @precondition(lambda self: self._run.awaits_time)
     @rule()
     def time_passes(self) -> None:
-        """The heartbeats of crashed ranks go stale, and a new job stops waiting for ranks that have not started."""
+        """Let timeouts expire: crashed ranks' heartbeats go stale, and a new job stops waiting for absent ranks."""
         self._run.let_time_pass()
 
     # --- Faults
@@ -66,14 +66,14 @@ class ProtocolMachine(MachineBase):
     @precondition(allows("crashes"))
     @rule(rank=RUNNING)
     def crash(self, rank: int) -> None:
-        """The process dies between two operations. What it has written stays, and its heartbeat is still fresh."""
+        """Kill the rank's process between two store operations. Its writes stay, and its heartbeat is still fresh."""
         self._run.inject("crash", rank)
 
     @precondition(allows("restarts"))
     @precondition(lambda self: self._run.crashed)
     @rule(rank=CRASHED)
     def restart(self, rank: int) -> None:
-        """A new process of a crashed rank starts. It has no model, and knows nothing of its predecessor."""
+        """Start a new process of a crashed rank. It has no model state, and knows nothing of its predecessor."""
         self._run.inject("restart", rank)
 
     @precondition(allows("suspicions", "clock_skews", "skews"))
@@ -85,7 +85,7 @@ class ProtocolMachine(MachineBase):
     @precondition(allows("failed_votes"))
     @rule(rank=RUNNING)
     def fail_step(self, rank: int) -> None:
-        """The rank's next training step fails, so it votes against the update."""
+        """Make the rank's next training step fail, so that it votes against the update."""
         self._run.schedule("fail_step", rank)
 
     @precondition(allows("lost_replies"))

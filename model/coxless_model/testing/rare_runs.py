@@ -29,9 +29,10 @@ def follow_rare_runs(
     reach: Reach,
     watch: Watch,
 ) -> None:
-    """Try the examples on the model alone, and repeat with `new_run` those runs that meet a rare situation.
+    """Generate random runs on the model alone, and replay on the library only those that hit a rare coverage target.
 
-    The arguments are those of `hypothesis_machine.check`. `reach` gets all examples, but only the repeated runs.
+    `new_run` begins a run on the library. The arguments are those of `hypothesis_machine.check`. `reach` counts all
+    examples, but only the replayed runs.
 
     Raises:
         CounterexampleError: A run has failed. It is shrunk and saved.
@@ -60,7 +61,7 @@ def follow_rare_runs(
 
 
 def rare(traces: Iterable[Trace], situations: Iterable[Situation]) -> Iterator[Trace]:
-    """The first few traces that meet each situation."""
+    """Yield the first few traces that hit each of the coverage targets in `situations`."""
     wanted = dict.fromkeys(situations, _RUNS_EACH)
     for trace in traces:
         steps = trace.steps

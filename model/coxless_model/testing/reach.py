@@ -38,7 +38,7 @@ class Reach:
 
 
 def report(reach: Reach, *, verbose: bool = False) -> str:
-    """Format the coverage statistics as text. `verbose` adds the rare situations."""
+    """Format the coverage statistics as text. `verbose` adds which rare events, such as a lost race, were reached."""
     met = [situation(name) for name, whether in reach.situations.items() if whether]
     missed = [noun(name) for name, times in reach.faults.items() if not times]
     missed += [situation(name) for name, whether in reach.situations.items() if verbose and not whether]
@@ -58,7 +58,7 @@ def report(reach: Reach, *, verbose: bool = False) -> str:
 
 
 def nothing_yet(system: System) -> Reach:
-    """Return empty statistics that list each fault and situation that the system allows as not reached."""
+    """Return empty coverage statistics, with each fault and coverage target of the system marked as not reached."""
     faults = Counter(entry_of(system).faults(system, Trace((system.initial(),), ())))
     reach = Reach(faults=faults, situations={each.name: False for each in system.situations})
     reach._model = entry_of(system)

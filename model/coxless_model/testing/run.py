@@ -13,7 +13,7 @@ REMEMBERED = 1 << 13
 
 
 class Option(NamedTuple):
-    """A step that can happen next."""
+    """One possible next step of a model run: its action, the state after it, and whether it is a fault."""
 
     action: Action
     after: State
@@ -24,11 +24,11 @@ class Option(NamedTuple):
 
 
 class Failure(NamedTuple):
-    """A run whose last step went wrong."""
+    """A failed run of the model: its trace, and the violation or the difference from the library at its last step."""
 
     trace: Trace
     title: str
-    """The kind of failure. Shrinking keeps it."""
+    """The kind of failure, such as "S1 is violated". Shrinking accepts only runs with the same title."""
     why: str
     """What is wrong with the last state, or how library and model differ."""
     broken: str = ""
@@ -44,7 +44,9 @@ def violation(trace: Trace, name: str, wrong: str) -> Failure:
 
 
 class Run:
-    """A run of the model alone. `coxless_traces` has a subclass in which the library takes each step too.
+    """One execution of a model, in which the caller chooses each step and the properties are checked after it.
+
+    `coxless_traces` has a subclass in which the library takes each step too.
 
     Attributes:
         failure: What went wrong. Then the run is over.
@@ -79,7 +81,7 @@ class Run:
         return _options_paid_by(self._key, self.state, frozenset(paid_by))
 
     def take(self, option: Option) -> None:
-        """Take one of the options."""
+        """Take one of the steps that `options` returned, and check the properties in the new state."""
         self.actions.append(option.action)
         self.states.append(option.after)
         self._check()
@@ -91,7 +93,7 @@ class Run:
         return other
 
     def close(self) -> None:
-        """Release what the run holds."""
+        """Release the run's resources. A run of the model alone has none."""
 
     def _check(self) -> None:
         for name, wrong in _violations(self._key, self.state)[:1]:
@@ -99,7 +101,7 @@ class Run:
 
 
 def budgets(state: State) -> dict[str, int]:
-    """How often each kind of fault may still happen. Empty for a system without budgets."""
+    """Return how often each kind of fault may still happen in this state. Empty for a model without fault limits."""
     left = getattr(state.shared, "budgets", None)
     return {} if left is None else left._asdict()
 
@@ -136,7 +138,7 @@ def _options_paid_by(system: Any, state: State, paid_by: frozenset[str]) -> tupl
 
 
 def _separable(system: System, state: State) -> set[str]:
-    """The unspent budgets that only enable their own faults. With one set to 0, all other steps stay the same."""
+    """Return the kinds of fault that can be switched off in this state without changing any other step."""
     if isinstance(system, Hardened):  # while stale reads may happen, every write keeps the old value
         names = () if state.shared.budgets.stale_reads else Budgets._fields
     else:

@@ -78,11 +78,11 @@ class Scenario:
 
     @property
     def states(self) -> tuple[Snapshot, ...]:
-        """The first state, and the state after each store operation and each fault."""
+        """The job's initial state, and its state after each store operation and each fault so far."""
         return tuple(snapshot(self._system, each) for each in self._finished()[1].states)
 
     def advance(self, times: int | None = None, *, to: int | None = None, first: int | None = None) -> Self:
-        """The running ranks finish their step, and agree on the next iteration. Timeouts pass if they have to.
+        """Let the running ranks finish their step and agree on the next iteration. Timeouts expire if needed.
 
         Args:
             times: How many iterations to advance by. One by default.
@@ -123,14 +123,14 @@ class Scenario:
         return self
 
     def restart(self, rank: int) -> Self:
-        """A new process of a crashed rank starts now, and asks to join. It takes part after the next `advance`."""
+        """Start a new process of a crashed rank, which asks to join. It takes part after the next `advance`."""
         if self._is_running(rank):
             raise ValueError(f"rank {rank} is running: crash({rank}) first; if that has `before`, then advance() too")
         self._inject("restarts", rank, _call("restart", rank))
         return self
 
     def lose_store(self) -> Self:
-        """The store restarts now, without its data. The ranks notice in the next `advance`."""
+        """Restart the store now, without its data. The ranks notice in the next `advance`."""
         self._refuse_in_naive("lose_store")
         self._inject("store_losses", ENVIRONMENT, _call("lose_store"))
         return self
@@ -140,12 +140,12 @@ class Scenario:
         return self._strike("suspicions", self._participant(rank), None, _call("suspect", rank))
 
     def fail_step(self, rank: int) -> Self:
-        """The rank's training step fails, so the next `advance` commits no update."""
+        """Make the rank's training step fail, so that the next `advance` commits no update."""
         self._refuse_in_naive("fail_step")
         return self._strike("failed_votes", self._participant(rank), "arrive", _call("fail_step", rank))
 
     def lose_reply(self, rank: int, *, of: str | None = None) -> Self:
-        """In the next `advance` the rank's connection breaks, after the store has applied an operation.
+        """Break the rank's connection in the next `advance`, after the store has applied one of its operations.
 
         The operation is the rank's next one, or that of the protocol step named by `of`. `sign`, `wake` and the steps
         that write a list have no reply: their operation is lost instead.
@@ -208,7 +208,7 @@ class Scenario:
         return self
 
     def _inject(self, budget: str, rank: int, call: str) -> None:
-        """Take the fault now. A restarted rank then runs until it waits."""
+        """Inject a fault of the kind `budget` now. A restarted rank then runs until it has to wait."""
         run = self._run.branch()
         run.take(faults_of(run, budget, rank)[0])
         self._schedule(run, 0, (rank,) if budget == "restarts" else (), (), [call])
@@ -247,6 +247,6 @@ def checked_number(name: str, value: object, least: int, most: int) -> int:
 
 
 def _call(name: str, *arguments: object, **options: object) -> str:
-    """A call as Python code. Options that are None are left out."""
+    """Format a call as Python code, leaving out the options that are None."""
     named = (f"{option}={value!r}" for option, value in options.items() if value is not None)
     return f"{name}({', '.join((*map(repr, arguments), *named))})"

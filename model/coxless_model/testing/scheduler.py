@@ -10,7 +10,7 @@ from coxless_model.testing.run import Option, Run
 TIMEOUT_ROUNDS = 8
 """A job is stuck once every waiting rank has timed out this many times in one advance."""
 BEGINNING = ("arrive", "read_arrived")
-"""The first step towards the next decision: for a member of a running job, and for a founder of a new job."""
+"""The steps with which a rank begins to decide the next iteration: in a running job, and in a new one."""
 
 
 class Strike(NamedTuple):
@@ -19,9 +19,9 @@ class Strike(NamedTuple):
     budget: str
     rank: int
     step: str | None
-    """It strikes when the rank is about to take this step; None: any step. A suspected rank takes none."""
+    """The protocol step at which the fault happens; None for any step. A suspected rank takes no steps."""
     call: str
-    """The call that asked for it, for messages."""
+    """The scenario call that scheduled the fault, as text for error messages."""
 
 
 class ImpossibleError(ValueError):
@@ -29,7 +29,7 @@ class ImpossibleError(ValueError):
 
 
 def missed(strike: Strike, target: int, actions: Sequence[Action]) -> ImpossibleError:
-    """The error for a fault whose step was not among the actions of its advance."""
+    """Return the error for a scheduled fault that never happened, because its rank did not take the named step."""
     taken = dict.fromkeys(each.name for each in actions if each.rank == strike.rank and each.op)
     return ImpossibleError(
         f"{strike.call} cannot happen on the way to iteration {target}. "
@@ -38,12 +38,12 @@ def missed(strike: Strike, target: int, actions: Sequence[Action]) -> Impossible
 
 
 def faults_of(run: Run, budget: str, rank: int) -> list[Option]:
-    """The faults of this kind that can strike the rank now."""
+    """Return the possible next steps in which a fault of the kind `budget` hits this rank."""
     return [each for each in run.options([budget]) if (each.budget, each.action.rank) == (budget, rank)]
 
 
 class Scheduler:
-    """Takes steps until iteration `target` is decided, and every running rank trains or waits to join."""
+    """Schedules a scenario's steps until iteration `target` is decided, and each live rank trains or waits to join."""
 
     def __init__(self, system: Hardened, run: Run, target: int, order: Sequence[int], strikes: Sequence[Strike] = ()):
         """Prepare the advance. `order` lists the ranks that run, from the highest priority to the lowest."""
@@ -55,7 +55,7 @@ class Scheduler:
         self._rounds = 0
 
     def run(self) -> None:
-        """Take the steps, and stop early if a property is violated. Raises ImpossibleError."""
+        """Run the ranks to the target iteration, or until a property is violated. May raise ImpossibleError."""
         most = self._start + 200 * len(self._order) * (len(self._order) + TIMEOUT_ROUNDS)
         while self._run.failure is None:
             if self._run.state.shared.ghost.void:

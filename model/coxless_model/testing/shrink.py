@@ -47,7 +47,7 @@ def smallest(items: Sequence[T], fails: Callable[[tuple[T, ...]], bool], over: C
 
 
 def shrunk(failure: Failure, new_run: Callable[[], Run], over: Callable[[], bool] = lambda: False) -> Failure:
-    """Leave out steps of a run, as long as it fails in the same way.
+    """Return a shorter run that fails in the same way as `failure`, found by leaving out steps.
 
     Args:
         failure: The run that has failed.
@@ -75,10 +75,10 @@ def shrunk(failure: Failure, new_run: Callable[[], Run], over: Callable[[], bool
 def in_a_smaller_job(
     system: System, failure: Failure, over: Callable[[], bool] = lambda: False
 ) -> tuple[System, Failure]:
-    """Search briefly for a shorter violation of the same property, with fewer machines or savepoints.
+    """Return a smaller model and a shorter run in it that violates the same property, if a brief search finds one.
 
-    Returns the arguments if there is none. Leaving steps out gains little in a job, since each decision needs a step of
-    each machine.
+    Otherwise return `system` and `failure`. The smaller job has fewer machines or savepoints. Leaving steps out gains
+    little in such a job, since each decision needs a step of each machine.
     """
     if not failure.broken:
         return system, failure

@@ -1,4 +1,4 @@
-"""`Snapshot`, the view of a model state that user properties get, and their conversion to invariants."""
+"""Defines `Snapshot`, the view of a model state that a user's properties get, and wraps those as invariants."""
 
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
@@ -133,4 +133,4 @@ def _local_view(local: Any) -> Hashable:
 
 
 _VIEWS = Views(_shared_view, _local_view)
-"""All that `snapshot` reads, so that the exhaustive search asks a property once for each different snapshot."""
+"""The parts of a state that `snapshot` reads, so that a search checks a property once for each distinct snapshot."""

@@ -13,7 +13,7 @@ from coxless_model.testing.scenario import Scenario
 
 FAULTS = ("crash", "restart", "suspect", "fail_step", "lose_reply", "lose_store")
 _STEPS = (None, "arrive", "propose_same_epoch", "wake", "sign", "read_arrived", "write_members", "propose_new_epoch")
-"""Where a crash or a lost reply strikes: at once, or at one of the steps that decide an iteration."""
+"""The protocol steps at which a drawn crash or lost reply may happen; None means at once."""
 
 
 class _Fault(NamedTuple):
@@ -30,7 +30,7 @@ def scenarios(
     faults: Iterable[str] = FAULTS,
     output: Folder = ".",
 ) -> st.SearchStrategy[Scenario]:
-    """Return a Hypothesis strategy of `Scenario`s, with up to three faults before each `advance` (the last call).
+    """Return a Hypothesis strategy of random `Scenario`s: series of `advance` calls, each after up to three faults.
 
     A failing scenario shrinks to fewer iterations and faults, and prints as the code that builds it. Only faults that
     the job can survive are drawn: enough ranks stay for another advance, and a lost store can be restored.

@@ -44,7 +44,7 @@ class ProtocolStep:
     """
 
     rank: int
-    """The rank that takes it."""
+    """The rank that takes this step."""
     iteration: int
     """The latest iteration that the process knows; 0 before it knows one."""
     operation: tuple[Any, ...]
@@ -80,7 +80,10 @@ def step_named(system: Hardened | naive.Naive, name: str) -> str:
 
 
 def with_variants(system: AnyProtocol, variants: Mapping[str, Variant]) -> AnyProtocol:
-    """Return the system with the variants applied. Raises TypeError or ValueError for a bad variant or step name."""
+    """Return the model with each named protocol step changed by the user's function for it in `variants`.
+
+    Raises TypeError or ValueError for a bad function or step name.
+    """
     if not isinstance(variants, Mapping):
         raise TypeError(f"variants is {variants!r:.60}: give a dict from the name of a step to a function")
     if not variants:
@@ -93,7 +96,7 @@ def with_variants(system: AnyProtocol, variants: Mapping[str, Variant]) -> AnyPr
 
 
 def _changing(name: str, variant: Variant) -> Callable[[int, Any, Any], Any]:
-    """Adapt a variant to the hook that both protocols call with the rank, the process and its next move."""
+    """Wrap a user's step-changing function as the hook that a model calls with a rank, a process and a move."""
     if not callable(variant):
         raise TypeError(f"the variant of {name} is {variant!r:.60}: give a function of a ProtocolStep")
 
@@ -121,7 +124,10 @@ def _changing(name: str, variant: Variant) -> Callable[[int, Any, Any], Any]:
 
 
 def _is_reply(usual: Operation, reply: object) -> bool:
-    """Whether the operation can give this reply. Records and lists are judged when the process reads them."""
+    """Return whether `reply` is a possible reply to the store operation `usual`.
+
+    Decisions and membership lists are checked only when the process reads them.
+    """
     match usual:
         case ("read", ("heartbeat", _)):
             return reply in _HEARTBEATS
@@ -137,7 +143,7 @@ def _is_reply(usual: Operation, reply: object) -> bool:
 
 
 def _writes_alike(changed: Operation, usual: Operation) -> bool:
-    """Whether the changed operation leaves a value of the kind that the readers of its key expect."""
+    """Return whether the operation `changed` writes a value of the same type as `usual`, which its readers expect."""
     try:
         hash(changed)
     except TypeError:
@@ -153,7 +159,7 @@ def _kinds_written(operation: Operation) -> set[object]:
 
 
 def _can_hold(key: Key, value: object) -> bool:
-    """Whether a key of the naive protocol can hold the value: the arrivals are ranks, and all others one number."""
+    """Return whether `value` has the right type for a key of the naive protocol: ranks for `arrived`, else an int."""
     if key[:1] == naive.ARRIVED:
         return type(value) is tuple and all(type(each) is int for each in value)
     return type(value) is int

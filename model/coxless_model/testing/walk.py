@@ -1,4 +1,4 @@
-"""Schedules a random run in bursts of steps, for the rules of the deep search.
+"""Chooses the steps of a random run in bursts, in which a few processes run alone, to provoke races.
 
 A uniform choice among the enabled steps finds little: it spends every fault before the first decision, and then lets
 the ranks poll each other. Most bugs of the protocol need the opposite. One process runs alone for long, a fault strikes
@@ -20,7 +20,7 @@ CALM_STARTS = 0.25
 """The share of the runs that first go on undisturbed to a random iteration, so that faults also strike late."""
 LONGEST_BURST = 40
 PREEMPTIONS = ((0.0, 0.3), (0.2, 0.5), (0.4, 0.8))
-"""Each burst has one of these pairs: the chance that it ends after a step, and after an operation on the register."""
+"""Pairs of chances that a burst ends: after any step, and after an operation on the key of the latest decision."""
 AIMED, AIMED_URGENCY = 0.4, 0.2
 """The share of runs that delay a fault until a window (a critical model phase), and its chance per step there."""
 PATIENT, EAGER_CLEAN_UP, LATE_CLEAN_UP = 0.3, 0.5, 0.3
@@ -31,11 +31,11 @@ class Pace(Enum):
     """Selects which processes run in a series of bursts. A burst is a short sequence of steps."""
 
     TURNS = auto()
-    """One process in each burst."""
+    """Each burst runs one process, chosen at random."""
     STALL = auto()
-    """The same, but one process gets no turn while another can run."""
+    """Each burst runs one process, and one fixed process gets no turn while another can run."""
     MIXED = auto()
-    """All processes in each burst."""
+    """Each burst interleaves all processes."""
 
 
 def fault_kinds(system: System) -> tuple[str, ...]:
@@ -65,7 +65,10 @@ class Walk:
         return self._stuck or self.run.failure is not None
 
     def bursts(self, pace: Pace, faults: Sequence[str | None]) -> None:
-        """Run one burst per item of `faults`. The named fault is injected when possible, then or in a later burst."""
+        """Run one burst (a short series of random steps) per item of `faults`, and inject the fault that it names.
+
+        A fault that is not possible yet is injected in a later burst.
+        """
         stalled = None
         for fault in faults:
             if self.over:
@@ -109,7 +112,7 @@ class Walk:
         return AIMED_URGENCY if self._windows[kind](self.run.state.shared) else 0.0
 
     def _start_calmly(self, iterations: int) -> None:
-        """Run without faults, and without needless timeouts, until so many iterations are decided."""
+        """Run without faults, and without needless timeouts, until `iterations` iterations are decided."""
         chance = Random(0)  # the same steps each time, which the run has cached
         while self.run.state.shared.ghost.decided < iterations:
             options = self._options()
@@ -118,7 +121,7 @@ class Walk:
             self._take([each for each in options if _is_patient(each.action)] or options, chance)
 
     def _options(self, faults: Collection[str] = ()) -> list[Option]:
-        """The steps that lead to a new state: those without a fault, and the faults of these kinds."""
+        """Return the next steps that lead to an unvisited state: the fault-free ones, and faults of these kinds."""
         left = budgets(self.run.state) if faults else {}
         offered = self.run.options([kind for kind in faults if left.get(kind)])
         options = [each for each in offered if _kind(each) in ("", *faults) and each.after not in self._visited]
@@ -132,7 +135,10 @@ class Walk:
         return preferences
 
     def _take(self, options: Sequence[Option], chance: Random) -> Action:
-        """Choose a process, and then one of its steps: so one with many choices gets no more turns than the others."""
+        """Take a random one of `options`, and return its action.
+
+        The process is chosen first, so that one with many choices gets no more turns than the others.
+        """
         process = chance.choice(sorted({_process(each.action) for each in options}))
         taken = chance.choice([each for each in options if _process(each.action) == process])
         self.run.take(taken)
@@ -142,7 +148,7 @@ class Walk:
 
 
 def _kind(option: Option) -> str:
-    """The kind of fault that the step is; empty if it is none."""
+    """Return the kind of fault that a step injects, or an empty string if it is no fault."""
     return option.budget or (UNBUDGETED if option.fault else "")
 
 
