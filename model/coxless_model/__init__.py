@@ -6,7 +6,7 @@
 - `spec`: what the protocols do, which faults can happen, and which properties must hold.
 - `checker`: searches the states of any system. It knows no protocol.
 - `runs`: reads, writes and generates traces.
-- `narration`: puts steps into words.
+- `narration`: describes steps in English.
 - `registry`: all models behind one interface.
 - `testing`: the Hypothesis state machine, scenarios, and a user's own properties and variants.
 - `hypothesis_machine`: the deep random search of any system, which `coxless hypothesis` runs.

@@ -1,11 +1,11 @@
 """Describes the steps of each model in English, for pictures, tables and error messages.
 
-step.py         `Step` and `Narration`, and the narration of a model without words of its own
-protocol.py     the store protocols, with words.py, knowledge.py and lanes.py
+step.py         `Step` and `Narration`, and the default descriptions for any model
+protocol.py     the library's protocol and the naive one, with words.py, knowledge.py and lanes.py
 savepoints.py, mirrors.py, failover.py
-                the models of jobs
-hosts.py        a crew of hosts
+                the models of a job with savepoints
+hosts.py        the model of a crew whose members are hosts with several ranks
 properties.py, faults.py
                 the names of the properties, the faults and the rare situations
-values.py       Python values within a sentence
+values.py       formats Python values for use in a sentence
 """

@@ -1,8 +1,7 @@
-"""The proof for any number of ranks and iterations: an invariant, and what each step must show of it.
+"""The protocol's safety proof for any number of ranks and iterations: an inductive invariant, checked by SMT solvers.
 
-`steps.py` says what the protocol does, `promises.py` what it promises, `invariant.py` and `barrier.py` why it keeps its
-promises, and `scope.py` what the proof does not say. `ties/` holds all of it against the functions that the
-search explores.
+`steps.py` has the protocol's steps, `promises.py` its guarantees, `invariant.py` and `barrier.py` the invariant, and
+`scope.py` the assumptions and limits. `ties/` checks that the proof is about the same protocol as the executable model.
 
 The tests in tests/model/proof show that the proof is not vacuous: each of its steps is possible in a reachable state,
 no guarantee can be proved without the invariant, a mutant breaks the same guarantee here as in the search (six are not

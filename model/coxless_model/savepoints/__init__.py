@@ -1,9 +1,11 @@
-"""The model for `coxless check savepoints`: one machine's ranks, savepoint buffers (slots) and launcher.
+"""The model for `coxless check savepoints`: how one machine's ranks and launcher write and commit savepoints.
 
-ledger.py       the launcher's decisions, and the guards that a mutant may lack
+A *slot* is a memory buffer for a savepoint, and a *boundary* is a point of the training loop where one may be taken.
+
+ledger.py       the launcher's decisions, and the safety measures that a mutant may lack
 system.py       the steps of the ranks, the launcher, the crew and the checkpoint writer, and the faults
-properties.py   P1 to P6, L1, and the situations that a search has to reach
-state.py        the state, with the contents of the slots as a ghost
+properties.py   the properties P1 to P6 and L1, and the coverage targets of a search
+state.py        the state, including the contents of the slots, which only the properties read
 mirrors/        the model of several machines
 
 A rank may crash between any two steps. The properties hold within these bounds, with symmetry:

@@ -1,10 +1,13 @@
-"""The model for `coxless check failover`: launchers move the store, and at most one partition of the job goes on.
+"""The model for `coxless check failover`: how machines elect a new host for the store, without splitting the job.
 
-state.py        terms, acceptors, the network, and the guards that a mutant may lack
+The election uses Paxos, and chooses a *term*: the store's host and the machines that use it. MIN is the least number of
+machines, as in `--nnodes MIN:MAX`.
+
+state.py        terms, acceptors, the network, and the safety measures that a mutant may lack
 elections.py    which term a machine proposes, and the quorums
 ballots.py      the steps of Paxos, with the checkpoint folder as an acceptor
 system.py       commits, checkpoints and faults
-properties.py   F1 to F4, and the situations that a search has to reach
+properties.py   the properties F1 to F4, and the coverage targets of a search
 
 Each search covers every MIN, with and without a checkpoint folder or a voting spare. A cut is that of one link, or any
 partition, and may heal at any step. Besides F1 and F2 of docs/guarantees.md, each term is chosen once (F3), and the job

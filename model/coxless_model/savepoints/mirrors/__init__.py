@@ -1,15 +1,17 @@
 """The model for `coxless check mirrors`: a ring of machines, each with a copy of its predecessor's savepoint.
 
-commits.py      a machine's steps during a start
-recovery.py     its steps between two starts
-planning.py     the plan that follows from the reports
-writes.py       checkpoints, and the last write
-rescue.py       what is kept if the last write fails
-evidence.py     what is announced, deleted, or called a success
-waits.py        waits that see no progress, and their deadlines
+commits.py      a machine's steps while the job trains: it writes, copies and commits savepoints
+recovery.py     its steps after a fault, until the ranks start again
+planning.py     the recovery plan, from the machines' reports of what they hold
+writes.py       checkpoints, including the last one when the job ends
+rescue.py       what is kept if that last checkpoint fails
+evidence.py     when a machine may announce a checkpoint, delete a copy, or exit with 0
+waits.py        operations that hang, and their timeouts
 system.py       the crew and the faults
-properties.py   M1 to M12, L1, and the situations that a search has to reach
-state.py        the state, and the guards that a mutant may lack
+properties.py   the properties M1 to M12 and L1, and the coverage targets of a search
+state.py        the state, and the safety measures that a mutant may lack
+
+A *boundary* is a point of the training loop where a savepoint may be taken, and a *part* is one rank's share of it.
 
 Each machine has one rank, and a transfer lasts for any number of other steps. Besides the guarantees of
 docs/guarantees.md, all votes are for one boundary (M5), no committed copy is torn (M6), a lost savepoint leads to a
