@@ -1,4 +1,4 @@
-"""The modelled steps that one process takes alone: its script, and the effects that need no other rank."""
+"""Models the steps of a training job that one process takes without the other ranks, including those of its script."""
 
 import math
 from collections.abc import Iterator
@@ -19,7 +19,7 @@ class Effects:
         self.machine, self.iterations = machine, iterations
 
     def feed(self, world: World, rank: int, event: Event) -> World:
-        """Pass an event to the rank's state machine. An exception from it is recorded as a violation of T1."""
+        """Pass an event to the rank's state machine, and return the new state. An exception counts as a violation."""
         try:
             return world.but(rank, machine=self.machine.transition(world.of(rank).machine, event))
         except Exception as error:  # noqa: BLE001  (a mutant may raise anything)
@@ -31,13 +31,14 @@ class Effects:
         return self.feed(world, rank, events.Loaded(copy.updates))
 
     def state_of(self, process: Process) -> Copy:
-        """Return the replica that `state_dict` would give: the snapshot if an attempt has changed the live one."""
+        """Return the model state that `state_dict` would give: the snapshot, if an uncommitted step has changed it."""
         return process.snapshot if process.machine.dirty and process.snapshot else process.copy
 
     def checked(self, world: World, rank: int, copy: Copy, what: str) -> World:
-        """Check property T1 on a replica that the rank uses; `what` names the use in the message.
+        """Return `world`, with a violation recorded if the model state `copy` lacks an update or has one twice.
 
-        The replica must have each update and its forward pass exactly once, plus the pass before a `break`.
+        This is property T1: the state must be intact, and have each update and its forward pass exactly once, plus the
+        pass before a `break`. `what` says in the message how the rank uses the state.
         """
         process = world.of(rank)
         assert world.script is not None
@@ -68,7 +69,7 @@ class Effects:
         return world
 
     def save(self, world: World, rank: int) -> World:
-        """Write a checkpoint, if this rank is the one to."""
+        """Write a checkpoint if the job has a folder and it is this rank's task to save, and return the new state."""
         process = world.of(rank)
         if not (world.script and world.script.folder and self.machine.may_save(process.machine)):
             return world
@@ -76,7 +77,7 @@ class Effects:
         return self.checked(world, rank, copy, "saves")._replace(checkpoint=Saved(copy, process.journal, False))
 
     def rescue(self, world: World, rank: int) -> World:
-        """Save the rank's state as a rescue copy, if it may save. This models the rescue in the library's driver."""
+        """Write the emergency checkpoint of a rank that is about to exit, if it is this rank's task to save."""
         process = world.of(rank)
         if not self.machine.may_save(process.machine):
             return world
@@ -85,12 +86,12 @@ class Effects:
         return self.checked(world, rank, copy, "rescues")._replace(rescued=saved)
 
     def terminated(self, world: World, rank: int) -> World:
-        """End the rank's process as SIGTERM does: write a checkpoint or a rescue copy, then exit with 143."""
+        """End the rank's process as SIGTERM does: write a regular or an emergency checkpoint, then exit with 143."""
         keep = self.save if self.machine.may_checkpoint(world.of(rank).machine) else self.rescue
         return self.ends(keep(world, rank), rank, 143)
 
     def raises(self, world: World, rank: int, *, caught: bool = False, unreachable: bool = False) -> World:
-        """Raise an exception in the rank's driver or loop. With `caught`, the script then repeats its call."""
+        """Model an exception on the rank: its process exits with 1, or with `caught` the script repeats its call."""
         machine = world.of(rank).machine
         if machine.kind is Kind.CLOSE:
             world = self.rescue(world, rank)
@@ -153,7 +154,7 @@ class Effects:
         return self.ends(world, rank, 0)
 
     def trains(self, world: World, rank: int) -> World:
-        """Check property T1 as a loop body begins: the rank's replica must be intact, and be the crew's state."""
+        """Record a violation in the returned state unless the rank begins its step with an intact, up-to-date model."""
         process = world.of(rank)
         world = self.checked(world, rank, process.copy, "begins a step with")
         return world.require(process.machine.holds, "T1", f"rank {rank} trains a replica that is not the crew's")
@@ -324,7 +325,10 @@ class Effects:
         return self.raises(self.loud(world, rank, str(machine.failure)), rank)
 
     def loud(self, world: World, rank: int, why: str) -> World:
-        """Record a violation of T5 unless the faults so far justify that the rank fails with the error `why`."""
+        """Record a violation in the returned state if the rank fails with the error `why` although no fault forces it.
+
+        This is property T5.
+        """
         assert world.script is not None
         excused = world.ghost.may_fail or world.script.waiting < Waiting.BETWEEN_CALLS or world.script.uneven
         return world.require(excused, "T5", f"rank {rank} fails needlessly: {why}")

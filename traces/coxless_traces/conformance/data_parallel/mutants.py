@@ -22,11 +22,11 @@ class Guard(NamedTuple):
     name: str
     """The function, and the number of the condition in it: "due.3"."""
     text: str
-    """The function, and the condition as it is written."""
+    """The function's name, the condition's source text, and the constant that replaces it."""
 
 
 def _conditions(tree: ast.Module) -> Iterator[tuple[Guard, ast.expr, bool]]:
-    """Yield each operand of `and` and `or`, and each other condition, with the constant that disables it."""
+    """Yield each condition in the source, and each operand of `and` and `or`, with the constant that disables it."""
     for function in (node for node in tree.body if isinstance(node, ast.FunctionDef)):
         found: list[tuple[ast.expr, bool]] = []
         for node in ast.walk(function):
@@ -44,12 +44,12 @@ def _conditions(tree: ast.Module) -> Iterator[tuple[Guard, ast.expr, bool]]:
 
 
 def guards(modules: Iterable[ModuleType] = _MODULES) -> list[Guard]:
-    """Return all guards in the source of these modules."""
+    """Return all conditions (guards) in the source of these modules that a mutant can disable."""
     return [guard for module in modules for guard, *_ in _conditions(ast.parse(inspect.getsource(module)))]
 
 
 def guard_named(given: str) -> str:
-    """Return the exact name of the guard that the user's `given` means. Raises ValueError for an unknown one."""
+    """Return the exact name of the mutable condition (`Guard`) that a user typed. Raises ValueError if unknown."""
     known = [guard.name for guard in guards()]
     found = names.find(given, known)
     if found is None:
@@ -58,7 +58,7 @@ def guard_named(given: str) -> str:
 
 
 def mutated(name: str) -> Machine:
-    """Return the training state machine with the guard `name` disabled. Raises ValueError for an unknown name."""
+    """Return the training state machine with the condition `name` disabled. Raises ValueError for an unknown name."""
     name = guard_named(name)
     meeting, stepping, receiving = (without(module, name) for module in _MODULES)
     vars(stepping)["rendezvous"] = meeting
@@ -75,7 +75,7 @@ def mutated(name: str) -> Machine:
 
 
 def without(module: ModuleType, name: str) -> ModuleType:
-    """A copy of the module that lacks the guard with this name, if it has one."""
+    """Return a copy of the module in which the condition `name`, if it is there, is replaced with a constant."""
     tree = ast.parse(inspect.getsource(module))
     removed = {test: constant for guard, test, constant in _conditions(tree) if guard.name == name}
 

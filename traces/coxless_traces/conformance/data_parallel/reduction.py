@@ -10,14 +10,14 @@ _FOLLOWS_THE_PLAN = (Phase.CATCH_UP, Phase.SYNC)
 
 
 class _OldPlan(NamedTuple):
-    """The fields of a plan that are read after its transfers. Reading another raises, which the search reports."""
+    """The part of a rendezvous's `Plan` that is still needed after the state transfers. Reading other fields raises."""
 
     verdict: Verdict
     first: int
 
 
 def reduced(world: World) -> World:
-    """Return the canonical form of `world`: old plans are trimmed, and iteration numbers keep only their order."""
+    """Return the canonical form of `world`, without data that no later step reads, so equivalent states are equal."""
     living = world.living().values()
     used = {each.machine.since for each in living} | {each.decision.number for each in living if each.decision}
     numbers = tuple(sorted(used | {0, world.joins}))
@@ -28,7 +28,7 @@ def reduced(world: World) -> World:
 
 @lru_cache(maxsize=1 << 17)
 def _renumbered(process: Process, numbers: tuple[int, ...]) -> Process:
-    """Return the canonical form of one process.
+    """Return the canonical form of one process, with its iteration numbers replaced by their index in `numbers`.
 
     The cache also lets the states share their processes, which are most of their memory.
     """

@@ -1,6 +1,7 @@
-"""A training job as a system for the model checker. The protocol is one atomic decision, as S1 to S8 promise.
+"""Defines a `DataParallel` job for the model checker: its collectives, crew decisions, faults and properties.
 
-A step that concerns one process alone commutes with those of the others, so only the lowest such rank moves.
+The crew's protocol is one atomic decision here, as its guarantees S1 to S8 allow. A step that concerns one process
+alone commutes with those of the others, so only the lowest such rank moves.
 """
 
 from collections.abc import Hashable, Iterable, Iterator, Mapping
@@ -59,7 +60,7 @@ class Training:
         self.situations = (Situation("the job exits 0", lambda _, __, after: _succeeded(after.shared)),)
 
     def guards(self) -> Iterable[tuple[str, str]]:
-        """The name of each mutant, and the condition that it replaces."""
+        """Return the name of each mutant of the training state machine, with the condition that it disables."""
         return guards()
 
     def initial(self) -> State:
@@ -186,12 +187,12 @@ class Training:
                 yield from self._aborts(world, members)
 
     def _half_way(self, world: World, rank: int, name: str, note: str = "") -> Iterator[Move]:
-        """Yield the move in which an in-place transfer fails after it has begun to overwrite the rank's replica."""
+        """Yield the step, if possible, in which a state transfer fails with the rank's model half overwritten."""
         if self._transfers.may_tear(world, rank):
             yield _action(rank, f"{name} fails half-way", note), self._fails(self._transfers.tear(world, rank), rank)
 
     def _aborts(self, world: World, members: list[int]) -> Iterator[Move]:
-        """Yield the moves in which a rank aborts the all-reduce, and any of the others get stale numbers.
+        """Yield the steps in which a rank aborts the all-reduce, and some of the others finish it with stale numbers.
 
         The aborting rank then votes no, or ends before its vote.
         """
@@ -272,7 +273,7 @@ class Training:
         return reduced(self._ended(world) if _succeeded(world) else world)
 
     def _given_up(self, world: World) -> World:
-        """Move on each loop body whose collective has failed for good: it evaluates alone, or its sum raises."""
+        """Resume each loop body whose collective has failed for good: an evaluation goes on alone, and a sum raises."""
         for rank, process in world.living().items():
             given_up = process.machine.phase is Phase.COMPUTE and process.at == "collective" and process.doomed
             if given_up and not self._resumed(process):
@@ -324,7 +325,7 @@ def _decided(world: World, voters: Mapping[int, Process]) -> World:
 
 
 def _is_silent(process: Process) -> bool:
-    """Whether the process takes its next step at once, because a fault just before it equals one just after."""
+    """Whether the process's next step can be merged into the last one, since a fault before it equals one after it."""
     phase = process.machine.phase
     votes = phase is Phase.VOTE and (process.vote is None or process.decision is not None)
     return votes or phase in _SILENT or (phase is Phase.SCRIPT and process.at == "call" and process.member)

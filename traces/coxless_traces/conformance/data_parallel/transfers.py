@@ -38,7 +38,7 @@ class Transfers:
         return world.of(plan.source.rank)
 
     def catch_up(self, world: World, members: list[int], done: list[int]) -> World:
-        """Send the source rank's journal (its list of finished calls) to the ranks that are at an earlier call."""
+        """Send the list of the script's finished calls to the ranks whose script is behind, so that they skip them."""
         source = self._source(world, members)
         sent = Saved(source.final, source.journal, bool(source.final), source.machine.owner, source.machine.roster)
         sent = sent._replace(closing=source.machine.kind is Kind.CLOSE)
@@ -50,7 +50,10 @@ class Transfers:
         return world
 
     def sync(self, world: World, members: list[int], done: list[int]) -> World:
-        """Send the source rank's training state to the members, and check properties T1 and T4 on it."""
+        """Send the source rank's training state to the members, and check that it is intact and loses no update.
+
+        These are the properties T1 and T4.
+        """
         effects, source = self._effects, self._source(world, members)
         plan, closes = source.machine.plan, source.machine.kind is Kind.CLOSE
         assert plan is not None
@@ -78,7 +81,7 @@ class Transfers:
         return world
 
     def may_tear(self, world: World, rank: int) -> bool:
-        """Whether the rank is in a transfer that writes into its replica."""
+        """Whether the rank receives state directly into its model, so that a failure would leave it half written."""
         process = world.of(rank)
         now = process.machine
         if not process.in_place or now.plan is None or now.plan.source.rank == rank:

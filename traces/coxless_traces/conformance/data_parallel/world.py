@@ -31,17 +31,19 @@ class Script(NamedTuple):
 
     name: str
     calls: tuple[tuple[Kind, int], ...]
-    """The script's calls: the kind of each, and by how many updates its total exceeds the bound on iterations."""
+    """The script's calls to `DataParallel`: the kind of each, and how many updates it adds to the model's bound."""
     waiting: Waiting = Waiting.BETWEEN_CALLS
     folder: bool = True
     """Whether the job has a checkpoint folder."""
     body: str = ""
     """A collective in the loop body: "sum" or "evaluate". The first participant logs its result."""
     breaks: str = ""
-    """Who leaves the first loop in its last step: "all"; those with a "variable" of all steps; or "rank 0" alone."""
+    """Which ranks `break` in the first loop's last step: "all", those whose "variable" saw each step, or "rank 0"."""
     nccl: bool = False
-    """When a rank aborts an all-reduce, the others may complete it with stale numbers. Only that of the gradients is
-    not confirmed before the vote: for any other collective this is the fault that it fails."""
+    """Whether the backend acts like NCCL: if a rank aborts an all-reduce, the others may finish with stale numbers.
+
+    This matters only for the gradients. Other collectives are confirmed before the vote, so they simply fail.
+    """
     start_over_until: float = 0
 
     @property
@@ -83,7 +85,7 @@ class Copy(NamedTuple):
 
 
 class Saved(NamedTuple):
-    """A training state with its journal (the list of finished calls), on disk or being sent to a rank."""
+    """A copy of the training state and of the list of the script's finished calls, on disk or on its way to a rank."""
 
     copy: Copy | None
     """The state; None if only weights for inspection were sent."""
@@ -106,7 +108,7 @@ class Process(NamedTuple):
     copy: Copy = Copy()
     snapshot: Copy | None = None
     roster: frozenset[int] = frozenset()
-    """The ranks among which its current attempt divides the batch."""
+    """The ranks among which its current training step divides the batch."""
     doomed: bool = False
     stale: bool = False
     """Whether its gradients are, unknown to it, not the sum over the ranks."""
@@ -119,26 +121,26 @@ class Process(NamedTuple):
     """A decision that the crew has made and this process has not read yet."""
     member: bool = False
     restored: bool = False
-    """Whether it has already found no holder once, and expected all ranks to restart then."""
+    """Whether it has already found once that no rank holds the state, and then expected all ranks to restart."""
     veteran: bool = False
     """Whether its script's own variables have seen every step, which a restart undoes."""
     in_place: bool = False
-    """The present rendezvous allows this rank to receive in place."""
+    """Whether the current state transfer may write directly into this rank's model."""
     untorn: Replica | None = None
-    """What its replica was until a transfer has torn it."""
+    """The status of its model state before a failed transfer left it half overwritten."""
     overtaken: bool = False
-    """A later iteration than its own has found neither a holder nor an ending: see `Progress.resumed`."""
+    """Whether the job restarted its training in an iteration after this process's: see `Progress.resumed`."""
 
 
 class Budgets(NamedTuple):
     """How often each fault may still happen."""
 
     crashes: int = 0
-    """SIGKILL or SIGTERM."""
+    """How many processes may still get SIGKILL or SIGTERM."""
     restarts: int = 0
     suspicions: int = 0
     failed_votes: int = 0
-    """A collective, a transfer or a save fails, or the script raises an exception."""
+    """How often a collective, a transfer or a save may still fail, or the script raise an exception."""
     in_all: int = 100
     """The limit on all of these faults together, not counting restarts."""
 
@@ -154,11 +156,11 @@ class Ghost(NamedTuple):
     """What the script has saved after its calls: inside the crew, and after leaving it."""
     once: Copy | None = None
     gaps: frozenset[int] = frozenset()
-    """The calls after which a first participant has run the script's following code."""
+    """The calls after which the leading rank (`step.first`) has run the script's following code."""
     logged: frozenset[int] = frozenset()
-    """The positions whose result a first participant has logged."""
+    """The training positions whose result the leading rank (`step.first`) has logged."""
     excused: bool = False
-    """A rank was waited for in vain or left behind, or a save has failed: the job may fail loudly."""
+    """Whether the job may end with an error, because a rank was waited for in vain or dropped, or a save failed."""
     holders_lost: bool = False
     """Whether the state is lost. The job may then fail loudly; to exit 0 it must still run the code after each call."""
 
@@ -177,9 +179,9 @@ class World(NamedTuple):
     members: frozenset[int] = frozenset()
     """The ranks of the current iteration; some may be dead."""
     joins: int = 0
-    """Stands for the iteration number, of which the machine needs only the order of the ranks' arrivals."""
+    """A stand-in for the iteration number that grows only when ranks join: only the order of joins matters."""
     reached: float = 0
-    """1 once there is an update or a result. Infinite once a loop that may start over has a result."""
+    """The job's published progress: 0, 1 after any update or result, or infinite once it must not start over."""
     ending: Ending | None = None
     checkpoint: Saved | None = None
     rescued: Saved | None = None
@@ -187,7 +189,7 @@ class World(NamedTuple):
 
     @property
     def may_start_over(self) -> bool:
-        """Whether the published progress lets a job without a holder begin again."""
+        """Whether the job has made so little progress that it may restart from scratch if no rank holds the state."""
         assert self.script is not None
         return self.reached <= self.script.start_over_until and math.isfinite(self.reached)
 
@@ -214,7 +216,10 @@ class World(NamedTuple):
         return self._replace(ghost=self.ghost._replace(**fields))
 
     def require(self, holds: object, name: str, wrong: str) -> "World":
-        """Record the violation `wrong` of property `name` in a copy, unless `holds` or one is recorded already."""
+        """Return this state if `holds`, else a copy that records the message `wrong` as a violation of property `name`.
+
+        Only the first violation is kept.
+        """
         return self if holds or self.ghost.wrong else self.note(wrong=(name, wrong))
 
     def changes(self, after: "World") -> Iterator[str]:

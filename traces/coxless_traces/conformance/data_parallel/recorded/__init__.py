@@ -2,10 +2,10 @@
 
 entries.py    reads the events of a training file
 decisions.py  reads the votes and decisions of a rank file
-replay.py     each event is a step of `transition`, and each ballot is the vote that the crew got
+replay.py     checks that the state machine accepts each event, and that the crew got the machine's votes
 deferral.py   two events that only earlier releases recorded
-ledger.py     what one process does with each decision, judged without `transition`
-history.py    the updates of all processes, one after the other
+ledger.py     checks that one process applies or rolls back each step as decided, without the state machine
+history.py    merges the updates of all processes into one sequence
 
 Each process records a *rank file* (its protocol steps) and a *training file* (the events of its state machine).
 
@@ -35,7 +35,7 @@ class Updates(NamedTuple):
     applied: int
     """The number of committed updates that are shown to be applied exactly once."""
     repeated: int
-    """How many of these began at the position of another: the job went back to a checkpoint, or to its start."""
+    """How many of these redid an earlier update, because the job went back to a checkpoint or to its start."""
     wrong: tuple[Flaw, ...]
     """Where a recording contradicts the library's rules. A file is checked only up to its first such place."""
     unreadable: tuple[Flaw, ...]
@@ -45,13 +45,17 @@ class Scope(NamedTuple):
     """The scope of a `check_updates` result: what kind of updates it counts, and what it could not check."""
 
     savepoints: bool
-    """The updates are the savepoints of an earlier release's elastic function, whose script made the steps itself."""
+    """Whether the counted updates are savepoints, as earlier releases recorded them for `coxless.elastic`."""
     unchecked: tuple[str, ...]
     """Why the training of the run, or of some processes, could not be checked."""
 
 
 def check_updates(trainings: Sequence[RecordedLines], ranks: Sequence[RecordedLines]) -> tuple[Updates, Scope]:
-    """Check the training files of one run against its rank files. Nothing is claimed about what a file lacks."""
+    """Check that a recorded run applied each committed update once, and return the result and what it covers.
+
+    `trainings` are the processes' recorded training events, and `ranks` their recorded protocol steps. Nothing is
+    claimed about what a file lacks.
+    """
     history = History()
     wrong: list[Flaw] = []
     unreadable: list[Flaw] = []

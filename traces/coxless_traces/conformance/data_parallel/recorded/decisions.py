@@ -1,4 +1,4 @@
-"""Reads the votes and decisions in a process's rank file, and checks its training events against them."""
+"""Reads the votes and decisions that a process recorded, and checks its recorded training events against them."""
 
 from functools import lru_cache
 from typing import NamedTuple
@@ -14,7 +14,7 @@ class _Members(NamedTuple):
     members: frozenset[Member]
     ranks: frozenset[int]
     holders: frozenset[int]
-    """The ranks that hold the training state when the epoch begins."""
+    """The ranks that hold the training state when this list of members takes effect."""
 
 
 class Decision(NamedTuple):
@@ -25,11 +25,11 @@ class Decision(NamedTuple):
     me: Member
     rejoined: bool
     votes: frozenset[str]
-    """The vote flags that the process gave on the previous iteration."""
+    """The process's votes on the previous iteration: "o" (ok), "f" (failed) or "j" (has no model state)."""
     place: str
     """Where the decision is recorded, as `file:line`."""
     earlier: str
-    """The place of the decision before it."""
+    """Where the previous decision is recorded, as `file:line`."""
 
 
 def nonce_of(file: RecordedLines) -> str:
@@ -38,7 +38,7 @@ def nonce_of(file: RecordedLines) -> str:
 
 
 class Decisions:
-    """The decisions in the rank file of one process.
+    """The crew's decisions as one process recorded them, against which its training events are checked.
 
     Reading stops at the first missing or damaged line. The check of the protocol reports such a line.
     """
@@ -81,7 +81,7 @@ class Decisions:
         self._votes.clear()
 
     def check(self, entry: Entry) -> Decision | None:
-        """Return the decision that matches a `Decided` event; None for other events, and past the rank file's end.
+        """Return the recorded crew decision that matches a `Decided` event; None for other events, or past the end.
 
         Raises:
             DisagreementError: The rank file has another decision, or none.
@@ -109,7 +109,7 @@ class Decisions:
         return decision
 
     def unseen(self) -> list[int]:
-        """Return the iterations that the rank file shows as committed after the last decision in the training file."""
+        """Return the committed iterations that come after the last decision in the process's training events."""
         learnt = 0 if self._before is None else self._before.record.iteration
         later = (each for number, known in self._known.items() if number > learnt for each in known)
         return sorted({each.record.iteration - 1 for each in later if each.record.committed and not each.rejoined})

@@ -1,7 +1,7 @@
-"""Support for `Deferred` and `Filled`, two training events that only earlier releases recorded.
+"""Supports `Deferred` and `Filled`, two training events that only earlier releases recorded.
 
-Their elastic functions ran on the training machine, and could send a rank that joined its parameters late: within the
-next attempt.
+In those releases `coxless.elastic` used the training state machine, and could send the parameters to a new rank late:
+during its next training step.
 """
 
 from typing import NamedTuple

@@ -1,4 +1,4 @@
-"""Reads the events of a training file, each with what was observed before it."""
+"""Parses the training events that a process recorded, each with the optimizer steps and other changes before it."""
 
 from collections.abc import Iterator
 from functools import lru_cache
@@ -39,19 +39,22 @@ class Entry(NamedTuple):
     restored: int = 0
     """How often the snapshot was restored since then."""
     position: int | None = None
-    """The replica's position, if it has changed since the previous event."""
+    """The model's position (its training progress), if it has changed since the previous event."""
     epoch: str = ""
-    """With `Decided`: the epoch of the new iteration."""
+    """For a `Decided` event: the epoch (the name of the list of members) of the new iteration."""
     advanced: bool = False
-    """With `Decided`: the crew had advanced before the machine came to vote."""
+    """For a `Decided` event: whether the crew had advanced before the state machine came to vote."""
     positions: int = 0
-    """With `Reduced`: by how much the update moves the position."""
+    """For a `Reduced` event: by how much the update advances the training position."""
     void: bool = False
-    """With `Reduced`: the update moves nothing else."""
+    """For a `Reduced` event: whether the update only advances the position, without an optimizer step."""
 
 
 def read_entries(file: RecordedLines, unreadable: list[Flaw]) -> Iterator[Start | Entry]:
-    """Yield a training file's `Start`, then its events. The first damaged line ends it, and goes into `unreadable`."""
+    """Yield the initial state in a process's training recording, and then its events.
+
+    The first damaged line ends them, and is added to `unreadable`.
+    """
     start: Start | None = None
     seen: dict[str, Any] = {}
     due = None
@@ -85,7 +88,7 @@ def _start(line: Line) -> Start:
 
 
 def _entries(file: str, number: int, texts: object, seen: dict[str, Any]) -> Iterator[Entry]:
-    """Parse the events of one line. `seen` carries the observations that still wait for their event."""
+    """Parse the events of one line. `seen` collects observations, such as optimizer steps, for the next event."""
     if not isinstance(texts, list) or not all(isinstance(each, str) for each in texts):
         raise ValueError("events is no list of texts")
     for each in texts:

@@ -37,11 +37,11 @@ class Iteration:
     update: tuple[Update, Entry] | None = None
     """The update that was applied when the iteration began, and the event that recorded it."""
     loaded: bool = False
-    """A holder's script has loaded a state of its own choice."""
+    """Whether the script of a rank that holds the state has loaded another state in this iteration."""
     met: set[int] = field(default_factory=set)
-    """The ranks whose recording shows its rendezvous."""
+    """The ranks that recorded this iteration's rendezvous."""
     holders_met: set[int] = field(default_factory=set)
-    """The holders in that rendezvous. One without a recording may have loaded anything."""
+    """The ranks that held the state at the rendezvous. One without a recording may have loaded anything."""
 
 
 class History:
@@ -83,7 +83,7 @@ class History:
             )
 
     def counts(self) -> tuple[int, int]:
-        """How many updates were applied, and how many of them began where another one did."""
+        """Return how many updates were applied, and how many of them repeated an earlier one after a rollback."""
         starts = [each.update[0].start for each in self._iterations.values() if each.update is not None]
         return len(starts), len(starts) - len(set(starts))
 

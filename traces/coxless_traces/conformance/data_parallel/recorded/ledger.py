@@ -1,6 +1,6 @@
-"""Checks that a process applies each committed update once, and rolls back each aborted attempt.
+"""Checks that a process applies each committed update once, and rolls back each aborted training step (*attempt*).
 
-The check uses the recorded observations and the rank file, and is independent of `transition`.
+The check uses the recorded optimizer steps and crew decisions, and is independent of the training state machine.
 """
 
 from enum import Enum
@@ -26,7 +26,7 @@ class _Attempt(Enum):
 
 
 class Ledger:
-    """Checks the training attempts of one process event by event, and reports its updates to the `History`."""
+    """Checks that one process applies or rolls back each step as decided, and adds its updates to `History`."""
 
     def __init__(self, start: Start, history: History) -> None:
         self._start, self._history = start, history
@@ -35,13 +35,13 @@ class Ledger:
         """The replica's observed position, as opposed to the one that the events claim."""
         self._torn = start.replica is Replica.TORN
         self._unfilled = False
-        """The parameters of the present iteration are deferred, and have not come."""
+        """Whether the process still waits for parameters that are sent late (see `Deferred`)."""
         self._reduced: Entry | None = None
         """The `Reduced` event of the last attempt that got as far as reducing its gradients."""
         self._first = -1
         self._group: set[int] = set()
         self._worked = False
-        """The work of a call is done in the present iteration."""
+        """Whether the process has finished a call's work, such as an evaluation, in the current iteration."""
         self._iteration: Iteration | None = None
         """The current iteration, if the rank file has it."""
 
@@ -103,7 +103,7 @@ class Ledger:
         self._phase = entry.phase
 
     def _observe(self, entry: Entry) -> None:
-        """Check that, without a committed decision, only the script or a loaded state changes the replica."""
+        """Check that the model changes only by a committed update, the script or a load, and track its position."""
         if entry.restored and self._phase not in (Phase.ROLL_BACK, Phase.COMPUTE):  # an epoch may begin with that
             raise DisagreementError(f"position {self._position}: the snapshot is restored in phase {self._phase.name}")
         if self._attempt is not _Attempt.COMMITTED:
@@ -123,7 +123,10 @@ class Ledger:
             self._iteration.holders_met |= {row.rank for row in event.rows if row.replica == Replica.CURRENT}
 
     def _decided(self, entry: Entry, event: events.Decided, decision: Decision | None) -> None:
-        """Settle the attempt as committed or aborted. `event` is known to match `decision`, unless that is None."""
+        """Mark the pending training step as committed or aborted, and add the new iteration to the history.
+
+        `event` is known to match `decision`, unless that is None.
+        """
         voted, worked, self._worked = self._attempt is _Attempt.VOTED, self._worked, False
         self._unfilled = False
         if decision is not None and not entry.advanced and "o" in decision.votes and not (voted or worked):

@@ -1,4 +1,4 @@
-"""Takes the recorded events of one process through `transition`."""
+"""Replays the recorded training events of one process on the state machine of `DataParallel`."""
 
 from coxless.training.machine.state import Ballot, Decided, Phase, State
 from coxless_traces.conformance.data_parallel.recorded.decisions import Decision
