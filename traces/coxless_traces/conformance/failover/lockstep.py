@@ -1,7 +1,7 @@
-"""Replays the model of store failover on the library's `Voter` objects, with a real folder as the witness.
+"""Replays the model of store failover (the election of a new host for the store) on the library's `Voter` objects.
 
-The trace says who reaches whom, when a timeout has passed and which round a ballot has, so no store and no heartbeat
-runs.
+A real checkpoint folder is the *witness*, an additional Paxos acceptor. The trace says who reaches whom, when a timeout
+has passed and which round a ballot has, so no store and no heartbeat runs.
 """
 
 import math
@@ -32,7 +32,7 @@ _JOB = "job"
 
 
 class FailoverLockstep:
-    """One replay of the failover model on the library's voters. `step` raises Mismatch where the two differ."""
+    """Replays one run of the store failover model on the library's election code. A difference raises Mismatch."""
 
     def __init__(self) -> None:
         self._opened, self._network = ExitStack(), Network()
@@ -170,7 +170,7 @@ class FailoverLockstep:
 
 
 def _requests_in(folder: str) -> dict[str, bytes]:
-    """Return the contents of the JSON files in the witness folder, by file name."""
+    """Return the contents of the JSON files (the recorded Paxos requests) in `folder`, by file name."""
     found = {}
     with suppress(FileNotFoundError), os.scandir(folder) as entries:
         for entry in (each for each in entries if each.name.endswith(".json")):
