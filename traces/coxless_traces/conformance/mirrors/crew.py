@@ -1,4 +1,4 @@
-"""The launchers' crew in a replay: the library's protocol on a real store, without threads and timeouts."""
+"""Runs the crew protocol between the launchers of a replay, on a real store but without threads and timeouts."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -34,7 +34,10 @@ class SteppedCrew:
         self.epoch = self.iteration = ""
 
     def decide(self, votes: Mapping[int, Vote], joiners: Sequence[int]) -> tuple[Decision, list[int]]:
-        """Decide one iteration, and return the decision and its members. A member without a vote is suspected."""
+        """Run the protocol for one iteration, and return its decision and the machines that take part in it.
+
+        `votes` are by machine, and `joiners` are the machines that ask to join. A member without a vote counts as dead.
+        """
         self._ranks = {who: self._ranks[who] for who in votes}
         running = []
         for who in joiners:
@@ -56,7 +59,7 @@ class SteppedCrew:
     def _run(self, steps: Any, decided: list[protocol.Decision], *, first: bool) -> bool:
         """Run a rank until it would wait, and return whether it has the decision.
 
-        `first` is true in the first turn, when other ranks have yet to sign at the barrier.
+        `first` is true in the first turn, when other ranks have yet to arrive at the barrier.
         """
         try:
             operation = steps.send(None if first else False)
@@ -88,7 +91,7 @@ class SteppedCrew:
 
 
 class SteppedMember:
-    """A launcher's crew membership in a replay: it stands in for `node.Member`, and `SteppedCrew` casts its votes."""
+    """A stand-in for a launcher's connection to the crew (`node.Member`) in a replay. `SteppedCrew` votes for it."""
 
     has_joiner = False
 
@@ -99,7 +102,7 @@ class SteppedMember:
         raise AssertionError("a vote would block: SteppedCrew.decide casts it")
 
     def look(self) -> None:
-        """Do nothing: in a replay the model says when a vote is needed."""
+        """Do nothing. The real member checks the store for a reason to vote; in a replay the model decides that."""
 
     def put(self, record: NamedTuple) -> None:
         self._store.set(f"{type(record).__name__} {self.view.me.member}", json.dumps(record))
@@ -108,8 +111,8 @@ class SteppedMember:
         return decoded(kind, self._store.get(f"{kind.__name__} {member}").decode())
 
     def progress(self) -> int | None:
-        """Return None: in a replay the model says whether the store knows of a commit."""
+        """Return None instead of the job's progress in the store, which in a replay comes from the model."""
         return None
 
     def leave(self, ending: Ending | None) -> None:
-        """Do nothing: the next iteration suspects this member, since it does not vote."""
+        """Do nothing to leave the crew: the next iteration drops this member anyway, since it does not vote."""

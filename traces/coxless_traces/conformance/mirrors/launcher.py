@@ -1,4 +1,4 @@
-"""A real launcher (state machine, slots, mirrors, checkpoints) whose threads and rank are played by a replay."""
+"""Drives one machine's real launcher in a replay, which stands in for the launcher's clock, threads and rank."""
 
 import math
 import os
@@ -38,13 +38,16 @@ _SETTINGS = {config.SAVEPOINT_EVERY: "1", config.MIN_RANKS: "1", config.SETUP_TI
 
 
 def contents(slot: Reader) -> list[int]:
-    """The step and the rank that `SteppedLauncher.write` has put into a slot."""
+    """Return the step and the rank number that `SteppedLauncher.write` stored as a savepoint's test data."""
     return list(slot.tensor(*slot.index.tensors).tolist())
 
 
 class _SteppedNode(Node):
     def _aside(self, work: Callable[[Progress], T]) -> T:
-        """Read the folder in this thread, since waiting for another thread would dispatch events by the real clock."""
+        """Call `work` in this thread instead of a background thread, and return its result.
+
+        Waiting for another thread would dispatch events by the real clock.
+        """
         return work(lambda: None)
 
 
@@ -60,7 +63,7 @@ class SteppedLauncher:
         self.now, self.rescue = 0.0, folder / f"rescue-{name}"
         self.process, self.is_stuck, self.stalled_write = EXITED, False, False
         self.writes: dict[int, Callable[[], None]] = {}
-        """The work of each write that has begun and not ended."""
+        """For each checkpoint write in progress, by number, the callback that carries it out."""
         self.result: Callable[[], object] | None = None
         """A callback that completes the running task; the replay calls it at a later step."""
         settings = config.Settings(_SETTINGS | {config.CHECKPOINT: str(folder / "checkpoints")})
@@ -112,12 +115,12 @@ class SteppedLauncher:
             self.end_idle_writes()
 
     def end_idle_writes(self) -> None:
-        """Finish the checkpoint writes that the model has no step for: cancelled ones, and those of fingerprints."""
+        """Finish the background writes that the model leaves out: cancelled checkpoints, and state fingerprints."""
         while idle := [each for each in self.state.checkpoints.writes if each.cancelled or each.order.fingerprints]:
             self.writes.pop(idle[0].number)()
 
     def running_write(self) -> do.Order | None:
-        """Return the order of the running checkpoint write, or None. First wait until an older write has made way."""
+        """Return what the running checkpoint write saves, or None. First wait until any pending write has begun."""
 
         def is_settled() -> bool:
             order, running = self.state.checkpoints.order, checkpoints.running(self.state)
@@ -193,7 +196,10 @@ class SteppedLauncher:
         self.driver.start.rows[0][messages.TICK] = tick
 
     def write(self, tick: int, step: int, *, whole: bool) -> None:
-        """Play the rank at a savepoint: ask for a slot, copy the state into it, and report a failure unless `whole`."""
+        """Write a savepoint as the rank would: ask the launcher for memory, copy test data there, and report back.
+
+        The report is a success if `whole`, and otherwise a failed copy.
+        """
         driver, rank = self.driver, self.driver.start.ranks.start
         self.move_to(tick)
         self.dispatch(on.Asked(0, tick, step))

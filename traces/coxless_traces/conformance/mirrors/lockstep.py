@@ -1,7 +1,8 @@
-"""Takes the steps of the model of several machines with real launchers.
+"""Replays the model of a job on several machines on real launchers, and compares each step.
 
-The model decides what it takes as given: who acts, which notice arrives, when time has run out, and whom the blame
-names. All else comes from the library: slots, votes, decisions, plans, copies, and the files of the checkpoints.
+The trace supplies the model's inputs: who acts, which message arrives, when a timeout expires, and which machine is
+blamed for a failure. All else comes from the library: savepoints and their copies, votes, decisions, recovery plans,
+and checkpoint files.
 """
 
 import logging
@@ -38,7 +39,10 @@ from coxless_traces.conformance.savepoints.scratch import scratch_folder
 from coxless_traces.conformance.targets import Torch
 
 _STARTS = 1000
-"""A savepoint's step is its tick times this, plus the number of its start: so library and model order them alike."""
+"""The factor that packs a model savepoint's tick and start number into one step: `tick * _STARTS + start`.
+
+Library and model then order savepoints alike.
+"""
 _ERROR = "an error that has come before"
 
 
@@ -135,7 +139,10 @@ class JobLockstep:
         self._vote(who, ok=True)
 
     def _iterate(self, stayers: Sequence[int], joiners: Sequence[int]) -> on.Decision:
-        """Decide an iteration. The joiners learn of it at once, and the others through `result`."""
+        """Run one crew iteration with the members `stayers` and the new machines `joiners`, and return its decision.
+
+        The new machines get the decision at once, and the others when their `result` callback is called.
+        """
         decision, members = self._crew.decide({who: self._votes[who] for who in stayers}, joiners)
         compare("the members", members, sorted((*stayers, *joiners)))
         for who in (each for each in joiners if each not in self._launchers):
@@ -171,7 +178,7 @@ class JobLockstep:
     _fail_write = _write
 
     def _pass_by(self, *_: Any) -> None:
-        """Do nothing: the launcher learns of `pass_by`, `leave` and `suspect` only at a later step."""
+        """Do nothing for the model's actions `pass_by`, `leave` and `suspect`: a launcher notices them only later."""
 
     _leave = _suspect = _pass_by
 
@@ -187,7 +194,7 @@ class JobLockstep:
         launcher.result = launcher.node.pull(launcher.task(do.Pull))
 
     def _deliver_result(self, who: int, *_: Any) -> None:
-        """Hand a launcher the result that was held back for it: of a pull, a decision or a plan."""
+        """Give launcher `who` the held-back result of its task: a savepoint transfer, a decision or a recovery plan."""
         result, self._launchers[who].result = self._launchers[who].result, None
         assert result is not None
         result()
@@ -415,7 +422,7 @@ class JobLockstep:
             compare(f"whether machine {who} exits with 0", exits_with_0, job.success is not None)
 
     def _end_after_a_loss(self, job: model.Job) -> None:
-        """Replay the end of a job that loses a member after its last vote, while the first member gathers the parts."""
+        """Replay the end of a job that loses a machine after its last vote, and compare the newest state on disk."""
         if not rescue.is_needed(self._before):
             return
         for who in set(job.members) - set(job.present):
@@ -454,7 +461,7 @@ def _read_plan(launcher: SteppedLauncher) -> None:
 
 
 def _in_mode(reports: Sequence[Report], mode: str, machines: int) -> tuple[Report, ...]:
-    """Return the reports with their times and failures set so that the planner chooses the model's `mode`."""
+    """Return the launchers' reports, edited so that the library's recovery planner takes the model's branch `mode`."""
     past = max((each.past for each in reports), key=lambda each: each.plans)
     past = past._replace(machines=len(reports), size=machines, errors=(_ERROR,), trial=None, completed=None)
     failures = [Failure(reports[0].machine.member, 0, _ERROR, _ERROR), *[None] * len(reports[1:])]
@@ -465,7 +472,7 @@ def _in_mode(reports: Sequence[Report], mode: str, machines: int) -> tuple[Repor
 
 
 def _newest(folder: Path) -> model.Saved | None:
-    """The newest checkpoint with a manifest. Raises Mismatch unless its slots have the state of its step."""
+    """Return the newest complete checkpoint in `folder`, or None. Raises Mismatch if its files hold the wrong data."""
     for path in sorted(folder.glob("savepoint-*/manifest.json"))[-1:]:
         for found in Step(folder, path.parent.name, ()).found.values():
             if found.manifest is not None:

@@ -21,7 +21,10 @@ class Network:
 
 
 class DirectWire(Wire):
-    """A `Wire` without sockets. Messages still pass through JSON, and the bytes of slots are copied."""
+    """A launcher's endpoint for calls to other launchers (`Wire`), with direct function calls in place of sockets.
+
+    Messages still pass through JSON, and the bytes of savepoints are copied.
+    """
 
     def __init__(self, wires: list["DirectWire"], answer: Callable[[Message], Answer]) -> None:
         self._wires, self._answer, self._received = wires, answer, 0

@@ -32,14 +32,14 @@ _ERROR = "an error that has come before"
 
 
 def plan_differences(run: Trace, system: Mirrors) -> Iterator[str]:
-    """Yield a message for each step of `run` in which the library's plan differs from that of `system`."""
+    """Yield a message for each step of `run` in which the library's recovery plan differs from the model's."""
     for number, (before, action, _) in enumerate(run.steps, start=1):
         if action.name == "plan" and (wrong := difference(question(before.shared, str(action.result)), system)):
             yield f"step {number}, {wrong}"
 
 
 def difference(asked: Question, system: Mirrors) -> str:
-    """Describe how the library's plan for the input `asked` differs from the model's; empty if they are equal."""
+    """Describe how the library's recovery plan for the input `asked` differs from the model's; empty if it is equal."""
     real, expected = in_model_terms(_library_plan(asked, system.ranks)), plan(asked, system.missing)
     real = real if asked.uploads else real._replace(uploads=())
     return "" if real == expected else contrast("the plan", real, expected)
