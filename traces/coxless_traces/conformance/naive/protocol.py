@@ -27,24 +27,24 @@ HEARTBEAT_TIMEOUT = 30.0
 
 
 def heartbeat(rank: int) -> str:
-    """The key of a rank's heartbeat, whichever process sends it."""
+    """Return the key of a rank's heartbeat, which all processes of that rank share."""
     return f"heartbeat_{rank}"
 
 
 def last_iteration(rank: int) -> str:
-    """The key of the iteration that a winner has recorded for a rank."""
+    """Return the key under which the rank that advances the counter records the iteration of `rank`."""
     return f"rank_{rank}_last_iteration"
 
 
 class SendHeartbeat(NamedTuple):
-    """Set heartbeat_{rank} to this host's wall clock. No reply."""
+    """An operation that sets the key heartbeat_{rank} to this host's wall clock. It has no reply."""
 
     step: str
     rank: int
 
 
 class ReadHeartbeatAge(NamedTuple):
-    """Compare heartbeat_{rank} with this host's wall clock.
+    """An operation that compares the time in the key heartbeat_{rank} with this host's wall clock.
 
     The reply is "fresh" if the heartbeat is at most 30 s old, "stale" if it is older, and None if it is missing.
     """
@@ -58,7 +58,7 @@ Steps = Generator[NaiveOperation, Any, int]
 
 
 def advance(rank: int, world_size: int, iteration: int) -> Steps:
-    """Phases 1 to 6, after the training of `iteration`. Returns the number of the next iteration."""
+    """Yield the store operations by which a rank moves on from `iteration`, and return the next iteration's number."""
     yield SendHeartbeat("send_heartbeat", rank)  # phase 1
     yield Append("signal_arrival", ARRIVED, f"{rank},")  # phase 2
     while not (yield from every_active_rank_has_arrived(rank, world_size)):  # phase 3
@@ -93,7 +93,10 @@ def every_active_rank_has_arrived(rank: int, world_size: int) -> Generator[Naive
 
 
 def advance_as_winner(rank: int, world_size: int) -> Steps:
-    """The six steps of the winner. If it dies between two of them, all other ranks wait for ever."""
+    """Yield the operations by which the elected rank increments the iteration counter, and return the new number.
+
+    If it dies between two of these six steps, all other ranks wait for ever.
+    """
     number: int = yield Add("increment_global_iteration", COUNTER, 1)  # unconditionally
     for other in range(world_size):
         yield Set("record_iteration_for_rank", last_iteration(other), str(number))
@@ -105,9 +108,9 @@ def advance_as_winner(rank: int, world_size: int) -> Steps:
 
 
 def handle_rank_restart(rank: int) -> Steps:
-    """The first steps of a restarted rank: read its last iteration, send a heartbeat, `catch_up_restarting_rank`.
+    """Yield the store operations by which a restarted rank catches up, and return the iteration to train.
 
-    Returns the iteration to train.
+    It reads its last iteration, sends a heartbeat, and reads the counter (`catch_up_restarting_rank`).
     """
     text = yield Read("read_last_iteration", last_iteration(rank))
     own = 0 if text is None else int(text)
@@ -118,7 +121,7 @@ def handle_rank_restart(rank: int) -> Steps:
 
 @dataclass
 class BlockingRank:
-    """Runs the generators on a real store, for demonstrations.
+    """One rank of the naive protocol with blocking methods, which runs on a real store for demonstrations.
 
     `clock_offset` (s) is added to this host's wall clock.
     """
@@ -133,12 +136,15 @@ class BlockingRank:
         self._connection = Connection(self.store)
 
     def advance(self, *, timeout: timedelta) -> int:
-        """Go on to the next iteration, without training. Raises TimeoutError where the protocol would wait for ever."""
+        """Move on to the next iteration without training, and return its number.
+
+        Raises TimeoutError where the protocol would wait for ever.
+        """
         self.iteration = self._run(advance(self.rank, self.world_size, self.iteration), timeout)
         return self.iteration
 
     def restart(self, *, timeout: timedelta) -> int:
-        """Take the steps that a restarted process takes before it trains. Raises TimeoutError."""
+        """Catch up as a restarted process does, and return the iteration to train. Raises TimeoutError."""
         self.iteration = self._run(handle_rank_restart(self.rank), timeout)
         return self.iteration
 
@@ -157,7 +163,7 @@ class BlockingRank:
         )
 
     def perform(self, operation: NaiveOperation) -> object:
-        """Perform one operation on the real store."""
+        """Perform one operation on the real store, and return its reply."""
         connection, now = self._connection, time.time() + self.clock_offset
         match operation:
             case SendHeartbeat(_, rank):

@@ -24,7 +24,7 @@ ROUNDS = 60
 
 
 class Told(NamedTuple):
-    """One step of a replay, for the printed story."""
+    """One replayed step, for printing: its rank, name, store operation and reply, and what it changed in the store."""
 
     rank: int
     step: str
@@ -67,7 +67,7 @@ class NaiveRank:
 
 
 class Differs(AssertionError):
-    """The implementation of the naive protocol does not do what the trace says."""
+    """Raised when the implementation of the naive protocol does not do what the trace says."""
 
 
 class NaiveReplay:
@@ -104,9 +104,10 @@ class NaiveReplay:
             yield Told(action.rank, action.name, call, reply, changed)
 
     def take(self, action: Action, varied: Varied | None = None) -> object:
-        """Take the step, and return the store's reply. Raises Differs.
+        """Let the rank take the trace's step on the real store, and return the reply. Raises Differs on a mismatch.
 
-        A varied step sends the variant's operation to the store, and gives the rank the reply as the variant reads it.
+        `varied` is given if a user's variant has changed the step. The store then gets the variant's operation, and the
+        rank gets the reply as the variant reads it.
         """
         match action.name:
             case "crash":
@@ -142,7 +143,7 @@ class NaiveReplay:
         return reply
 
     def perform(self, rank: NaiveRank, operation: naive.NaiveOperation, age: object) -> object:
-        """Perform an operation on the real store. The trace gives the age of a heartbeat, so nobody has to wait."""
+        """Perform the rank's operation on the real store, and return the reply; for a heartbeat's age, just `age`."""
         match operation:
             case naive.SendHeartbeat(step, number):
                 return rank.line.perform(Set(step, naive.heartbeat(number), "beat"))
@@ -190,7 +191,7 @@ class NaiveReplay:
                 self._resume(rank, operation, self.perform(rank, operation, "fresh" if alive else "stale"))
 
     def damage(self, broken: str) -> list[str]:
-        """Run the ranks on, and describe the damage that shows on the store and in their results.
+        """Let the ranks run on after the trace, and return a message for each harm that the store or the ranks show.
 
         `broken` is the name of the property that the trace violates.
         """

@@ -10,7 +10,7 @@ from coxless_traces.conformance.targets import Target
 
 
 class LockstepRun(Run):
-    """A run that also fails where a step, a reply, the store or a rank's iteration differs from the model's."""
+    """A run of the naive protocol's model that also takes each step on a real store, and fails if the two differ."""
 
     def __init__(self, system: Naive, target: Target) -> None:
         super().__init__(system)

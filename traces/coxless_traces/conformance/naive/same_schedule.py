@@ -25,11 +25,11 @@ FOUNDING = 60
 class Harmless(NamedTuple):
     steps: int
     iterations: dict[int, str]
-    """The record that was decided for each iteration."""
+    """For each iteration, the decision that the store held, as text."""
 
 
 class Harm(Exception):
-    """The hardened protocol broke a property. The message says which, and how."""
+    """Raised when the library's protocol violates a property in a replay. The message says which, and how."""
 
 
 def harm(promise: str, what: str) -> NoReturn:
@@ -38,7 +38,7 @@ def harm(promise: str, what: str) -> NoReturn:
 
 @dataclass
 class Witness:
-    """Checks what can be seen of a run: the register, the members lists, and the decision that each rank received."""
+    """Checks a run's safety properties from outside: by the store's contents, and the decision that each rank got."""
 
     decided: dict[int, Record] = field(default_factory=dict)
     lists: dict[int, tuple[Listed, ...]] = field(default_factory=dict)
@@ -55,7 +55,7 @@ class Witness:
     """Whether the join timeout is over."""
 
     def look(self, contents: dict[str, str]) -> None:
-        """Check the contents of the store. Called after each operation."""
+        """Check the store's contents after an operation, and raise Harm if they violate a safety property."""
         text = contents.get(keys.REGISTER)
         if text is None:
             if self.register is not None:
@@ -110,7 +110,7 @@ class Witness:
             harm("S7", f"iteration {k} lists no member with the model state, but a member that holds it goes on")
 
     def told(self, rank: int, decision: Decision) -> None:
-        """Check a decision that a rank has received."""
+        """Check that the decision that `rank` received matches the store's, lists it, and is new to it. Raises Harm."""
         k = decision.record.iteration
         if decision.record._replace(attention=False) != self.decided.get(k):
             harm("S1", f"rank {rank} was told {decision.record}; decided for iteration {k} was {self.decided.get(k)}")
@@ -124,9 +124,9 @@ class Witness:
 
 
 def _listed(epoch: str, text: str) -> tuple[Listed, ...]:
-    """The members list of this epoch.
+    """Parse the list of members that the store holds for `epoch`.
 
-    Raises Harm (S6) for a list with two processes of a rank. The library refuses to read such a list.
+    Raises Harm if it has two processes of one rank (property S6). The library refuses to read such a list.
     """
     ranks = [entry.partition(".")[0] for entry in text.split(",") if entry]
     if len(set(ranks)) < len(ranks):
@@ -167,7 +167,7 @@ class SameSchedule:
         return self.witness.reached.get(rank, 0) >= self.last and self.ranks[rank].operation is None
 
     def turn(self, rank: int, *, patient: bool) -> None:
-        """Take one operation of the rank. A wait for a missing key ends at the first turn with patient=False."""
+        """Let the rank perform one store operation. A wait for a missing key times out, unless `patient`."""
         if self.at_the_end(rank):
             return
         replica = self.ranks[rank]
@@ -206,7 +206,9 @@ class SameSchedule:
 
 
 def hardened_on(system: Naive, trace: Trace, target: Target) -> Harmless:
-    """Run the hardened protocol on the schedule of a naive `trace`, then until all ranks reach its last iteration.
+    """Run the library's protocol with the schedule and crashes of a naive `trace`, and then to its last iteration.
+
+    Returns the number of steps and each iteration's decision.
 
     Raises:
         Harm: A property is broken.

@@ -11,7 +11,7 @@ from coxless_traces.conformance.naive import protocol as naive
 
 
 def key(which: Key) -> str:
-    """The name of a key, with the numbers that a variant has added to it."""
+    """Return the real store's name for a model key, including any numbers that a user's variant has appended."""
     return ":".join((key_text(which[:1]), *map(str, which[1:]))) if which[:1] in REUSED else key_text(which)
 
 
