@@ -70,7 +70,7 @@ def plan(system: Hardened, trace: Trace) -> dict[int, Event]:
 
 
 class CannotRunFreelyError(ValueError):
-    """The scenario needs a scheduler: on processes that run freely, it has no single result or is too large."""
+    """Raised for a scenario that cannot run on real processes: a race would decide its result, or it is too large."""
 
     def __init__(self, why: str) -> None:
         super().__init__(f"this scenario cannot run on real processes: {why}. Replay it without processes")
@@ -87,7 +87,7 @@ class _Planner:
         self._store_lost: set[int] = set()
 
     def follow(self, before: State, action: Action, after: State) -> Event | None:
-        """Take note of a step, and return the event that it completes."""
+        """Read the next step of the trace, and return the event to trigger on real processes, if it completes one."""
         k = before.shared.ghost.decided
         event: Event | None = None
         if action.name == "lose_store":
@@ -156,5 +156,5 @@ class _Planner:
 
 
 def _asks(p: Process, k: int) -> bool:
-    """Whether the process has asked to join after iteration k, so that no decision can overlook it."""
+    """Whether the store already has the process's request to join after iteration `k`, so no decision can miss it."""
     return not p.member and p.signed and p.record is not None and p.record.attention and p.k == k

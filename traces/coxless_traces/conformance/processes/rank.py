@@ -16,7 +16,7 @@ from coxless_traces.testkit.faults import reached
 
 _POLL = 0.002
 HELD, PASSED = "held", "passed"
-"""A rank's reports: `HELD` once it has signed at a barrier and paused, `PASSED` after an order to `pass`."""
+"""A rank's reports: `HELD` once it has written its vote at a barrier and paused, `PASSED` after an order to `pass`."""
 
 
 class Seen(NamedTuple):
@@ -32,11 +32,11 @@ class Order(NamedTuple):
     """A command from the replay to the process of a rank."""
 
     what: Literal["advance", "pass", "end"]
-    """`advance` also resumes a held process. `pass` goes through the fault injection point numbered `step`."""
+    """`advance` calls `Crew.advance`, or resumes a paused call. `pass` triggers the fault injection point `step`."""
     step: int = 0
     ok: bool = True
     hold: Literal["participant", "joiner"] | None = None
-    """The role in which the process pauses as soon as it has signed at the barrier; None for no pause."""
+    """Makes the process pause once it has written its vote at the barrier, if it has this role. None: no pause."""
 
 
 class Mailbox:

@@ -76,7 +76,9 @@ def _faults(step: int, event: Event) -> Iterator[Fault]:
 
 
 class _Conductor:
-    """Gives the ranks their orders. Its generators yield while they wait for a report.
+    """Sends each rank's process its commands for a scenario's events, and compares its reports with the model.
+
+    Its generators yield while they wait for a report.
 
     The test kit starts a killed rank again at once. That process does nothing until the scenario restarts the rank.
     """
