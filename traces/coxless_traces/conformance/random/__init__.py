@@ -1,6 +1,6 @@
 """Fuzzing: makes random runs of a model, optionally with the library in lockstep, until one fails.
 
-coverage.py   what the runs have shown so far
+coverage.py   counts what the runs have covered
 chance.py     chooses the next step
-search.py     makes run after run, and shortens one that fails
+search.py     makes runs until one fails, and shrinks that one
 """

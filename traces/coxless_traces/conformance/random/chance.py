@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from coxless_model.testing.run import Option
 
 FAULTS = (0.02, 0.1, 0.5)
-"""Probabilities of a fault where one can happen. Each run draws one, so the budgets are not always used up early."""
+"""Probabilities of injecting a fault at a step. Each run draws one, so that faults do not always come early."""
 
 
 class Chance:

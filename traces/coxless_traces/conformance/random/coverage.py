@@ -1,8 +1,8 @@
-"""Coverage of the random runs so far: the actions, situations and pairs that have occurred.
+"""Measures which parts of a model the random runs have covered.
 
-A *pair* is a step of one process, and what another process is about to do meanwhile. Many faults need such a pair: a
-rank writes while another one is about to write, too. There are far fewer pairs than states. So it is the pairs that
-tell whether longer runs still show something new.
+It counts actions, *situations* (transitions that the model wants a search to reach) and *pairs*. A pair is a step of
+one process together with what another process is about to do. Many bugs need such a pair: a rank writes while another
+one is about to write, too. There are far fewer pairs than states, so new pairs tell whether more runs are worthwhile.
 """
 
 import time
@@ -15,24 +15,24 @@ LATELY = 10.0
 """The time window (s) of `Coverage.lately`."""
 
 Pair = tuple[str, str, str]
-"""The action, its variant, and what another process is about to do."""
+"""Two concurrent steps: an action's name, its note (such as "reply lost"), and what another process is about to do."""
 
 
 class Coverage:
-    """Counts the actions, situations and pairs that the random runs of one system have covered."""
+    """Counts what random runs have covered: the model's actions, its coverage goals, and pairs of concurrent steps."""
 
     def __init__(self, system: System) -> None:
         self.actions = dict.fromkeys(expected_actions(system), 0)
         """How often each action was taken. It starts with a zero for each action that the bounds allow."""
         self.missing: dict[str, Situation] = {each.name: each for each in system.situations}
-        """The situations that no run was in."""
+        """The model's coverage goals (`Situation`) that no run has reached yet, by name."""
         self.situations = len(self.missing)
         self.pairs: Counter[Pair] = Counter()
         self._model = entry_of(system)
         self._new: deque[float] = deque()
 
     def note(self, before: State, action: Action, after: State) -> None:
-        """Count a step."""
+        """Add one step of a run to the coverage counts."""
         self.actions[action.name] = self.actions.get(action.name, 0) + 1
         others = {phase for who, phase in self._model.phases(before) if who != action.rank}
         for pair in ((action.name, action.note, other) for other in sorted(others)):
@@ -43,7 +43,7 @@ class Coverage:
             del self.missing[situation.name]
 
     def lately(self) -> int:
-        """Return how many pairs occurred for the first time in the last `LATELY` seconds."""
+        """Return how many new pairs of concurrent steps were covered in the last `LATELY` seconds."""
         since = time.monotonic() - LATELY
         while self._new and self._new[0] < since:
             self._new.popleft()

@@ -1,4 +1,4 @@
-"""Makes run after run until one fails, and then looks for a shorter run that fails, too."""
+"""Fuzzes a model: makes random runs until one fails, and then shrinks that run."""
 
 import time
 from collections.abc import Callable
