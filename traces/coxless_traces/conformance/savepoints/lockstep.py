@@ -26,7 +26,7 @@ OWN = "own"
 
 
 class Mismatch(Exception):
-    """The library does not do what the model does."""
+    """Raised when the library's behaviour in a replayed step differs from the model's."""
 
 
 class Voter:
@@ -44,9 +44,9 @@ class Voter:
         return self._crew.advance(ok, holds=True).committed
 
     def lose_vote(self) -> bool:
-        """Simulate a lost vote: replace the member and clear the store, whose data a living member would restore.
+        """Simulate a lost vote by rejoining on an emptied store, and return whether the new member sees a commit.
 
-        Returns whether its successor learns of a commit.
+        The member has to be replaced, since a living one would restore the store's data.
         """
         self.__exit__()
         return self._join()
@@ -64,13 +64,17 @@ class Voter:
 
 
 class Lockstep:
-    """One replay of the savepoints model on the library's state machine and real slots.
+    """Replays one run of the savepoints model on the library's state machine and real memory, and compares each step.
 
-    The model says who acts and at which tick; slots, numbers and votes come from the library.
+    The model says who acts, and how far each rank has trained. The library chooses where a savepoint is written, its
+    number, and the votes.
     """
 
     def __init__(self, ranks: int, voter: Voter, rules: ModuleType = machine) -> None:
-        """Create the slots of `ranks` ranks. `rules` is the savepoint state machine's module, or a mutant of it."""
+        """Create the memory files (slots) for the savepoints of `ranks` ranks.
+
+        `rules` is the module of the savepoint state machine, or a mutant of it.
+        """
         self._voter, self._machine = voter, rules
         self._ledger = rules.Ledger(ranks)
         self._files = [[memory_file("slot") for _ in range(3)] for _ in range(ranks)]
@@ -161,14 +165,17 @@ class Lockstep:
         return None
 
     def _start(self) -> bool:
-        """Return whether the launcher starts its ranks now, and note the savepoint from which its plan resumes them."""
+        """Return whether the launcher would start its ranks now. If so, remember the savepoint that they resume."""
         if (start := next_start(_in_library_terms(self._ledger))) is not None:
             saved, last = start.plan.saved, self._ledger.committed
             self._chosen = saved and machine.Savepoint(saved.number, last.slot, saved.tick)
         return start is not None
 
     def _index(self, rank: int) -> slots.Index:
-        """Return a rank's slot index: its own tensor and the replicated ones. Each holds a Copy and its owner."""
+        """Return the index of the test tensors in a rank's savepoint: one of its own, and a replicated one per rank.
+
+        Each tensor holds a `Copy` and the rank that stores it.
+        """
 
         def stored(name: str, owner: int, offset: int) -> slots.Stored:
             shape = [len(Copy._fields) + 1]
@@ -178,9 +185,9 @@ class Lockstep:
         return slots.Index("", {each.name: each for each in (stored(OWN, rank, slots.DATA), *replicated)}, {})
 
     def _write(self, rank: int, tick: int, *, seal: bool) -> None:
-        """Do the first half of a slot write, or with `seal` the second.
+        """Write the first half of a rank's savepoint, or with `seal` the second half and the header that validates it.
 
-        Each half copies a tensor, so that a crash between them leaves a torn slot.
+        Each half copies a tensor, so that a crash between them leaves a half-written savepoint.
         """
         savepoint, index = self._writes[rank], self._index(rank)
         memory = mmap.mmap(self._files[rank][savepoint.slot], SLOT_BYTES)
@@ -192,7 +199,7 @@ class Lockstep:
             slots.seal(memory, savepoint.number, slots.DATA + 2 * slots.ALIGNMENT, index.encoded())
 
     def _number_in(self, rank: int, slot: int) -> int | None:
-        """Return the number of the savepoint that the slot holds intact, or None."""
+        """Return the number of the intact savepoint in the rank's memory file number `slot`, or None."""
         for number in range(self._ledger.rounds, 0, -1):
             try:
                 MappedImage.of_file(os.dup(self._files[rank][slot]), number)
@@ -206,7 +213,10 @@ class Lockstep:
         self._reads[reader] = savepoint, [MappedImage.of_file(each, savepoint.number) for each in files]
 
     def _end_read(self, reader: int) -> None:
-        """Finish a read, and check its tensors. They are read only now, after all writes of the other ranks."""
+        """Finish reading a savepoint, and check its tensors.
+
+        They are read only now, so that any write by another rank since `_begin_read` shows.
+        """
         savepoint, sealed = self._reads.pop(reader)
         for own in sealed if reader == ENVIRONMENT else (sealed[reader],):
             for stored in own.index.tensors.values():
@@ -220,7 +230,7 @@ def compare(what: str, library: object, expected: object) -> None:
 
 
 def _in_library_terms(ledger: Any) -> machine.Ledger:
-    """Return the ledger with the library's `Phase`: a mutant has its own enum, which the launcher does not know."""
+    """Return the savepoint bookkeeping `ledger` with the library's own `Phase` enum in place of a mutant's copy."""
     now = ledger.round
     same: machine.Ledger = replace(ledger, round=now and replace(now, phase=machine.Phase[now.phase.name]))
     return same

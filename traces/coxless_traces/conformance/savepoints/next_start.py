@@ -16,9 +16,9 @@ _MOST_TASKS = 20
 
 @lru_cache(maxsize=1024)
 def next_start(ledger: machine.Ledger) -> do.BeginStart | None:
-    """Return the restart that a launcher with this ledger begins once its ranks have ended.
+    """Return the order to restart the ranks that a launcher gives after they have ended, or None if it gives none yet.
 
-    Returns None if the launcher first decides a savepoint round.
+    `ledger` is the launcher's bookkeeping of savepoints. It must first commit or abort a savepoint that is in progress.
     """
     first = _first_start(ledger.ranks)
     state = first.with_rounds(ledger=ledger).with_group(phase=GroupPhase.DOWN).with_training(halt=Halt())
@@ -38,7 +38,10 @@ def _first_start(ranks: int) -> Launcher:
 
 
 def _run(state: Launcher) -> tuple[Launcher, do.BeginStart | do.Committed | do.NotCommitted | None]:
-    """Do the launcher's tasks until it begins a start, closes a round, or waits."""
+    """Do the launcher's tasks until it starts the ranks, commits or aborts a savepoint, or waits.
+
+    Returns its new state and that effect; None as the effect if it waits.
+    """
     for _ in range(_MOST_TASKS):
         state, effects = transition(state, on.CrewIdle())
         if task := next((each for each in effects if isinstance(each, do.CrewTask)), None):

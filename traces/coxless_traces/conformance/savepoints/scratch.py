@@ -11,7 +11,7 @@ _IN_MEMORY = "/dev/shm"
 
 @contextmanager
 def scratch_folder() -> Iterator[Path]:
-    """A temporary folder, in memory if possible: on a disk the flushes would take most of the time."""
+    """Yield a temporary folder, in memory if possible: on a disk the flushes would take most of the time."""
     parent = _IN_MEMORY if os.access(_IN_MEMORY, os.W_OK) else None
     with tempfile.TemporaryDirectory(prefix="coxless-replay-", dir=parent) as name:
         yield Path(name)
