@@ -46,7 +46,7 @@ from coxless_traces.conformance.protocol.stepped_store import PREFIX, Request, S
 from coxless_traces.conformance.protocol.virtual_process import BOOTED, VirtualProcess, inside
 
 STEP_TIMES = (0.3, 0.3, 1.6, 5.0)
-"""How long (s) a training step may take: beyond the patience, a heartbeat interval, and the stall timeout."""
+"""The durations (s) of a training step. They exceed the barrier's wait, a heartbeat interval and the stall timeout."""
 _TIMES = {
     "heartbeat_interval": expected.HEARTBEAT_INTERVAL,
     "heartbeat_timeout": expected.HEARTBEAT_TIMEOUT,
@@ -84,7 +84,7 @@ class Caller:
     def __init__(
         self, rank: int, setting: Setting, store: Callable[[Request], Any], serve: Callable[[Request, float], Any]
     ) -> None:
-        """Start the process. It has not joined yet.
+        """Start the rank's virtual process, which does not call `coxless.join` yet.
 
         Args:
             rank: Its rank.
@@ -106,15 +106,15 @@ class Caller:
         self.began, self.deadline = -math.inf, math.inf
         """The start time and the deadline of the current attempt to advance."""
         self.loses_answer = False
-        """A signal handler is to raise between the decision and the return of the present call."""
+        """Whether a signal handler is to raise between the decision and the return of the current `advance`."""
         self.repeated = False
-        """The present call has raised, and was made again."""
+        """Whether the current `advance` has raised, and was called again."""
         self.in_call = self.superseded = False
         self.events: list[Event] = []
         self.steps: list[Entry] = [("start",)]
         """The entries that the library has yet to record. `events` has those that it has yet to log."""
         self.doomed: list[str] = []
-        """The keys that the training thread has handed to the housekeeper."""
+        """The keys that the training thread has handed to the background thread for deletion."""
         self._told: list[Event] = []
         self._silent: set[Member] = set()
         self._planned, self._updates = False, list[bool]()
@@ -177,7 +177,7 @@ class Caller:
     # --- for the replay
 
     def check_watchdog(self, *, is_step: bool, in_fast_path: bool) -> None:
-        """Check that the watchdog sees the training thread's current store call, with the right deadline."""
+        """Check that the watchdog for hung store calls sees the training thread's call, with the right deadline."""
         if self.process.current is not self.process.processes[0].tasks[0]:
             return  # another thread makes a new connection
         connection, now = self._watched[0], self.process.now
@@ -189,7 +189,10 @@ class Caller:
             self.expect("the time limit of a question", _ANSWER_LIMIT, round(connection.deadline - now, 6))
 
     def perform(self, request: Request) -> Any:
-        """Perform a request on the real store. An error aborts the replay, and never reaches the library."""
+        """Perform a request on the real store, and return the reply.
+
+        An error aborts the replay, and never reaches the library.
+        """
         try:
             with inside(None):
                 return self._store(request)
@@ -208,7 +211,7 @@ class Caller:
             self.process.elapse(RETRY)
 
     def heard(self, member: Member, heartbeat: str | None) -> bool:
-        """Record a heartbeat that the failure detector has read, and return whether it has to suspect the member."""
+        """Record a heartbeat that the crew has read, and return whether the crew must now take `member` for dead."""
         suspected = self.suspected[member] = self.silence.read(member, heartbeat, self.process.now)
         if not suspected:
             self._silent.discard(member)
@@ -223,7 +226,10 @@ class Caller:
         self.events.append(("member", {"name": f"{PREFIX}{member}"}))
 
     def check(self) -> list[Difference]:
-        """Compare the crew's housekeeping, events and recording with the expected ones; return all differences."""
+        """Compare the crew's background work, log events and recording with the expected ones.
+
+        Returns all differences so far.
+        """
         if self._checked == (checked := (self.process.turns, self.process.now)):
             return self.differences
         self._checked = checked
@@ -262,13 +268,16 @@ class Caller:
         self._before_the_first_iteration()
 
     def train(self) -> None:
-        """Let the time of a training step pass. Sometimes this also breaks the housekeeper's connection."""
+        """Let the time of a training step pass. Sometimes this also breaks the background thread's store connection."""
         seconds = self.chance.choice(STEP_TIMES)
         self.chores.cut |= seconds > expected.HEARTBEAT_INTERVAL and self.chance.random() < 0.2
         self.elapse(seconds)
 
     def ask(self, *, at_once: bool) -> None:
-        """Maybe make one random query of the crew between two advances. `at_once`: only one that takes no time."""
+        """Sometimes call a random `Crew` method between two iterations, and check its result.
+
+        With `at_once`, only a method that takes no time is chosen.
+        """
         questions = [self._iteration_in_store, self._active_ranks, self._trouble, self._misuse, self.beat]
         questions.append(self._wait_elsewhere)
         questions += [] if at_once else [self._publish, self._await_return]
@@ -286,7 +295,10 @@ class Caller:
         self._asked(self.chance.choice((self._iteration_in_store, self._ask_in_vain)))
 
     def advance(self, flag: Flag | None) -> None:
-        """Begin the advance, with this vote; None for the first. Returns at its first operation."""
+        """Start the crew's move to the next iteration with the vote `flag`, and pause at its first store operation.
+
+        `flag` is None for the first iteration, which has no vote.
+        """
         self.in_call, self.repeated = True, False
         self.process.do(partial(self._advance, flag))
 
@@ -304,7 +316,7 @@ class Caller:
         self.expect("whether the recording is closed", True, self._recording is None or self._recording.closed)
 
     def rest(self) -> None:
-        """Give the housekeeper a round after the last iteration, and compare the metrics."""
+        """Let the background thread run after the last iteration, and then check the crew's metrics."""
         self.elapse(1.6)
         totals, states = self._counts.copy()
         found = (
@@ -407,7 +419,7 @@ class Caller:
             self.silence.keep(iteration.participants)
 
     def _end(self, error: SupersededError) -> None:
-        """Check the crew's behaviour after a SupersededError, and then leave as a `with` block would."""
+        """Check the crew's behaviour after a newer process of its rank has replaced it, and then leave the crew."""
         self.superseded, self.in_call = True, False
         self.events.append(("superseded", {"message": str(error)}))
         note = json.loads(self.perform(Read("", keys.process_note(self._rank))) or "{}")

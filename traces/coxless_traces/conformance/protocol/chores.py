@@ -1,4 +1,4 @@
-"""Serves the connection of a crew's housekeeping thread, and checks each of its operations against the clock.
+"""Serves the store calls of a crew's background thread (heartbeats, key deletion) in a replay, and checks their timing.
 
 The model has no single heartbeats, and lets a process delete its keys at any time. So a deletion of one of the model's
 keys is held back here, and reaches the real store where the trace has its step. All else reaches the store at once.
@@ -26,7 +26,7 @@ from coxless_traces.conformance.protocol.stepped_store import (
 )
 
 ROUND = 1.0
-"""How long (s) a deletion may be put off. Keys that seldom exist (`_is_rare`) have no limit."""
+"""How long (s) the background thread may delay a key's deletion. Keys that seldom exist have no limit."""
 RETRY = 0.05
 """The delay (s) before a broken connection is replaced."""
 _EXACT = 1e-6
@@ -35,7 +35,7 @@ _BARRIER = re.compile(r"global_iteration_barrier:([0-9]+):")
 
 
 class Chores:
-    """Tracks the heartbeats, notes and deletions that one housekeeping thread owes, and checks their timing."""
+    """Checks that a crew's background thread sends heartbeats, writes its status note and deletes old keys on time."""
 
     def __init__(
         self,
@@ -46,7 +46,7 @@ class Chores:
         note: dict[str, object],
         stall: float,
     ) -> None:
-        """Start with no work due.
+        """Set up the checks for one process, with no heartbeat or deletion due yet.
 
         Args:
             clock: Returns the time of the virtual process.
@@ -59,7 +59,7 @@ class Chores:
         self._clock, self._perform, self._expect, self._events, self._stall = clock, perform, expect, events, stall
         self.client: SteppedStore | None = None
         self.cut = False
-        """The connection is lost. The thread notices it at its next operation that has a reply."""
+        """Whether the thread's connection is lost. The thread notices it at its next operation that has a reply."""
         self.reconnects = False
         """Whether the thread has noticed the lost connection, and has no new one yet."""
         self.recorded: list[Entry] = []
@@ -120,7 +120,7 @@ class Chores:
         self.leaving, self._beat_due, self._note_due = True, math.inf, {}
 
     def has_left(self) -> None:
-        """Check that the process has marked itself as left and finished its deletions, unless it is cut off."""
+        """Check that a process that left has announced it and deleted its keys, unless its connection is cut."""
         if self.member is None or self.cut:
             return
         held = self._perform(ListKeys())
@@ -164,7 +164,7 @@ class Chores:
         return reply
 
     def check(self) -> None:
-        """Check that no housekeeping is overdue. Call it only after the thread has had a chance to run."""
+        """Check that no heartbeat, status note or deletion is overdue. Call it only after the thread could run."""
         self._notice_stall()
         now = self._clock()
         if self.member is None or self.leaving:
@@ -246,7 +246,7 @@ class Chores:
     def _listed(self, held: list[str]) -> None:
         """Update the expected deletions after the thread has listed the store's keys.
 
-        It lists them for a sweep of old keys, or to skip the rare keys that do not exist.
+        It lists them to find old keys to delete, or to skip the deletion of keys that do not exist.
         """
         if self._sweep is None:
             absent = [each for each in self._doomed if each[1] == math.inf and each[0] not in held]

@@ -3,9 +3,9 @@
 A crew stops at each store operation of the protocol (`stepped_store.py`) until the trace takes that step. Its clock is
 virtual (`virtual_process.py`). Where the model lets time pass in one step, the crew has to see it pass:
 
-- The patience runs out: the clock runs for as long as the crew has asked the store to wait.
-- A member is suspected: its own clock stands still, so its heartbeat goes stale, and the crew polls until its failure
-  detector says so. The model has none of these rounds, so their other reads get the replies of the last round again.
+- A wait times out: the clock runs for as long as the crew has asked the store to wait.
+- A member is suspected of being dead: its own clock stands still, so its heartbeat goes stale, and the crew polls until
+  its failure detector says so. The model has none of these polls, so their other reads get the last replies again.
 - The join timeout passes in the same way.
 
 Besides what `lockstep.py` compares, `caller.py` checks all that the crew returns, and `chores.py` its housekeeping.
@@ -67,14 +67,14 @@ class CrewReplica(Replica):
         """In the present call: how often it has waited as a member, and whether its connection broke."""
         self._queue: list[str] = []
         self._named: Counter[str] = Counter()
-        """The keys in `state.deletions` when the crew last stopped."""
+        """The keys that the crew wanted deleted (`state.deletions`) when it last paused."""
         self._entered = -math.inf
         """When the last advance began, if the fast path made all of it."""
         self._arrived: object = None
         self._alive: list[Member] = []
-        """The missing members that the crew has not suspected since it last read the signatures."""
+        """The members missing at the barrier that the crew has found alive since it last read who has arrived."""
         self._timed_out = ""
-        """The generation of the initial record whose join timeout has passed."""
+        """The random id (generation) of the job's initial record, if its join timeout has passed."""
         self._pretends = False
         """Whether `operation` is a placeholder for a model step that the crew correctly skips."""
 
@@ -172,7 +172,9 @@ class CrewReplica(Replica):
     # --- steps in which time passes
 
     def _propose(self, operation: Operation, reply: object) -> None:
-        """Answer the fast path's proposal, and check that a winner wakes the others only if they may be waiting.
+        """Give the crew the reply to its fast-path compare-and-swap, and check whether it then wakes the other ranks.
+
+        The winner must wake them only if they may be waiting.
 
         The crew decides that by its own clock, and the model in a later step. The store gets what the model does.
         """
@@ -186,7 +188,7 @@ class CrewReplica(Replica):
                 self.generator, self.operation = RUNNING, Set("wake", keys.full(k), "1")
 
     def _hear(self, member: Member, *, suspected: bool) -> None:
-        """Answer the read of a heartbeat, so that the crew comes to the model's conclusion by itself."""
+        """Answer a read of `member`'s heartbeat so that the crew takes it for dead exactly if `suspected`."""
         silence = self.caller.silence
 
         def is_silent() -> bool:
@@ -218,7 +220,7 @@ class CrewReplica(Replica):
         return None if deserted else text
 
     def _time_out(self) -> None:
-        """Let the join timeout pass in two halves, to check that the founder still waits after the first."""
+        """Let the join timeout pass in two halves, to check that a starting rank still waits after the first half."""
         if isinstance(self.operation, Wait) and self._timed_out != self.state.record.generation:
             self._timed_out = self.state.record.generation
             for seconds in (JOIN_TIMEOUT / 2, JOIN_TIMEOUT / 2 + 1):
@@ -298,7 +300,7 @@ class CrewReplica(Replica):
     # --- the crew's side
 
     def _serve(self, request: Request, patience: float) -> Any:
-        """Serve the training thread. An operation of the protocol waits for its step, and all else is done at once."""
+        """Answer a store request of the training thread. A protocol operation blocks until the trace takes its step."""
         caller = self.caller
         operation = self._step_of(request)
         caller.check_watchdog(is_step=operation is not None, in_fast_path=self.in_fast_path)
@@ -334,7 +336,7 @@ class CrewReplica(Replica):
         return request._replace(step=asked.step if asked else _OF_THE_FAST_PATH.get(type(request), ""))
 
     def _check_patience(self, operation: Operation, seconds: float) -> None:
-        """Check the timeout of a wait: within the patience and the deadline, and short if trouble is known."""
+        """Check that the crew's timeout for a wait, `seconds`, is in the expected range, and short after a failure."""
         state, caller = self.state, self.caller
         left = math.inf if self.in_fast_path else max(caller.deadline - caller.process.now, _SHORTEST_WAIT)
         soon = max(_SHORT_WAIT, len(state.members or ()) * _PER_RANK)
@@ -357,7 +359,7 @@ class CrewReplica(Replica):
 
 
 class CrewLockstep(Lockstep):
-    """A `Lockstep` replay in which each process of the model is a real `Crew` from `coxless.join`."""
+    """Replays a model run through the public API, with a real `Crew` for each process, and compares each step."""
 
     def __init__(
         self,
@@ -398,8 +400,8 @@ class CrewLockstep(Lockstep):
     def hurries(self, rank: int, k: int, caller: Caller) -> bool:
         """Whether `rank` should spend no simulated time on the training step of iteration `k`.
 
-        After so short a step nobody can be waiting, so the fast path's winner skips its `wake` operation. That is how
-        the replay makes the crew follow a trace in which the model skips it.
+        After so short a step nobody can be waiting, so the rank that decides the iteration does not wake the others.
+        That is how the replay makes the crew follow a trace in which the model leaves out the `wake` operation.
         """
         if self._spared is not None:
             return (rank, k) in self._spared
@@ -409,7 +411,7 @@ class CrewLockstep(Lockstep):
         return caller.chance.random() < 0.2 if self._interrupting is None else self._interrupting
 
     def beat(self, member: Member) -> None:
-        """Let the process that is this member send a heartbeat, if it lives."""
+        """Let the process of `member` send a heartbeat, if it is alive."""
         for replica in self._crews:
             if replica.state.me == member and not replica.caller.process.over:
                 replica.beat()
@@ -440,7 +442,7 @@ class CrewLockstep(Lockstep):
         return [*differences, *(each for replica in self._crews for each in replica.caller.check())]
 
     def _acting(self, before: State, action: Action, after: State) -> CrewReplica | None:
-        """Return the replica that takes `action`, with its `Scene` set; None for a step of the environment."""
+        """Return the library's process that takes `action`, and tell it the model's state; None if no process acts."""
         if action.rank == ENVIRONMENT or action.name in ("go_stale", "mark_dead", "restart", "second_process"):
             return None
         index, replicas = int("second process" in action.note), self.ranks[action.rank]

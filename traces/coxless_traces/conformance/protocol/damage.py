@@ -12,17 +12,17 @@ DECIDED_TWICE = ("S1", "S2")
 
 
 class Decisions:
-    """What was decided in a replay: the values of the store's register, and the records that the ranks followed."""
+    """Collects the decisions that the store and the ranks hold in a replay, to find iterations decided twice."""
 
     def __init__(self, lockstep: Lockstep) -> None:
         self._lockstep = lockstep
         self._registers: list[Record] = []
-        """Each value that the register of the real store has held, without the attention flag."""
+        """Each decision that the real store has held, without its attention bit, which may change later."""
         self._held: dict[Record, dict[Member, tuple[Listed, ...]]] = {}
-        """For each record, the members that took part in its iteration, each with the members list that it used."""
+        """For each decision, the members that took part in its iteration, each with the member list that it used."""
 
     def look(self) -> None:
-        """Note what the register and the ranks hold now. Called after each step of the replay."""
+        """Collect the decisions that the store and the ranks hold now. Called after each step of the replay."""
         text = self._lockstep.target.contents().get(keys.REGISTER)
         if text is not None and (record := _settled(parse_record(text))) not in self._registers:
             self._registers.append(record)

@@ -75,9 +75,9 @@ class Graph(NamedTuple):
 
 class Coverage(NamedTuple):
     taken: Counter[str]
-    """For each action, how many of its wanted transitions were replayed."""
+    """For each action, how many of the transitions to cover were replayed."""
     there: Counter[str]
-    """For each action, how many wanted transitions the graph has."""
+    """For each action, how many transitions there are to cover."""
     runs: int
     steps: int
     seconds: float
@@ -96,7 +96,7 @@ Wanted = Callable[[Edge], bool]
 
 
 def state_graph(system: System, on_progress: Callable[[int], None] | None = None) -> Graph:
-    """Every transition of the system that the implementation can take (see `replayable`).
+    """Return the graph of the model's reachable states, with each transition that the library can take too.
 
     Args:
         system: The model.
@@ -131,7 +131,7 @@ def state_graph(system: System, on_progress: Callable[[int], None] | None = None
 class _Successors:
     """Lists the successors of a packed state, like `Packed.successors` but with a cache.
 
-    It asks the model for an actor's steps once for each combination of the values that the steps depend on.
+    It asks the model for a rank's steps once for each combination of the values that the steps depend on.
     """
 
     def __init__(self, packed: Packed) -> None:

@@ -24,7 +24,7 @@ JOIN_TIMEOUT = 86_400.0
 
 
 class Silence:
-    """A reference failure detector. It suspects a member that is dead, has left, or has a stale heartbeat."""
+    """A reference failure detector, which suspects a member that is marked dead, has left, or has a stale heartbeat."""
 
     LONGEST_GAP = 2 * PATIENCE + 1.0
     """The most time (s) between two reads that counts as silence."""
@@ -43,14 +43,14 @@ class Silence:
         return silent if at is None else silent + min(now - at, self.LONGEST_GAP)
 
     def read(self, member: Member, value: str | None, now: float) -> bool:
-        """Note a read, and return whether the member is suspected."""
+        """Record that the member's heartbeat had `value` at `now`, and return whether the member now counts as dead."""
         silent = self.seconds(member, value, now)
         if value not in (DEAD, LEFT):
             self._last[member] = value, now, silent
         return silent >= HEARTBEAT_TIMEOUT
 
     def other_value(self, member: Member) -> str:
-        """A heartbeat that differs from the last one read."""
+        """Return a heartbeat value that differs from the member's last one, so that it seems alive."""
         return "0 0 1.000" if self._last.get(member, ("",))[0] == "0 0 0.000" else "0 0 0.000"
 
     def reconnected(self) -> None:
@@ -131,7 +131,7 @@ def entry_of(operation: Operation, *reply: object) -> Entry:
 
 
 class Recording(Recorder):
-    """The library's recorder, which writes entries to lists instead of lines to a file."""
+    """A `Recorder` for replays, which collects the library's recording in lists instead of writing a file."""
 
     def __init__(self, booted: float) -> None:
         self.without_update = None

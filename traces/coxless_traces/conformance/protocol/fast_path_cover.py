@@ -1,4 +1,4 @@
-"""Runs that together take every transition that the library's fast path can take, and their replay through it.
+"""Generates and replays runs that cover the library's *fast path*: its shortcut for an iteration without faults.
 
 Whether the fast path takes a step can depend on how the process came there. An example: a winner whose connection
 broke learns later that it won, and then the driver sends the wake. So the graph here tells states apart by their
@@ -20,7 +20,7 @@ from coxless_traces.conformance.protocol.mapping import variants
 from coxless_traces.conformance.targets import Target
 
 History = tuple[tuple[Member, int], ...]
-"""The processes that decided their last iteration through the fast path.
+"""The processes that decided their last iteration on the fast path (the library's shortcut without faults).
 
 The number is 1, or 2 if the process did so at least twice in a row.
 """
@@ -46,7 +46,7 @@ class FastPathCoverage(NamedTuple):
 
 
 def fast_path_runs(graph: Graph, wanted: Wanted | None = None) -> FastPathRuns:
-    """Runs that take every transition of the graph that the fast path can take, or every wanted one."""
+    """Return runs that cover each transition of the library's fault-free fast path, or each that `wanted` accepts."""
     nodes: list[tuple[int, History]] = [(graph.initial, ())]
     numbers = {nodes[0]: 0}
     edges: dict[int, list[Edge]] = {}
@@ -76,7 +76,10 @@ def fast_path_runs(graph: Graph, wanted: Wanted | None = None) -> FastPathRuns:
 
 
 def can_take(history: Mapping[Member, int], before: State, action: Action) -> bool:
-    """Whether the fast path takes this step. A crash counts if it happens while the fast path waits for a reply."""
+    """Whether the library handles this step on its fault-free fast path, and not in its general code.
+
+    A crash counts if it happens while the fast path waits for a reply.
+    """
     if action.rank == ENVIRONMENT or action.name not in (
         "arrive",
         "await_barrier",
@@ -101,7 +104,7 @@ def _acting(state: State, action: Action) -> Process:
 
 
 def _followed(history: Mapping[Member, int], before: State, action: Action, after: State) -> History:
-    """Return the fast path `History` after `action`."""
+    """Return `history` updated for `action`: how many iterations in a row each process decided on the fast path."""
     if action.rank == ENVIRONMENT or (not history and action.name != "propose_same_epoch"):
         return tuple(history.items())
     following = dict(history)
@@ -130,7 +133,7 @@ def replay_fast_path(
     *,
     interrupting: bool = False,
 ) -> FastPathCoverage:
-    """Replay runs through the driver and the fast path, and count the transitions that the fast path took.
+    """Replay runs on real `Crew` objects, and count the transitions that the library's fault-free fast path took.
 
     Ctrl-C ends the replay.
 

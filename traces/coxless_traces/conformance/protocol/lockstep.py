@@ -1,9 +1,9 @@
-"""Lockstep replay: the implementation's own generators, driven in the order of a trace of the model.
+"""Replays a trace of the model on the library's protocol code, one store operation at a time, and compares each step.
 
-Each process of the model has a *replica*: a RankState, the generator that it runs, and a connection of its own. After
-every step four things are compared: the operation with its arguments, its reply, the whole contents of the store, and
-what each process knows. The first step with differences raises `Mismatch`, which lists them all. Nothing here sleeps
-or reads a clock: the trace says who is suspected, and when the patience and the join timeout run out.
+Each process of the model has a *replica*: a RankState, the protocol generator that it runs, and a store connection.
+After every step four things are compared: the operation with its arguments, its reply, the whole contents of the store,
+and what each process knows. The first step with differences raises `Mismatch`, which lists them all. Nothing here
+sleeps or reads a clock: the trace says who is taken for dead, and when a timeout expires.
 """
 
 from collections.abc import Callable, Generator
@@ -35,7 +35,7 @@ UNPERFORMED = {"not applied", "connection lost", "not delivered", "spared"}
 
 
 class View(NamedTuple):
-    """What one process knows, in the implementation's values. Both sides are converted to this form and compared."""
+    """The protocol state of one process, in a form in which the model's and the library's can be compared."""
 
     at: str
     me: Member
@@ -46,7 +46,7 @@ class View(NamedTuple):
     signed: bool
     full: bool
     written: tuple[str, ...]
-    """The epochs whose members lists the process wrote at this barrier, in alphabetical order."""
+    """The names (epochs) of the member lists that the process wrote at this barrier, in alphabetical order."""
     clean_up: tuple[str, ...]
     """The keys to delete, in alphabetical order. The order has no meaning: each key is deleted by a separate step."""
 
@@ -120,7 +120,7 @@ class Replica:
         self._run(self.generator, reply)
 
     def break_connection(self, target: Target) -> None:
-        """Replace the connection, and tell the generator that the old one broke."""
+        """Simulate a broken store connection: open a new one, and raise `ConnectionBroken` in the protocol code."""
         assert self.generator is not None
         self.line.close()
         self.line = target.open()
@@ -150,7 +150,7 @@ class Replica:
             self.stopped = True
 
     def _settle(self, generator: Generator[Operation, object, Decision], operation: Operation) -> None:
-        """Answer the generator's `JoinTimedOut` queries until it asks for a store operation."""
+        """Run the protocol `generator` to its next store operation, answering its queries about the join timeout."""
         while isinstance(operation, JoinTimedOut):
             operation = generator.send(self.join_timeout)
         self.operation = operation
@@ -210,7 +210,7 @@ def reads_early(process: Process, action: Action) -> bool:
 
 
 class Lockstep:
-    """Drives the protocol's generators along a run of the model, from its initial state, and compares each step."""
+    """Runs the library's protocol code along a run of the model, from its initial state, and compares each step."""
 
     def __init__(self, system: Hardened, target: Target, new_replica: "NewReplica | None" = None) -> None:
         self.system = system
@@ -290,7 +290,7 @@ class Lockstep:
         return differences
 
     def _compare_end(self, action: Action, shared: Shared, process: Process, replica: Replica) -> list[Difference]:
-        """Compare a process that this step has ended.
+        """Return the differences between model and library for a process that this step has ended.
 
         The state after the step no longer holds the process. So the model takes the step once more, to tell how the
         process ended.
@@ -344,7 +344,10 @@ class Lockstep:
         return []
 
     def _answer_early_reads(self, replica: Replica) -> list[Difference]:
-        """Give the implementation the replies that the model got earlier. It has to ask for each of them."""
+        """Give the library the heartbeats that the model read earlier than it, as it asks for them.
+
+        Returns a difference if it goes on without asking for each of them.
+        """
         replies = replica.early
         while replies and replica.operation in replies:
             replica.resume(replies.pop(replica.operation))
@@ -397,7 +400,7 @@ class Lockstep:
         return replica
 
     def _draw(self, replica: Replica, following: Process) -> None:
-        """Set the nonce and the generation that the model chose. In production the driver draws them at random."""
+        """Give the library's process the ids (nonce and generation) that the model chose in place of random ones."""
         if following.me is not None:
             replica.state.nonce = translation.number_text(following.me.nonce)
         replica.state.generation = translation.number_text(following.conn)
@@ -427,9 +430,10 @@ class Lockstep:
 
 
 def compare_eviction(shared: Shared, process: Process, action: Action, replica: Replica) -> list[Difference]:
-    """Compare `may_evict` with the model, when a step reads the heartbeat of a hung or stepped-aside member.
+    """Return a difference if library and model disagree on whether this rank may drop an unhealthy member.
 
-    The trace says who hangs or has stepped aside. The implementation decides whether this rank may evict it.
+    This applies to a step that reads the heartbeat of a member that hangs, or has withdrawn because of a broken link.
+    The trace says which members do. The library decides with `may_evict`.
     """
     notes = variants(action.note) - {"second process"}
     if action.name != "read_heartbeat" or action.op is None or not notes <= {EVICTED}:

@@ -83,7 +83,7 @@ ONLY_A_MUTANTS = (
         "after each reconnection; the driver reads with check and get, which change nothing",
     ),
 )
-"""Steps that only a mutant of the model takes."""
+"""Steps that only a mutant (a deliberately broken version) of the model takes."""
 
 ENVIRONMENT = (
     Row("crash", "", "the generator is dropped and its connection is closed"),
@@ -113,7 +113,7 @@ OUTSIDE_THE_PROTOCOL = frozenset(
     {"go_stale", "hang", "wake_up", "cut_link", "heal_link"}
     | {"step_aside", "blame_itself", "vote_after_all", "end_quarantine"}
 )
-"""The actions that change no key of the protocol, and nothing that a generator knows."""
+"""The model's actions that change neither the protocol's keys nor a rank's protocol state."""
 
 VARIANTS = {
     "": "the operation works",
@@ -137,7 +137,7 @@ VARIANTS = {
     "a lower nonce": "the same",
     "second process": "the step is taken by the younger of two processes of the rank",
 }
-"""The notes of an action, and what each means for the implementation.
+"""The notes that a model action can carry, such as "reply lost", and what each means for the implementation.
 
 An action may have several notes, separated by commas.
 """
@@ -149,12 +149,12 @@ OF_GRAY_FAILURES = OUTSIDE_THE_PROTOCOL - {"go_stale"} | {"restart_hung", "link 
 """The steps and notes that occur only with a budget for hangs, link faults or wrong blames."""
 
 AT = {"recover": "read_register", "count_in": "arrive", "await_barrier": "arrive"}
-"""Maps each position of a model process that is not a step name to the step that the process takes next."""
+"""For each program counter value of a model process that is no step name, the step that the process takes next."""
 TRAINING = "arrive"
-"""The position of a model process while it trains. The implementation has no generator then."""
+"""The program counter of a model process while it trains. The implementation runs no protocol code then."""
 
 QUESTIONS = {"read_arrived": "JoinTimedOut"}
-"""Questions about time, by their step name. They use no store and are no step of the model."""
+"""The protocol's queries about timeouts, by step name. They use no store and are no step of the model."""
 
 OPERATIONS: dict[str, type] = {
     "add": operations.Add,

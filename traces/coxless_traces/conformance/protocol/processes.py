@@ -1,4 +1,4 @@
-"""A replay in which each rank is a process of its own.
+"""Runs each rank of a lockstep replay in an OS process of its own.
 
 The replay itself is the scheduler. It lets a rank's process perform one store operation at a time, over a pipe. A
 crash is a SIGKILL between two operations.
@@ -29,7 +29,7 @@ ANSWER_LIMIT = 60.0
 
 
 class RankProcessError(CoxlessError):
-    """The process of a rank does not answer the scheduler: it has ended by itself, or it hangs.
+    """Raised when the process of a rank does not answer the replay: it has ended by itself, or it hangs.
 
     The replay then has no result.
     """
@@ -50,7 +50,7 @@ def _start_fork_server() -> None:
 
 
 class _Here:
-    """The `Target` inside a rank's process: it can only open connections to the store's address."""
+    """The store as a rank's process sees it: a `Target` that can only open connections to the store's address."""
 
     name = "tcp"
 
@@ -68,7 +68,7 @@ class _Here:
 
 
 def serve(pipe: Pipe, address: str, rank: int, world_size: int, min_ranks: int) -> None:
-    """The main function of a rank's process. It carries out one message after the other, and does nothing between."""
+    """Run a rank's process: carry out each command that the replay sends over `pipe`, and answer, until it closes."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     state = RankState(rank, world_size, min_ranks, nonce="", generation="")
     failed: CoxlessError | None = None
@@ -99,7 +99,7 @@ def serve(pipe: Pipe, address: str, rank: int, world_size: int, min_ranks: int) 
 
 
 def _obey(replica: Replica, here: _Here, what: str, argument: Any) -> object:
-    """Carry out a message. Returns the store's reply if the message was an operation."""
+    """Carry out one command of the replay. Returns the store's reply if the command was a store operation."""
     match what:
         case "perform":
             return replica.line.perform(argument)
@@ -115,7 +115,7 @@ def _obey(replica: Replica, here: _Here, what: str, argument: Any) -> object:
 
 
 class RemoteReplica(Replica):
-    """The scheduler's side of a rank's process. `state` is a copy of the process's state, from its last answer."""
+    """The replay's proxy for a rank that runs in another OS process. `state` is a copy, from its last answer."""
 
     __slots__ = ("_pipe", "process")
 
@@ -174,7 +174,7 @@ def _running() -> Any:
 
 
 RUNNING = _running()
-"""Stands for the generator that runs in the other process."""
+"""A placeholder for `Replica.generator` while the real generator runs in another process or thread."""
 
 
 class _RemoteLine:
@@ -189,7 +189,7 @@ class _RemoteLine:
 
 
 def in_processes(address: str) -> NewReplica:
-    """Return a replica factory for `Lockstep` that runs each model process as an OS process connected to `address`."""
+    """Return a factory with which `Lockstep` runs each rank as an OS process, connected to the store at `address`."""
     return lambda state, target: RemoteReplica(state, address)
 
 

@@ -14,9 +14,9 @@ from coxless_traces.conformance.targets import Target
 
 
 class LockstepRun(Run):
-    """A run that also fails where the library differs from the model.
+    """A run of the protocol's model in which the library takes each step too. It fails if the two differ.
 
-    `__init__` and `take` raise StoreUnreachableError if the store does not answer. That says nothing about the library.
+    `__init__` and `take` raise StoreUnreachableError if the store does not answer, which is no fault of the library.
     """
 
     def __init__(self, system: Hardened, target: Target) -> None:

@@ -1,6 +1,6 @@
-"""A layer between the ranks of a replay and their store that answers reads with old values, and the damage they cause.
+"""Simulates stale reads from the store in a replay, and describes the damage that they cause.
 
-The layer looks at the whole store after each step and remembers all values of each key. When a trace says that a read
+`Layer` looks at the whole store after each step and remembers all values of each key. When a trace says that a read
 is stale, the layer answers instead of the store. The reply is a value that the real store held before, or the one that
 it held when this process fell behind.
 """
@@ -20,7 +20,7 @@ NEVER = "it never held that"
 
 
 class Layer:
-    """Remembers what the store has held, and which old values each process may still read."""
+    """Simulates stale reads: remembers the store's past values, and which of them each process may still read."""
 
     def __init__(self) -> None:
         self._held: dict[str, list[Value]] = {}
@@ -28,7 +28,7 @@ class Layer:
         self._kept: list[tuple[object, str, Value]] = []
 
     def look(self, contents: dict[str, str]) -> None:
-        """Note everything that the real store holds. Called after each step."""
+        """Add the store's current contents to the history of each key. Called after each step."""
         for key in contents.keys() | self._held.keys():
             values = self._held.setdefault(key, [None])
             if contents.get(key) != values[-1]:
@@ -36,7 +36,7 @@ class Layer:
         self._now = contents
 
     def fall_behind(self, who: object, key: str) -> Value:
-        """Let a process read the key's present value from now on, also after it has changed. Returns that value."""
+        """Remember the key's current value, so that process `who` can read it even after a change, and return it."""
         value = self._now.get(key)
         self._kept.append((who, key, value))
         return value
@@ -46,7 +46,7 @@ class Layer:
         return _one_of(operation, self._held.get(_key(operation), [None])[:-1], wanted)
 
     def behind(self, who: object, operation: Operation, wanted: object) -> object:
-        """Answer a read of `who`: return `wanted` if the store could have given it at its `fall_behind`, else NEVER."""
+        """Answer a lagging read of `who`: return `wanted` if it fits a value that `fall_behind` kept, else NEVER."""
         kept = [value for each, key, value in self._kept if each is who and key == _key(operation)]
         return _one_of(operation, kept, wanted)
 
@@ -71,7 +71,7 @@ def _reply(operation: Operation, value: Value) -> object:
 
 
 def damage(promise: str, contents: dict[str, str], ranks: list[list[Any]]) -> list[str]:
-    """Describe how the violation of property `promise` shows in the store's `contents` and in the ranks' replicas."""
+    """Return messages on how the violation of property `promise` shows in the store and in the ranks' states."""
     return list(_SEEN[promise](contents, ranks)) if promise in _SEEN else []
 
 

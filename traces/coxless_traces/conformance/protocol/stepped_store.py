@@ -27,7 +27,7 @@ _incarnation = re.compile(keys.incarnation(0).replace("0", "[0-9]+"))
 
 @lru_cache(maxsize=1 << 12)
 def is_of_the_protocol(key: str) -> bool:
-    """Whether the model has this key."""
+    """Whether the model has this store key: the decision, a member list, a barrier or a rank's counter."""
     return (
         key == keys.REGISTER
         or key.startswith(keys.members(""))
@@ -48,7 +48,7 @@ class Server(NamedTuple):
 
     connect: Callable[["SteppedStore"], object]
     serve: Callable[[Request, float], Any]
-    """Gets the request, without the name of a step, and how long (s) it may wait. Returns the reply."""
+    """Answers a request. It gets the request and how long (s) it may wait, and returns the reply."""
 
 
 class SteppedStore:

@@ -57,13 +57,13 @@ def _digest(*parts: bytes) -> bytes:
 
 
 def save(path: Path, digests: Iterable[str]) -> None:
-    """Write the file. The same digests give the same bytes. Raises OSError."""
+    """Write the digests of replayed transitions to a gzip file, reproducibly. Raises OSError."""
     text = "\n".join((TITLE, *sorted(set(digests)))) + "\n"
     path.write_bytes(gzip.compress(text.encode(), mtime=0))
 
 
 def read(path: Path) -> frozenset[str]:
-    """The digests in a file. Raises ValueError if `save` has not written the file."""
+    """Return the digests of replayed transitions in a file. Raises ValueError if `save` has not written the file."""
     try:
         with gzip.GzipFile(fileobj=io.BytesIO(files.read_bytes(path))) as file:
             data = file.read(MOST_BYTES + 1)

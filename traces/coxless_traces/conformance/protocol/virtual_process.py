@@ -1,4 +1,4 @@
-"""One process of a replay: its threads are those of the simulation, and its clock runs only when the replay says so.
+"""Runs library code in a virtual process, with simulated threads and a clock that only the replay advances.
 
 Each process has a clock of its own, which the library allows: it never compares the clocks of two hosts. A process
 whose clock stands still is frozen, as far as the others can tell.
@@ -32,7 +32,7 @@ _MOST_LOOKS = 10_000
 
 
 class StuckError(Exception):
-    """The library neither ends its call nor asks for a store operation."""
+    """Raised when the library is stuck in a replay: it neither returns from its call nor makes a store operation."""
 
 
 class _Running(threading.local):
@@ -43,7 +43,7 @@ _running = _Running()
 
 
 class _Either:
-    """A proxy for the running virtual process's stand-in, or for the real object if none is running.
+    """A proxy for an object such as `time`: the simulated one inside a virtual process, and the real one outside.
 
     The connections to the real store use the same modules, between the steps and in threads of their own.
     """
@@ -65,7 +65,7 @@ class _Either:
 
 
 class _Replacements:
-    """Keeps the library's module globals patched with `_Either` proxies while any virtual process lives."""
+    """Patches `time`, `threading` and other globals of the library's modules while any virtual process exists."""
 
     def __init__(self) -> None:
         self._users = 0
@@ -94,7 +94,7 @@ _replacements = _Replacements()
 
 @contextlib.contextmanager
 def inside(process: "VirtualProcess | None") -> Iterator[None]:
-    """During the block the library sees the stand-ins of this process; with None, the real objects."""
+    """Make the library use this virtual process's clock and threads during the block; with None, the real ones."""
     before, _running.process = _running.process, process
     try:
         yield
@@ -136,7 +136,7 @@ class VirtualProcess(Scheduler):
     # --- for the replay
 
     def do(self, job: Callable[[], object]) -> None:
-        """Let the main thread begin the job. Returns when it is done or has paused, and raises what it raises."""
+        """Run `job` on the simulated main thread until it returns or pauses. Raises what it raises."""
         self._job = job
         self.proceed()
 
@@ -151,7 +151,7 @@ class VirtualProcess(Scheduler):
             self.elapse(max(0.0, self._queue[0][0] - self.now))
 
     def elapse(self, seconds: float) -> None:
-        """Let the clock run, and with it each thread that is due."""
+        """Advance the virtual clock by `seconds`, and run each thread that becomes due."""
         self._looks = 0
         with inside(self):
             self.run(self.now + seconds)

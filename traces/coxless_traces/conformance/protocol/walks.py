@@ -21,18 +21,18 @@ from coxless_traces.conformance.targets import Target
 Step = tuple[State, Action, State]
 
 ONE_OF_EACH = {name: 1 for name in Budgets._fields if name not in ("clock_skews", *STALE, *GRAY)}
-"""Fault budgets of one for each fault that the hardened protocol can notice, except stale reads and gray failures."""
+"""Fault limits that allow each kind of fault once, except clock skews, stale reads and gray failures."""
 
 
 def replayable(before: State, action: Action) -> bool:
-    """Whether the implementation can take `action` in `before`. Walks and covers skip the rest: see `reads_early`."""
+    """Whether the library can take `action` in state `before`: it reads heartbeats in one order, the model in any."""
     if action.name != "read_heartbeat":
         return True
     return not reads_early(before.ranks[action.rank].processes[1 if "second process" in action.note else 0], action)
 
 
 def walk(system: Hardened, seed: int, length: int, start: State | None = None) -> Iterator[Step]:
-    """A random run from `start`, or from the initial state.
+    """Yield the steps of a random run of the model from `start`, or from the initial state.
 
     First the next rank is drawn, then its step. So a rank with many choices does not get more turns than the others.
     The frequency of faults is drawn once for the whole run. So the budgets are not always used up in the first steps.
@@ -82,13 +82,13 @@ AFTERWARDS = 25
 
 
 def standing_before(system: Hardened, state: State, rank: int, index: int) -> set[str]:
-    """The steps of the protocol that this process may take next."""
+    """Return the names of the protocol steps that the rank's process number `index` may take next."""
     process = state.ranks[rank].processes[index]
     return {move.name for move in moves(system.setting, rank, process)}
 
 
 def shown(system: Hardened, before: State, action: Action) -> set[str]:
-    """Return the coverage goals (see `EVERYTHING`) that this step meets: its action, its notes, its crash point."""
+    """Return the coverage goals that this step meets: its action's name, its fault notes, and where it crashes."""
     found = {action.name, *(f"[{note}]" for note in variants(action.note))}
     if action.name == "crash":
         index = 1 if "second process" in action.note else 0
@@ -101,7 +101,7 @@ def shown_by(system: Hardened, steps: tuple[Step, ...]) -> set[str]:
 
 
 def crash_before(system: Hardened, name: str, seed: int, length: int) -> Iterator[Step]:
-    """A random walk until a process is about to take this step. There it crashes, and the others go on.
+    """Yield a random run in which a process crashes just before the step `name`, and the others then go on.
 
     The walk is empty if no process comes to this step.
     """

@@ -49,7 +49,7 @@ def differences_in_words(mismatch: Mismatch, before: State, after: State) -> Ite
 def _difference(difference: Difference, action: Action) -> tuple[str, str, str]:
     """Return a difference in plain words: what differs, the model's value, and the implementation's.
 
-    Plain words omit digests and generations. Where only those differ, or a value is invalid, the text is raw.
+    Plain words omit digests and random ids. Where only those differ, or a value is invalid, the text is raw.
     """
     what, ours, theirs = difference
     texts = _Replayed()
@@ -70,9 +70,9 @@ def _difference(difference: Difference, action: Action) -> tuple[str, str, str]:
 
 
 class _Replayed(Words):
-    """Parses the keys and values that the library writes in a replay.
+    """Parses the keys and values that the library writes in a replay, to describe them in plain words.
 
-    They have the model's nonces, and may name unknown members lists.
+    Unlike in a real run, their random ids come from the model, and they may name unknown lists of members.
     """
 
     def number(self, text: str) -> int:
