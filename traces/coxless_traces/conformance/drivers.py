@@ -25,7 +25,7 @@ class Driver(NamedTuple):
     """Whether the driver needs a torch store, and so cannot run on the target `memory`."""
     uses_store: bool = True
     duties: tuple[str, ...] = ()
-    """The model's guards that stand for library code which this driver does not run."""
+    """The names of the model's safety conditions (guards) whose library code this driver does not run."""
     takes_variants: bool = False
     """Whether the driver can follow a user's changes to the protocol."""
 

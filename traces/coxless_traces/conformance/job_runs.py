@@ -1,4 +1,4 @@
-"""Runs of the models of savepoints, mirrors and failover, with the library in lockstep."""
+"""Runs the library in lockstep with the models of savepoints, their copies on other machines, and store failover."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import closing
@@ -23,7 +23,7 @@ AnyLockstep = Lockstep | JobLockstep | FailoverLockstep
 
 
 def covering_runs(system: Savepoints | Mirrors | Failover) -> Iterator[list[Step]]:
-    """Runs that together take every transition of the model."""
+    """Yield runs that together take every transition of the model."""
     graph = state_graph(system)
     for run in greedy_cover(graph):
         yield [(graph.unpack(edge.source), edge.action, graph.unpack(edge.target)) for edge in run]
@@ -49,7 +49,7 @@ class LockstepRun(Run):
     def __init__(
         self, system: Savepoints | Mirrors | Failover, store: Voter | Torch, rules: ModuleType = machine
     ) -> None:
-        """Begin a run. `store` is a `Voter` for the savepoints model, and a `Torch` target for the others."""
+        """Begin a run. `store` is a `Voter` (a crew of one) for the savepoints model, else a `Torch` replay target."""
         super().__init__(system)
         self._lockstep: AnyLockstep
         if isinstance(store, Voter):
@@ -72,7 +72,7 @@ class LockstepRun(Run):
 def _difference(lockstep: AnyLockstep, step: Step) -> str:
     """Let the library take the step, and return how it differs from the model; empty if it does not.
 
-    Raises StoreUnreachableError, which says nothing about the library.
+    StoreUnreachableError is passed on, since an unreachable store is no fault of the library.
     """
     try:
         lockstep.step(*step)

@@ -30,7 +30,7 @@ if TYPE_CHECKING:  # torch takes seconds to import
 
 
 class Library:
-    """The library on a real store, compared with the model after every store operation. Use it in `with`.
+    """A context manager that runs coxless on a real store, and compares it with the model after each store operation.
 
     Each rank calls `coxless.join`, `vote`, `advance` and `leave`, in this process and on a virtual clock. The
     comparison covers the operation, its reply, the whole store, what each rank knows, each `Iteration`, and the
@@ -81,10 +81,10 @@ class Library:
         output: Folder | None = None,
         processes: bool = False,
     ) -> int:
-        """Let the library take the steps of a scenario, or of a trace file, and return their number.
+        """Replay a scenario or a trace file on the library, compare each step, and return the number of steps.
 
-        A `JobScenario` runs on real launchers, with their slots, mirrors and checkpoints. That needs Linux, and the
-        store "tcp" or "etcd". A run of the naive protocol makes its calls on the store, with those of its variants.
+        A `JobScenario` runs on real launchers, with their savepoints and checkpoints. That needs Linux, and the
+        store "tcp" or "etcd". A run of the naive protocol makes that protocol's store calls, or those of its variants.
 
         Args:
             scenario: A scenario, the path of a trace, or a name from `coxless trace --list`.
@@ -112,7 +112,7 @@ class Library:
     def run_hypothesis(
         self, model: Model, *, max_examples: int = 25, seed: int | None = None, output: Folder = "."
     ) -> Reach:
-        """Run `Model.run_hypothesis` with the library taking each step too; a difference is also a counterexample.
+        """Run `Model.run_hypothesis` with the library in lockstep, and return the coverage statistics of its runs.
 
         The model may be a `JobModel`.
 

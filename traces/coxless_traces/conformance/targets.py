@@ -1,7 +1,7 @@
-"""The stores that a trace can be replayed on: a dict, torch's HashStore, a TCPStore server process, and etcd.
+"""The stores that a trace can be replayed on (*targets*): a dict, torch's HashStore, a TCPStore server, and etcd.
 
-A *line* is the connection of one process. Every operation is performed at once. A wait is performed only for a key that
-exists, because the replay, not a clock, decides when the patience runs out.
+A *line* is the store connection of one process. It performs every operation at once, and waits only for a key that
+exists, because the trace, not a clock, decides when a wait times out.
 """
 
 import contextlib
@@ -34,7 +34,7 @@ seconds.
 
 class Line(Protocol):
     def perform(self, operation: Operation) -> object:
-        """Returns the reply as a protocol generator gets it. For a heartbeat it is the text of the key."""
+        """Perform the operation on the store, and return its reply; for `ReadHeartbeat`, the heartbeat's text."""
         ...
 
     def close(self) -> None: ...
@@ -44,11 +44,11 @@ class Target(Protocol):
     name: str
 
     def open(self) -> Line:
-        """A new connection to the store as it is now."""
+        """Open a new connection to the store."""
         ...
 
     def contents(self) -> dict[str, str]:
-        """Everything that the store holds."""
+        """Return all keys of the store with their values."""
         ...
 
     def clear(self) -> None:
@@ -57,7 +57,7 @@ class Target(Protocol):
 
 
 class Memory:
-    """A dict with TCPStore's semantics. It is the fastest target, and the reference for the details of TCPStore."""
+    """An in-memory store: a dict with TCPStore's semantics. It is the fastest target, and the reference for them."""
 
     name = "memory"
 
@@ -105,7 +105,7 @@ class Memory:
 
 
 class Wire:
-    """A `Line` that performs operations through the library's own `Connection` to a real store.
+    """A replay's connection to a real store, which performs operations through the library's own `Connection`.
 
     `set` and `append` have no reply. So each is followed by a read, whose reply proves that the server has performed
     them. Otherwise the replay, which reads the contents over another connection, could be faster.
@@ -174,7 +174,7 @@ class Torch:
         return Wire(connection)
 
     def names(self) -> list[str]:
-        """The store's keys. A FileStore lists its own counters too, under names that no key has."""
+        """Return the store's keys, without the internal counters that a FileStore also lists."""
         return [name for name in self.store.list_keys() if not self._lists_too_much or self.store.check([name])]
 
     def contents(self) -> dict[str, str]:
@@ -193,7 +193,7 @@ NAMES = ("tcp", "etcd", "hash", "memory")
 
 @contextlib.contextmanager
 def target(name: str, address: str | None = None) -> Iterator[Target]:
-    """Open a target for the time of a `with` block.
+    """Open the store on which a replay runs (its `Target`), for the time of a `with` block.
 
     Args:
         name: "memory", "hash", "tcp" or "etcd". The last two start a server, unless there is an address.
@@ -230,7 +230,7 @@ def target(name: str, address: str | None = None) -> Iterator[Target]:
 
 
 def checked_store(given: "Store | Callable[[], Store]") -> "Store | Callable[[], Store]":
-    """Return a store or a factory as it is. Raises TypeError for anything else."""
+    """Return `given` if it is a torch store or a callable, and otherwise raise TypeError."""
     from torch.distributed import Store
 
     if not isinstance(given, Store) and not callable(given):
@@ -243,7 +243,7 @@ def checked_store(given: "Store | Callable[[], Store]") -> "Store | Callable[[],
 
 @contextlib.contextmanager
 def own_target(given: "Store | Callable[[], Store]") -> Iterator[Target]:
-    """Open the caller's store, or one from its factory, as a target for a `with` block, and leave it empty.
+    """Yield a user's store, or one from a factory, as a replay's `Target`, and empty it after the `with` block.
 
     A store from a factory is also closed at the end.
 
@@ -312,7 +312,7 @@ def _etcd() -> Iterator[str]:
 
 
 def _patience_with_etcd() -> contextlib.AbstractContextManager[object]:
-    """Return a patch that gives etcd longer to count a rank that does not wait at a barrier: the host may be busy."""
+    """Return a patch that lengthens the etcd client's grace period at a barrier, since the host may be busy."""
     from coxless.stores.etcd import cluster
 
     return mock.patch.object(cluster, "GRACE", PATIENCE.total_seconds())
