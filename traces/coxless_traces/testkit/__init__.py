@@ -1,16 +1,16 @@
 """A pytest plug-in to test your training loop under faults, and helpers that run ranks for tests and benchmarks.
 
     plugin.py         the fixtures
-    faults.py         what can happen to a crew, and when: `kill_at("arrive@40")`
+    faults.py         the faults to inject, and where: `kill_at("arrive@40")`
     crew.py           runs a crew of real processes to its end
-    machines.py       their stores and variables
+    machines.py       gives these processes their stores and environment variables
     rank.py           what each of these processes does
     savepoints.py     keeps the savepoints of a job, as its launcher would
-    collectives.py    fails each collective of an elastic function in turn
+    collectives.py    fails each collective of a `coxless.elastic` function in turn
     differential/     a fault at every point in turn, compared with the undisturbed run
-    gpu/              a second device, and a backend that fails as NCCL does
+    gpu/              a fake GPU, and a backend that fails as NCCL does
     store_process.py  the store of a crew
-    fork_server.py    starts all of them in milliseconds
+    fork_server.py    forks test processes, so that they start in milliseconds
     proxy.py          cuts connections to a store
     local_etcd.py     a local etcd cluster
 

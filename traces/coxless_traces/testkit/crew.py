@@ -69,7 +69,9 @@ def run_crew(
     cwd: Path | None = None,
     timeout: timedelta = timedelta(minutes=2),
 ) -> Ended:
-    """Run a job on real processes to its end, injecting `faults`. The fixture `crew` supplies the first argument.
+    """Run a job on real processes, inject `faults`, and return each rank's result and output.
+
+    The fixture `crew` supplies the first argument.
 
     Args:
         processes: Starts the processes.
@@ -112,7 +114,9 @@ def run_plain(
     cwd: Path | None = None,
     timeout: timedelta = timedelta(minutes=2),
 ) -> Ended:
-    """Run ranks with the variables and the store that torchrun would give them, and without any of coxless.
+    """Run a job as torchrun would, without coxless, and return each rank's result and output.
+
+    The ranks get torchrun's environment variables and store.
 
     The fixture `torchrun` is this function, without the first argument. The rest is as for `run_crew`.
     """

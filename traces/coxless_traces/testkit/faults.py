@@ -1,4 +1,4 @@
-"""What a test says to the fixtures `crew` and `differential`, and what it gets back.
+"""Defines the faults that a test passes to the fixtures `crew` and `differential`, and the results that it gets back.
 
 A fault strikes at a point. Most points are a name, `@`, and the crew's iteration, which counts from 1:
 
@@ -25,7 +25,7 @@ from typing import Any, Literal, NamedTuple
 
 @dataclass(frozen=True)
 class Fault:
-    """What happens at a point. Make it with one of the functions below."""
+    """A fault to inject when a rank reaches a named point. Make it with `kill_at` or another function below."""
 
     kind: Literal["kill_at", "freeze_at", "cut_at", "lose_store_at", "fail_at"]
     point: str
@@ -38,12 +38,12 @@ class Fault:
 
 
 def kill_at(point: str, rank: int | None = None) -> Fault:
-    """The rank is killed with SIGKILL, and started again."""
+    """Return a fault that kills the rank with SIGKILL at `point`. The rank is then restarted."""
     return Fault("kill_at", point, rank)
 
 
 def freeze_at(point: str, rank: int | None = None, *, duration: timedelta) -> Fault:
-    """The rank stands still (SIGSTOP) for this time.
+    """Return a fault that stops the rank with SIGSTOP at `point`, for `duration`.
 
     If this is longer than the `heartbeat_timeout` that it gave to `join`, the others go on without it.
     """
@@ -51,17 +51,20 @@ def freeze_at(point: str, rank: int | None = None, *, duration: timedelta) -> Fa
 
 
 def cut_at(point: str, rank: int | None = None) -> Fault:
-    """All connections of the rank to the store are cut. It can connect again at once."""
+    """Return a fault that cuts the rank's connections to the store at `point`. It can reconnect at once."""
     return Fault("cut_at", point, rank)
 
 
 def lose_store_at(point: str, rank: int | None = None) -> Fault:
-    """The store is killed when the rank comes to the point. It is started again, and is empty then."""
+    """Return a fault that kills the store when the rank reaches `point`, and restarts it empty."""
     return Fault("lose_store_at", point, rank)
 
 
 def fail_at(point: str, rank: int | None = None) -> Fault:
-    """A collective of an elastic function fails on this rank, as in `fail_at("collective#17")`. No process ends."""
+    """Return a fault that fails a collective of a `coxless.elastic` function, as in `fail_at("collective#17")`.
+
+    The collective fails on this rank, and no process ends.
+    """
     return Fault("fail_at", point, rank)
 
 
@@ -74,7 +77,7 @@ class EveryCollective:
 
 
 def fail_every_collective(*, positions: Collection[int] | None = None, rank: int | None = None) -> EveryCollective:
-    """Return a fault for `run_crew` that fails each collective of an elastic function once, all in one job.
+    """Return a fault for `run_crew` that fails each collective of a `coxless.elastic` function once, all in one job.
 
     The function needs a large `max_attempts`.
 
@@ -92,7 +95,7 @@ places: dict[str, list[Callable[[], object]]] = {}
 
 
 def reached(name: str, number: int = 0) -> None:
-    """Make this place of a script a point: `reached("saving", 2)` is `place.saving@2`."""
+    """Mark a point in a script where a test can inject a fault: `reached("saving", 2)` is `place.saving@2`."""
     for strike in places.get(f"place.{name}@{number}", ()):
         strike()
 
@@ -125,7 +128,7 @@ class Ended:
     failed: tuple[Failed, ...] = ()
     """The collectives that `fail_every_collective` has failed, in their order."""
     events: tuple[Told, ...] = ()
-    """Of a job with savepoints: the launcher's events about them, each with its name under "event"."""
+    """The savepoint events that the launcher logged, if the job has savepoints. Each has its name under "event"."""
 
 
 RunCrew = Callable[..., Ended]
@@ -144,7 +147,7 @@ class Compared:
     loud: tuple[str, ...]
     """Those of them that ended with an exit code other than 0, which `allow_failure` allows."""
     missed: tuple[str, ...]
-    """The runs that did not come to their point, because it is a step of the protocol that depends on a race."""
+    """The runs that never reached their fault's point, because it is a step of the protocol that depends on a race."""
 
 
 RunDifferential = Callable[..., Compared]

@@ -51,8 +51,11 @@ def run_differential(
     """Test that a job produces the same files and per-rank results with an injected fault as without.
 
     The fixture `differential` is this function, without the first argument. Each run begins in an empty directory.
-    Files that `torch.load(weights_only=True)` reads are compared by value, and others by their bytes. Each line of the
-    script, or of the function's file, is a point from the join on, in the main thread of a rank's first process.
+    Files that `torch.load(weights_only=True)` reads are compared by value, and others by their bytes. A *point* is a
+    place where a fault can be injected. From `coxless.join` on, each line of the script, or of the function's file, is
+    one, in the main thread of a rank's first process.
+
+    Returns the names of the runs that were made.
 
     Args:
         processes: Starts the processes.

@@ -1,4 +1,4 @@
-"""Test doubles for a machine without a GPU: a second device, and a backend that fails as NCCL does.
+"""Test doubles for a machine without a GPU: a fake GPU device, and a backend that fails as NCCL does.
 
     model = Net().to(gpu())
     trainer = DataParallel(crew, model, optimizer, backend=FakeNccl)

@@ -57,7 +57,7 @@ def gpu() -> torch.device:
 
 
 def synchronize(device: object = None) -> None:
-    """As `torch.cuda.synchronize`: waits until each collective has completed, or was aborted."""
+    """Waits until each collective on the fake GPU has completed or was aborted, like `torch.cuda.synchronize`."""
     for work in list(running):
         while not work.is_completed():
             time.sleep(0.001)
@@ -65,7 +65,10 @@ def synchronize(device: object = None) -> None:
 
 @contextmanager
 def blocking_copies() -> Iterator[list[str]]:
-    """Yields a list that gets "to the host" or "to the device" for each copy that would wait for a GPU."""
+    """Records the copies to and from the fake GPU that would block on a real one, during a `with` block.
+
+    Yields a list that gets "to the host" or "to the device" for each.
+    """
     log: list[str] = []
     _logs.append(log)
     try:
