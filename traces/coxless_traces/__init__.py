@@ -1,7 +1,7 @@
-"""Checks the library against its model. This is the only package that imports both.
+"""Checks the coxless library against its model, `coxless_model`. This is the only package that imports both.
 
 Start with `conformance`, which drives the library along a run of a model. A user's tests do that with `Library`.
-`validate` asks the model whether it allows a recorded run. `store_check` checks whether the store kept its contract.
+`validate` asks the model whether it allows a recorded run. `store_check` checks that the store was linearizable.
 `simulation` runs the whole library on a simulated clock and network, and with `check_code` a user's own code.
 `translation.py` translates between the model's values and the store's text.
 """

@@ -1,1 +1,1 @@
-"""The commands `coxless replay`, `cover`, `validate` and `mapping`."""
+"""Implements the commands that need both the model and the library, such as `coxless replay` and `validate`."""

@@ -1,1 +1,1 @@
-"""The real store that `coxless explore` can show beside the model."""
+"""Repeats the steps of `coxless explore` on a real store, so that the page can show the store beside the model."""

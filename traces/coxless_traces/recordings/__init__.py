@@ -1,4 +1,4 @@
-"""Reads what a run recorded with COXLESS_TRACE=FOLDER.
+"""Reads the files that a job records when it runs with COXLESS_TRACE=FOLDER.
 
 `files.py` reads the lines, `runs.py` tells the runs in a folder apart, and `clocks.py` puts several machines on one
 time axis. `ranks.py` understands the lines of the ranks, `supervisors.py` those of their supervisors. Both report every

@@ -1,4 +1,4 @@
-"""Checks a user's unmodified code on the simulation's threads, clock and store: `coxless hypothesis --code`.
+"""Implements `check_code` and `coxless hypothesis --code`: tests a user's code on simulated threads, clock and store.
 
 Start with `search.py`, which looks for faults that make a run fail. `run.py` is one such run.
 

@@ -20,7 +20,7 @@ class Entry(NamedTuple):
 
 
 class History(NamedTuple):
-    """The argument of a custom property, which is called after each yield and each change of the store."""
+    """The run so far, which `check_code` passes to each custom property after each yield and change of the store."""
 
     entries: Sequence[Entry]
     """All yields so far, in order. Each has `rank`, its `restarts` until then, `number` and `participants` or None."""

@@ -1,6 +1,6 @@
-"""Checks the journals of a job's launchers against the models of savepoints and mirrors.
+"""Checks the recorded logs (*journals*) of a job's `coxless run` processes against the models of savepoints.
 
-lines.py      the lines of a journal
-launcher.py   one launcher: each slot write, mirror, vote, commit, resume and checkpoint
-together.py   all launchers: their votes, their plans, and the end. Start here
+lines.py      parses the lines of a journal
+launcher.py   checks one launcher: each savepoint write, copy to another machine, vote, commit, resume and checkpoint
+together.py   checks all launchers together: their votes, their recovery plans, and the job's end. Start here
 """

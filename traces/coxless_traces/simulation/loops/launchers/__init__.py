@@ -1,13 +1,17 @@
-"""Simulates whole launchers on a network of machines, for `--loop launchers` and `--loop savepoints`.
+"""Simulates `coxless run` on a network of machines, for `coxless simulate --loop launchers` and `--loop savepoints`.
 
 site.py       the jobs, their launchers, and the run. Start here
-presets.py    how the two loops differ, and sizes.py states of 40 to 400 GB
-strikes.py    the faults
-observer.py   what is checked, and promises.py its stricter rules with an outside store
-script.py     what a rank does, with the library's client and real slots
-lan.py        machines, names and links, and sockets.py the module `socket` on them
+presets.py    how the two loops differ
+sizes.py      simulates the timing of states of 40 to 400 GB
+strikes.py    injects the faults
+observer.py   checks the guarantees
+promises.py   checks the stricter guarantees of a job with an external store
+script.py     what a rank does, with the library's client and real savepoint memory
+lan.py        machines, their names and their links
+sockets.py    the module `socket` on these machines
 stores.py     TCPStore's clients and servers
-storage.py    the shared file system, and system.py the rest of the operating system
+storage.py    the shared file system
+system.py     the rest of the operating system
 
 `--loop launchers` runs torchrun commands with `--savepoints`, with one rank and a tiny state on each machine. A seed
 draws the flags. The observer checks that:
