@@ -3,7 +3,7 @@
 private.py      accessors for tensors, modules, optimizers and autograd
 loaders.py      the insides of the DataLoader
 c10d.py         the state of `torch.distributed`, and the check that this torch has what `@coxless.elastic` needs
-error_texts.py  what an error says only in words
+error_texts.py  classifies the errors of torch, Gloo and NCCL by their text
 numa.py         the CPUs near a GPU
 compiled.py     what `torch.compile` needs of a process group in Python
 ddp_buckets.py  the layout of DDP's gradient buckets
