@@ -1,6 +1,6 @@
-"""Adapters tell `track` and the Trainers where an object of a library keeps its state.
+"""Adapters tell `coxless.track` and the Trainers how to save the objects of other libraries, such as DeepSpeed.
 
-adapter.py has the interface. Each other module knows one library, and does not import it.
+adapter.py has the interface. Each other module supports one library, and does not import it.
 """
 
 from coxless.adapters import accelerate, bitsandbytes, deepspeed, fabric, fsdp1, torchtitan  # noqa: F401  They register themselves.

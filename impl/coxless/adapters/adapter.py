@@ -21,11 +21,11 @@ class FlatShard(NamedTuple):
 
 
 class Adapter:
-    """Describes the state of one object to coxless. Subclass it, and override only what the object needs.
+    """The base class for telling coxless how to save and restore a custom object. Override only what the object needs.
 
     Give an instance to `coxless.track` in place of the object, or `register` the class. The object's own `state_dict`
-    is then not called. What changes among its attributes is carried like the variables of a loop, except for what the
-    methods below name. Only `after_load` may make a collective.
+    is then not called. Attributes that change are saved automatically, like the variables of a loop, except for what
+    the methods below name. Only `after_load` may run a collective.
 
     Args:
         target: The object. It becomes the attribute `target`.
@@ -62,7 +62,10 @@ class Adapter:
         return {}
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the remaining state: containers of numbers, strings and tensors. A resume checks that it is back."""
+        """Return the state that `parts`, `tensors` and `shards` do not cover: containers of plain values and tensors.
+
+        After a resume, coxless checks that it was restored.
+        """
         return {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -75,7 +78,7 @@ class Adapter:
         """Rebuild what derives from the restored tensors and optimizer state. Called after each `before_load`."""
 
     def left_alone(self) -> Iterable[Any]:
-        """Return the objects that automatic state inference skips: caches, bookkeeping, and what `state_dict` covers.
+        """Return the objects to exclude from automatic saving: caches, bookkeeping, and what `state_dict` covers.
 
         Each item is an object, or a pair of an object and the names of some of its attributes.
         """
@@ -86,7 +89,9 @@ class Adapter:
         return True
 
     def check(self, tracked: Sequence[Any]) -> None:
-        """Raise if the target's set-up cannot be resumed. Called before the first step, if the job has savepoints.
+        """Raise if the target is configured in a way that cannot be resumed.
+
+        It is called before the first step, if the job has savepoints.
 
         Args:
             tracked: All tracked objects, with the parts of all adapters.
@@ -96,7 +101,7 @@ class Adapter:
         """
 
     def check_resize(self) -> None:
-        """Called before a resume with a different number of ranks. By default it raises, which refuses the resume.
+        """Raise if the target's state cannot be resumed with a different number of ranks. By default it always raises.
 
         Override it if the state does not depend on that number.
 
