@@ -67,13 +67,13 @@ _DISTRIBUTIONS = {"sklearn": "scikit-learn", "z3": "z3-solver"}
 
 
 class _NotInstalledError(click.ClickException):
-    """A command lacks a module. Exit code 1 would read as its verdict, such as a proof that fails."""
+    """A command needs a module that is not installed. It exits with 2, since 1 would read as a failed check."""
 
     exit_code = 2
 
 
 class _Commands(click.Group):
-    """A group that imports a command only when it is used."""
+    """A click group that imports each subcommand only when it is used."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return sorted({*self.commands, *_entry_points()})
@@ -121,7 +121,7 @@ class _Commands(click.Group):
 
 
 def _usual_spelling(token: str) -> str:
-    """So that `--lost_replies` is `--lost-replies`. Click applies it to commands, options and choices."""
+    """Normalize a command, option or choice to lower case with dashes: `--lost_replies` becomes `--lost-replies`."""
     return token.replace("_", "-").lower() if len(token) > 1 else token
 
 
@@ -135,7 +135,7 @@ def _lacks_a_module(error: BaseException | None) -> bool:
 
 
 def _missing(command: str, module: str) -> str:
-    """The error message about a missing module. It names the extra that installs it, from the metadata of coxless."""
+    """Return the error message for a command that lacks a module, with the pip extra that installs it."""
     distribution = _DISTRIBUTIONS.get(module.partition(".")[0], module.partition(".")[0]).lower().replace("_", "-")
     extras: dict[str, set[str]] = {}
     for requirement in importlib.metadata.requires("coxless") or ():

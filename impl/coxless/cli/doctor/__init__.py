@@ -2,8 +2,8 @@
 
     command.py      the command line
     examination.py  the checks in their order, on one host
-    findings.py     what the facts of all hosts mean, as pure functions
-    board.py        how the doctors of several hosts meet and tell each other, beside any job in the store
+    findings.py     turns the results of all hosts into findings, as pure functions
+    board.py        exchanges results between the hosts through the store, apart from any job's keys
     store.py        the check of the store
     folder.py       the check of the checkpoint folder
     ranks.py        starts and watches the ranks of this host
