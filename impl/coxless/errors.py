@@ -22,14 +22,14 @@ class IterationTimeoutError(CoxlessError, TimeoutError):
 
 
 class CrewEndedError(CoxlessError):
-    """Fewer than `min_ranks` ranks are left, and no other rank will come. The crew cannot make another iteration.
+    """The job cannot go on: fewer than `min_ranks` ranks are left, and no other rank will come.
 
-    The other members have left, or the supervisor has abandoned the ranks that are missing before the first iteration.
+    The other ranks have left, or those that never joined will not be restarted by `coxless run`.
     """
 
 
 class SupersededError(CoxlessError):
-    """A newer process of the same rank has replaced this one (property S6). This process must end."""
+    """A newer process of the same rank has replaced this one. This process must end."""
 
 
 class StoreUnreachableError(CoxlessError, ConnectionError):
@@ -45,7 +45,7 @@ class UnfitStoreError(CoxlessError, TypeError):
 
 
 class OtherRunError(CoxlessError):
-    """Another run uses this store. The message names both runs and what to do. Neither was changed."""
+    """A job with another run ID uses this store. The message names both and what to do. Neither was changed."""
 
 
 class ReleaseMismatchError(CoxlessError):
@@ -72,7 +72,7 @@ class TrainingFinishedError(CoxlessError, SystemExit):
 
 
 class StateTransferError(CoxlessError):
-    """This rank cannot take over the state of the training. The others continue without it.
+    """This rank cannot receive the training state from the other ranks. They continue without it.
 
     The state could not be sent, or this rank's model, optimizer or other parts cannot load it.
     """
