@@ -35,7 +35,7 @@ class CrewOfHosts:
 
     `join` returns it, and `DataParallel` takes it in place of a `Crew`.
 
-    Its iterations list all ranks of the hosts that take part. A rank has the incarnation of its host's member.
+    Its iterations list all ranks of the hosts that take part. All ranks of a host share one `Member.incarnation`.
     """
 
     def __init__(self, local: Crew, membership: Membership) -> None:
@@ -50,7 +50,7 @@ class CrewOfHosts:
         """Which rank of the whole job this process is."""
         hosts = membership.hosts
         self.world = World(self.rank, hosts.world_size * self._size, hosts.min_ranks * self._size)
-        """The whole job, counted in ranks."""
+        """This rank, the world size and `min_ranks` of the whole job, counted in ranks."""
         self.iteration: Iteration | None = None
         """The latest iteration that this rank takes part in; None before the first."""
         self._stopped: tuple[steps.Steps, steps.Request] | None = None  # an advance whose time ran out
@@ -64,7 +64,7 @@ class CrewOfHosts:
 
     @property
     def local(self) -> Crew:
-        """The crew of the ranks of this host. Only for reading: it is advanced here."""
+        """The `Crew` of this host's ranks. Only read from it: this object calls its `advance`."""
         return self._local
 
     def advance(self, ok: bool = True, *, holds: bool | None = None) -> Iteration:
@@ -243,7 +243,7 @@ class CrewOfHosts:
         return False
 
     def send_heartbeat(self) -> None:
-        """Show that the loop of this rank does not hang: see `coxless.Crew.send_heartbeat`."""
+        """Send a heartbeat now, to show that this rank does not hang: see `coxless.Crew.send_heartbeat`."""
         for crew in filter(None, (self._membership.crew, self._local)):
             crew.send_heartbeat()
 
