@@ -1,4 +1,6 @@
-"""Reports, during `--drill`, the state that a restart under `--state explicit` would lose. It only observes.
+"""Warns of the training state that a restart would lose because the script has not passed it to `track`.
+
+It runs under `--state explicit` with `--drill`, which tests a resume by killing a rank. It only observes.
 
 layer.py    follows the loops, and reports to the launcher
 watches.py  what one loop has changed

@@ -1,10 +1,13 @@
-"""Savepoint parts that save and check inferred state. `tracking/parts/part.py` defines the interface of a part.
+"""Saves and checks the training state that the script has not passed to `track`, one kind of state in each module.
+
+Each is a *part* of a savepoint: `tracking/parts/part.py` defines the interface. The *set-up* is the script's code
+before its training loop.
 
 variables.py        what the loops change besides the tracked objects
 timers.py           the script's readings of a clock, and its time limits
-heads.py            applies the edits that act through the head of an epoch
-conflicts.py        and those of values that the training sets too
-scope.py            the single values by name, for these three
+heads.py            applies the user's edits to the code between an epoch's start and its batch loop
+conflicts.py        merges the user's edits of values that the training sets too
+scope.py            looks up the script's single values by name, for the three above
 inputs.py           compares the data that the set-up has computed
 restored.py         compares the attributes that a `load_state_dict` should restore
 own_checkpoints.py  notices a rollback through the script's own files

@@ -3,7 +3,7 @@
 frame_variables.py  reads and writes the variables of a frame, and places.py names them
 flow.py             the control flow graph of a code object, and liveness.py which variables it can still read
 callers.py          how the script drives an iterator, and counting.py the `enumerate` around it
-sites.py            tells the trainings of a script apart
+sites.py            tells apart several trainings in one script
 constants.py, lengths.py, inputs.py   what the set-up has computed, and what it reads from outside
 restored.py         which attributes a `load_state_dict` restores
 timers.py           which variables hold the time

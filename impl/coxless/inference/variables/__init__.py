@@ -1,6 +1,6 @@
-"""Saves and restores the variables that a tracked loop carries between iterations, without the user naming them.
+"""Saves and restores the variables of a training loop, such as a step counter, without the user naming them.
 
-A variable is carried if the loop changes it and it is live afterwards, which the function's bytecode tells. That
+A variable is saved (*carried*) if the loop changes it and the function's bytecode can still read it afterwards. That
 includes `global` and `nonlocal` names, also in the script's functions that the loop calls, and the variables of a
 generator that hands the batches on. An object is restored in place, and of `args.step += 1` only that field. A plain
 DDP wrapper that the loop has made is made again with the same options. Nothing is pickled.

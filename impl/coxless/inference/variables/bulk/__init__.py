@@ -1,4 +1,4 @@
-"""Finds the changes in large data, such as a list of a million samples, without Python code for each item.
+"""Finds what a training loop has changed in large data, such as a million samples, without a Python loop over it.
 
 `ShallowCopy` covers the entries of one container, and `Graph` all that its items reach. Nothing is sampled, since
 a sample would miss a single changed label.
