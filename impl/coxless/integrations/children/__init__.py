@@ -1,7 +1,7 @@
-"""Detects and reports a child process that trains without the protection of `--savepoints`.
+"""Reports a subprocess of the user's script that trains without the protection of `coxless run --savepoints`.
 
-Each Python below the launcher imports `startup/sitecustomize.py`. At its first optimizer step it sends one of the texts
-of `advice` through `reports`. So a child that does not train is never named, whatever its command is.
+Each Python subprocess imports `startup/sitecustomize.py`. At its first optimizer step it sends one of the texts of
+`advice.py` through `reports.py`. So a subprocess that does not train is never reported, whatever its command is.
 
 Patches:
     - An entry in `PYTHONPATH`, with `--savepoints`: a child Python gets a `sitecustomize`, which also runs yours, and a

@@ -1,11 +1,11 @@
 """The Trainer of `lightning` or `pytorch_lightning`, with savepoints. It needs the extra `lightning`.
 
 trainer.py      the subclass
-protection.py   what stands before the Trainer's methods, in the subclass and after `protect`. Start here
-fit.py          where savepoints are taken, and the way back to one
-data.py         runs the loaders through the engine's cursors
+protection.py   the wrappers of the Trainer's methods, in the subclass and after `protect`. Start here
+fit.py          takes savepoints during `fit`, and resumes from one
+data.py         lets the data loaders resume in mid-epoch
 layouts.py      how the old ranks would have divided a new loader
-arguments.py    keeps a changed argument against a saved `state_dict`
+arguments.py    keeps a saved `state_dict` from overwriting an argument that the user has changed
 owners.py       which objects have state
 saved.py        reads the savepoint before the set-up
 progress.py     the loops' counters
@@ -47,7 +47,7 @@ _HOMES = {"Trainer": f"{__name__}.trainer", "elastic": "coxless"}
 
 
 def __getattr__(name: str) -> Any:
-    """On demand, so that `protect` imports no package that the script does not use."""
+    """Import `Trainer` or `elastic` on first use, so that `protect` imports no package that the script does not use."""
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(_HOMES[name]), name)
