@@ -1,4 +1,6 @@
-"""The I/O side of the launcher: feeds events to the state machine in `launcher.lifecycle`, and runs its effects.
+"""The threads and I/O of `coxless run --savepoints`: feeds events to its state machine, and performs the effects.
+
+That state machine is `launcher.lifecycle`. A *slot* is the memory for one savepoint of one rank.
 
     thread              reports                                           performs
     the supervisor      a process has ended or stands still; SIGTERM      start or kill a rank
@@ -14,10 +16,10 @@ job.py          the state machine's configuration
 server.py       the socket, with a thread for each rank, and answers.py their calls
 journal.py      records what the launcher does, for `coxless validate`
 history.py      the figures and words for the log, the events and `coxless status`
-fingerprints.py keeps what the ranks have seen after a savepoint, and verdicts.py tells how a resume compares
+fingerprints.py keeps fingerprints of the step after a savepoint, and verdicts.py reports if a resume differs
 memory.py       makes the slots, in memory or as files
 sharing.py      which rank copies a tensor that several have
 archiver.py     writes checkpoints in the background
-cluster/        the crew, and the other launchers
-health/         names the rank that hangs, is slow, or drifts
+cluster/        coordinates with the launchers of other machines
+health/         finds the rank that hangs, is slow, or has diverged
 """

@@ -1,7 +1,8 @@
-"""The launcher's decisions in a job with savepoints, as a pure state machine: no I/O, and time is an event.
+"""The decisions of `coxless run --savepoints`, such as when to save or restart, as a state machine without I/O.
 
-`transition(state, event)` returns the next state and a list of effects. `launcher/drivers/driver.py` holds the state,
-and performs the effects. `coxless.savepoints` explains slots and ticks.
+`transition(state, event)` returns the next state and a list of effects. Time is an event, too.
+`launcher/drivers/driver.py` holds the state, and performs the effects. A *slot* is the memory for one savepoint of one
+rank, a *boundary* is the place between two steps, and a *tick* numbers a boundary: see `coxless.savepoints`.
 
 The launchers of a job run the protocol as one crew, and each votes for its own ranks. They form a ring, in which each
 keeps a *mirror*, a copy of the savepoint of the machine before it. A single machine has no mirror, and its commits do

@@ -13,19 +13,19 @@ from coxless.stores.address import TcpAddress
 
 @dataclass(frozen=True)
 class Rendezvous:
-    """How the launchers of several machines meet."""
+    """The settings for the rendezvous of several machines' launchers: their number, and where the store runs."""
 
     nodes: int
     least: int
-    """So many are sure to come."""
+    """The fewest machines with which the job may run: MIN of `--nnodes MIN:MAX`."""
     node: int | None
-    """The number of this machine, if anything says it. A fixed one from `nodes` on makes it a spare."""
+    """This machine's node rank, if it is given. A fixed one of `nodes` or more makes it a spare."""
     fixed: bool
-    """Whether it has to be that number. Otherwise it is one that is free."""
+    """Whether the machine must have that node rank. Otherwise it takes a free one."""
     endpoint: TcpAddress | None = None
     """Where one of the launchers runs the store; None: there is a store already."""
     serves: bool | None = None
-    """Whether that is this launcher; None: if the endpoint is an address of this machine."""
+    """Whether this launcher runs the store; None: if the endpoint is an address of this machine."""
     listen: str | None = None
     """The address to listen on; None: that of the endpoint."""
     patience: timedelta | None = None
@@ -34,7 +34,10 @@ class Rendezvous:
 
 @dataclass(frozen=True)
 class Placement:
-    """What a command line asks for. The first seven fields are arguments of `Supervisor`."""
+    """Which ranks `coxless run` starts on this machine, and where their store is, as its flags and variables say.
+
+    The first seven fields are arguments of `Supervisor`.
+    """
 
     ranks: int
     first_rank: int = 0
@@ -57,10 +60,10 @@ class Placement:
 
     @property
     def all_ranks(self) -> int:
-        """The world size, also where the line does not name it."""
+        """The world size: as given, or else this machine's last rank plus one."""
         return self.world_size or self.first_rank + self.ranks
 
     @property
     def alone(self) -> bool:
-        """Whether all ranks run here."""
+        """Whether all ranks of the job run on this machine."""
         return self.all_ranks == self.ranks

@@ -1,4 +1,6 @@
-"""Shares the terminal of `coxless run` among its ranks: progress bars, prompts and Ctrl-Z. No code runs in a rank.
+"""Shares the terminal of `coxless run` among its ranks: progress bars, prompts and Ctrl-Z.
+
+All of this code runs in the launcher.
 
 console.py    connects each rank to the parts below, and runs their thread
 pane.py       one process at the console: its output, its terminal, and whether it is at a prompt

@@ -1,8 +1,8 @@
-"""Detects a rank that hangs, is slow, or whose DDP replica has diverged. Only `--exact` acts on a finding.
+"""Detects a rank that hangs, is slow, or whose DDP replica has diverged. It only reports, except under `--exact`.
 
 stalls.py       which rank the others wait for when the job stands still
 stragglers.py   which rank they wait for in each step
-replicas.py     which replica of a DDP is the odd one
+replicas.py     which replica of a DDP differs from the others
 sensors.py      reads what each rank's sampler writes
 monitor.py      the first launcher examines all ranks every few seconds
 comparison.py   the launchers compare the replicas at each savepoint
