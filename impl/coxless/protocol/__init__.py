@@ -45,24 +45,24 @@ PHASES: dict[Phase, Callable[[RankState], Steps[Phase]]] = {
 
 
 def enter(state: RankState) -> Steps[Decision]:
-    """Return the steps that take a new process to the first iteration that it takes part in."""
+    """Return the protocol generator that joins a new process to the job, and ends with its first iteration."""
     return _run(state, Phase.TAKE_INCARNATION)
 
 
 def advance(state: RankState, flag: Flag) -> Steps[Decision]:
-    """Return the steps that vote `flag` on the present iteration and reach this rank's next one.
+    """Return the protocol generator that casts this rank's vote, `flag`, and agrees on its next iteration.
 
-    Usually that is the following iteration. A rank that was left out comes back at a later one, as a joiner.
+    Usually that is the following iteration. A rank that the others have dropped rejoins at a later one.
     """
     state.flag = flag
     return _run(state, Phase.ARRIVE)
 
 
 def recover(state: RankState) -> Steps[Decision]:
-    """Return the steps that resume an interrupted `enter` or `advance`, as after a ConnectionBroken.
+    """Return the protocol generator that resumes an interrupted `enter` or `advance`.
 
-    This is for a driver whose generator was itself interrupted: its state is between two steps, and its last operation
-    may have taken effect.
+    Use it if the old generator cannot go on, as after a broken connection: `state` is then between two steps, and the
+    last store operation may or may not have taken effect.
     """
     state.deletions = []
     return _run(state, Phase.RECOVER)

@@ -1,4 +1,8 @@
-"""The barrier that ends iteration k: arrival, the fast path's proposal, and entry to the slow path (steps 7 to 13)."""
+"""The barrier at the end of each iteration: waiting for the other ranks, and proposing the next iteration.
+
+If all arrive, they keep their membership list (the fast path). Otherwise `closing.py` decides (the slow path). These
+are steps 7 to 13 of docs/protocol.md.
+"""
 
 from coxless.protocol import keys
 from coxless.protocol.joining import parse_register, raise_attention
@@ -8,10 +12,11 @@ from coxless.protocol.values import Record, Signature, parse_record
 
 
 def arrive(state: RankState) -> Steps[Phase]:
-    """Arrive at the iteration's barrier and wait for the other members, for at most the patience.
+    """Wait at the iteration's barrier for the other ranks, with a short timeout, and return the next phase.
 
-    A rank whose step failed signs and raises attention before it is counted. So a member on the fast path either sees
-    attention, or loses its compare_set and reads `arrived` before it proposes again.
+    A rank whose step failed first appends its vote to the `arrived` key and sets the attention bit, which forces the
+    others to read the votes. So each of them either sees that bit, or loses its compare_set and reads `arrived` before
+    it proposes again.
     """
     k = state.record.iteration
     if state.flag != "o":
@@ -27,9 +32,9 @@ def arrive(state: RankState) -> Steps[Phase]:
 
 
 def propose_same_epoch(state: RankState) -> Steps[Phase]:
-    """Propose the next iteration with unchanged members (the fast path).
+    """Propose the next iteration with unchanged members (the fast path), and return the next phase.
 
-    All members race: one compare_set on the register wins, and the replies tell the others who won.
+    All members race with a compare-and-swap on one store key. One wins, and the replies tell the others who won.
     """
     current = state.record
     if current.attention:
@@ -51,16 +56,16 @@ def propose_same_epoch(state: RankState) -> Steps[Phase]:
 
 
 def await_full(state: RankState) -> Steps[Phase]:
-    """Wait, for at most the patience, for the key that says that the next iteration is decided.
+    """Wait, with a short timeout, until another rank has decided the next iteration. Returns the next phase.
 
-    The winner of the decision sets that key. Joiners wait here, too.
+    The rank whose proposal wins sets a key that ends this wait. Ranks that want to join wait here, too.
     """
     woken = yield from wait("await_full", keys.full(state.record.iteration))
     return Phase.READ_REGISTER if woken else Phase.SIGN
 
 
 def sign(state: RankState) -> Steps[Phase]:
-    """Append this rank's name and vote to the barrier's `arrived` key, unless it has done so already.
+    """Append this rank's name and vote to the barrier's `arrived` key, once, and return the next phase.
 
     This begins the slow path when a member is missing: the barrier's count does not say who has arrived.
     """
@@ -71,9 +76,9 @@ def sign(state: RankState) -> Steps[Phase]:
 
 
 def read_register(state: RankState) -> Steps[Phase]:
-    """Read the register to find out whether another rank has decided the next iteration meanwhile.
+    """Read from the store whether another rank has decided the next iteration meanwhile. Returns the next phase.
 
-    This comes before reading `arrived`, so our proposal fails if a rank signs and raises attention after this read.
+    This read comes before that of the votes, so our proposal fails if a vote arrives later and sets the attention bit.
     """
     text = yield from read("read_register", keys.REGISTER)
     if text is None:

@@ -1,4 +1,8 @@
-"""The slow path: closes the barrier of iteration k by proposing k+1 with a new membership list (steps 14 to 18)."""
+"""The slow path: agrees on the next iteration with a new membership list, after a rank has failed, joined or left.
+
+To *close* a barrier is to decide from the votes that were cast at it. The *candidates* are the processes that the new
+list would have: the newest voter of each rank. These are steps 14 to 18 of docs/protocol.md.
+"""
 
 from coxless.protocol import keys
 from coxless.protocol.joining import parse_register, renew, superseded
@@ -10,7 +14,10 @@ _WORST = "ofj"  # of a member that signed twice (after a reconnection) the worse
 
 
 def close(state: RankState) -> Steps[Phase]:
-    """Read who has arrived and, if they are enough, propose the next iteration with them (steps 14 to 18)."""
+    """Read the votes at the barrier and, if enough ranks have voted, propose the next iteration with those ranks.
+
+    Returns the next phase.
+    """
     current, k = state.record, state.record.iteration
     text = yield from read("read_arrived", keys.arrived(k))
     signatures = state.signatures_in(text or "")
@@ -51,7 +58,7 @@ def close(state: RankState) -> Steps[Phase]:
 
 
 def signers_of(signatures: tuple[Signature, ...]) -> dict[int, list[Member]]:
-    """Group the members that have signed by their rank."""
+    """Return, for each rank, the processes that have cast these votes."""
     signers: dict[int, list[Member]] = {}
     for member, _ in signatures:
         signers.setdefault(member.rank, []).append(member)
@@ -59,31 +66,28 @@ def signers_of(signatures: tuple[Signature, ...]) -> dict[int, list[Member]]:
 
 
 def members_of(signatures: tuple[Signature, ...]) -> tuple[Member, ...]:
-    """Return the members that made these signatures, in the same order."""
+    """Return the processes that have cast these votes, in the same order."""
     return tuple(member for member, _ in signatures)
 
 
 def list_of(candidates: tuple[Signature, ...]) -> tuple[Listed, ...]:
-    """Build a membership list from the candidates. Each holds the model state unless its flag is "j"."""
+    """Build a membership list from these votes. Each voter is listed as holding the model state unless it voted "j"."""
     return tuple(Listed(member, flag != "j") for member, flag in candidates)
 
 
 def absent_of(members: tuple[Listed, ...], candidates: tuple[Signature, ...]) -> tuple[Member, ...]:
-    """The members that have neither signed, nor been replaced by a newer incarnation."""
+    """Return the members that have not voted, except those whose rank has a vote from a newer process."""
     # Every rank runs this, so with a thousand ranks nothing here may compare all with all.
     newest = {member.rank: member for member, _ in candidates}
     return tuple(member for member, _ in members if member.rank not in newest or newest[member.rank] < member)
 
 
 def candidates_of(signatures: tuple[Signature, ...], counted: tuple[Listed, ...]) -> tuple[Signature, ...]:
-    """Return the candidates for the next iteration with their flags, sorted by rank (property S6).
+    """Return the members to propose for the next iteration: each rank's newest process with its vote, sorted by rank.
 
     Args:
-        signatures: Who has signed at this barrier.
-        counted: The members that a full barrier has counted. One that has not signed has the flag o.
-
-    Returns:
-        Of each rank the newest incarnation.
+        signatures: The votes that were written at this barrier.
+        counted: All members if all have arrived, else empty. One that has written no vote counts as "o" (ok).
     """
     flags: dict[Member, Flag] = {member: "o" for member, _ in counted}
     signed: dict[Member, Flag] = {}
@@ -99,14 +103,18 @@ def candidates_of(signatures: tuple[Signature, ...], counted: tuple[Listed, ...]
 
 
 def committed_by(members: tuple[Listed, ...], candidates: tuple[Signature, ...]) -> bool:
-    """Whether the step's update counts: at least one old member goes on, and all that do voted ok (property S8)."""
+    """Return whether the step's update is committed: some of the `members` remain, and all that do have voted ok."""
     old = {member for member, _ in members}
     votes = [flag for member, flag in candidates if member in old]
     return bool(votes) and all(flag == "o" for flag in votes)
 
 
 def _enough(state: RankState, signatures: tuple[Signature, ...]) -> Steps[tuple[Signature, ...]]:
-    """The candidates that the barrier may be closed with (property S3); none if it may not be closed."""
+    """Return the votes of the next iteration's members if it may be proposed now, or () if this rank has to wait.
+
+    It may be proposed once there are `min_ranks` voters, and every missing member is suspected dead. The first
+    iteration follows the rule of `_founders`.
+    """
     if state.record.iteration == 0:
         return (yield from _founders(state, signatures))
     candidates = candidates_of(signatures, state.listed if state.full else ())
@@ -120,7 +128,7 @@ def _enough(state: RankState, signatures: tuple[Signature, ...]) -> Steps[tuple[
 
 
 def unsuspected(absent: tuple[Member, ...]) -> Steps[tuple[Member, ...]]:
-    """Read the heartbeats of the absent members, and return those that are not suspected and must be waited for."""
+    """Read the heartbeats of the absent members, and return those that seem alive and must be waited for."""
     alive = []
     for member in absent:
         suspected = yield from read_heartbeat("read_heartbeat", member)
@@ -130,7 +138,10 @@ def unsuspected(absent: tuple[Member, ...]) -> Steps[tuple[Member, ...]]:
 
 
 def _founders(state: RankState, signatures: tuple[Signature, ...]) -> Steps[tuple[Signature, ...]]:
-    """Return the first iteration's candidates: all ranks, or after the join timeout at least min_ranks; else ()."""
+    """Return the votes of the first iteration's members, or () while too few ranks have joined.
+
+    It takes `world_size` ranks, or `min_ranks` once the join timeout has passed.
+    """
     # While hundreds of ranks start up, each of them calls this again and again. So nothing is computed as long as there
     # are too few signatures.
     candidates = candidates_of(signatures, ()) if len(signatures) >= state.world_size else ()

@@ -1,4 +1,4 @@
-"""Finds the store keys that no rank will read again.
+"""Garbage collection of the store: finds the keys that no rank will read again.
 
 There is no I/O here. The housekeeper lists the keys, and deletes what is named here.
 """

@@ -1,8 +1,11 @@
-"""Joining: take an incarnation, find or create the register, sign, raise attention (steps 1 to 6).
+"""The protocol phases by which a new, restarted or dropped rank joins the job (steps 1 to 6 of docs/protocol.md).
 
-A rank that was left out joins without reading its incarnation counter first. It stops only if it sees a newer
-incarnation of its rank in the list or among the signatures. So a newer process that died before it joined does not end
-the older one. Nobody restores the counters after a store loss: a joiner takes a number above its rival's instead.
+A new process takes the next number from its rank's counter: its *incarnation*. It then reads the latest decision, and
+asks to be in the next one.
+
+A dropped rank rejoins without reading that counter first. It stops only if it sees a newer incarnation of its rank in
+the membership list or among the votes. So a newer process that died before it joined does not end the older one. Nobody
+restores the counters after a store loss: a rank that joins takes a number above the one that it has seen.
 """
 
 from coxless.errors import CorruptStoreError, SupersededError
@@ -13,14 +16,14 @@ from coxless.protocol.values import Member, Signature, genesis, parse_counter, p
 
 
 def take_incarnation(state: RankState) -> Steps[Phase]:
-    """Increment the rank's incarnation counter, which makes this process the newest of its rank."""
+    """Number this process as the newest of its rank, by incrementing a counter in the store. Returns the next phase."""
     number = yield from add("take_incarnation", keys.incarnation(state.rank), 1)
     state.me = Member(state.rank, number, state.nonce)
     return Phase.CREATE_REGISTER
 
 
 def create_register(state: RankState) -> Steps[Phase]:
-    """Create the register if it does not exist yet, and continue from the record that it holds."""
+    """Read the store key that holds the latest decision, creating it in a new job, and return the next phase."""
     text = yield from compare_set("create_register", keys.REGISTER, "", str(genesis(state.generation)))
     record = parse_record(text)
     if state.record.iteration == 0 and record.iteration > 0:  # after a reconnection: the record may list us
@@ -31,9 +34,9 @@ def create_register(state: RankState) -> Steps[Phase]:
 
 
 def join(state: RankState) -> Steps[Phase]:
-    """Prepare to join: read the present membership list, unless it is known already.
+    """Read the current membership list, unless it is known, as the first step of joining. Returns the next phase.
 
-    If the list has a newer incarnation of this rank, `renew` takes a higher one or raises SupersededError.
+    If the list has a newer process of this rank, `renew` takes a higher process number or raises SupersededError.
     """
     if state.record.iteration == 0:
         state.members = ()
@@ -50,7 +53,7 @@ def join(state: RankState) -> Steps[Phase]:
 
 
 def _start_again(state: RankState, epoch: str) -> Steps[Phase]:
-    """Read the register again when the epoch's membership list is missing: a newer epoch has replaced it."""
+    """Restart joining from the latest decision, as the membership list of `epoch` is gone. Returns the next phase."""
     text = yield from read("read_register", keys.REGISTER)
     if text is None:
         return Phase.CREATE_REGISTER
@@ -64,14 +67,13 @@ def _start_again(state: RankState, epoch: str) -> Steps[Phase]:
 
 
 def renew(state: RankState, rival: Member) -> Steps[None]:
-    """Take an incarnation number above `rival`'s, or raise if a newer process of this rank has started.
+    """Give this process a higher number (incarnation) than `rival`, another process of its rank that seems newer.
 
-    A newer incarnation than ours is listed, or has signed. Either it belongs to another process. Or it comes from
-    before the store lost its counters, with a higher number, or with an equal number and a higher nonce. The counter
-    tells: a newer process has moved it beyond our number.
+    Either `rival` really is newer, and this process has to end. Or it got its number before the store lost its
+    counters. The rank's counter tells which: a newer process has moved it beyond our number.
 
     Raises:
-        SupersededError: A newer process of this rank is alive.
+        SupersededError: A newer process of this rank has started.
     """
     key = keys.incarnation(state.rank)
     text = yield from read("check_incarnation", key)
@@ -91,9 +93,10 @@ def superseded(me: Member, newer: Member) -> SupersededError:
 
 
 def sign_as_joiner(state: RankState) -> Steps[Phase]:
-    """Ask to take part in the next iteration: sign at the barrier as a joiner, then raise attention.
+    """Ask to take part in the next iteration, and return the next phase.
 
-    With this order, a rank that sees attention also finds the signature when it reads `arrived`.
+    The rank appends its name to the barrier's `arrived` key, and then sets the attention bit, which makes the others
+    read that key. With this order, a rank that sees the bit also finds the name.
     """
     k = state.record.iteration
     state.flag, state.signed = "j", True
@@ -107,10 +110,10 @@ def sign_as_joiner(state: RankState) -> Steps[Phase]:
 
 
 def raise_attention(state: RankState) -> Steps[Phase | None]:
-    """Set the attention bit in the register, so that this barrier can be closed only by the slow path.
+    """Set the attention bit in the store, which makes all ranks read the votes before they decide the next iteration.
 
     Returns:
-        None when attention is raised, else the phase to go on with.
+        None if the bit is set now, else the phase to go on with.
     """
     raised = state.record._replace(attention=True)
     expected, desired = state.record_text(), str(raised)
@@ -124,7 +127,10 @@ def raise_attention(state: RankState) -> Steps[Phase | None]:
 
 
 def parse_register(state: RankState, text: str) -> Phase:
-    """Parse an unexpected register value and return the next phase: LEARN for a later iteration, else RECOVER."""
+    """Handle an unexpected decision, `text`, from the store, and return the next phase.
+
+    A later iteration than this rank's is kept in `state.news` for LEARN. Anything else leads to RECOVER.
+    """
     record = parse_record(text)
     if record.iteration <= state.record.iteration:
         return Phase.RECOVER

@@ -33,7 +33,7 @@ _barrier = re.compile(r"global_iteration_barrier:(0|[1-9][0-9]{0,17}):(?:count(?
 
 
 def incarnation(rank: int) -> str:
-    """Return the key that counts how many processes (incarnations) the rank has had."""
+    """Return the store key that counts how many processes (incarnations) the rank has had."""
     return f"rank_{rank}_incarnation"
 
 
@@ -43,7 +43,7 @@ def abandoned(rank: int) -> str:
 
 
 def members(epoch: str) -> str:
-    """Return the key of an epoch's membership list."""
+    """Return the store key of the membership list with the name `epoch`."""
     return f"global_iteration_members:{epoch}"
 
 
@@ -58,7 +58,7 @@ def full(iteration: int) -> str:
 
 
 def arrived(iteration: int) -> str:
-    """Return the key to which ranks append their signatures (name and vote) at this iteration's barrier."""
+    """Return the store key to which ranks append their name and vote at this iteration's barrier."""
     return f"global_iteration_barrier:{iteration}:arrived"
 
 
@@ -78,7 +78,7 @@ def process_note(rank: int) -> str:
 
 
 def eviction(rank: int) -> str:
-    """Return the key of the rank's last `Eviction`: why the crew went on without its live process (notes.py)."""
+    """Return the store key of the note (`Eviction`) that says why this rank was last dropped while still alive."""
     return f"eviction_of_rank_{rank}"
 
 
@@ -88,12 +88,12 @@ def published(name: str) -> str:
 
 
 def without_ending(key: str) -> str:
-    """Return the key without the emulated barrier's suffix (ADDED or OPENED)."""
+    """Return the key without the suffix (ADDED or OPENED) that it has where the store's barrier is emulated."""
     return key.removesuffix(ADDED).removesuffix(OPENED)
 
 
 def is_rare(key: str) -> bool:
-    """Whether this is a barrier's `full` or `arrived` key, which an iteration without trouble does not write."""
+    """Return whether this is one of the barrier keys that are seldom written without a fault: `full` or `arrived`."""
     return key.startswith("global_iteration_barrier:") and key.endswith((":full", ":arrived"))
 
 

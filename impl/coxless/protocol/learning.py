@@ -1,4 +1,7 @@
-"""Handles a decision that another rank has made: it either lists this rank or leaves it out (steps 19 and 20)."""
+"""Handles a decision that another rank has made: this rank either takes part in it, or has to rejoin.
+
+These are steps 19 and 20 of docs/protocol.md.
+"""
 
 from coxless.errors import CorruptStoreError
 from coxless.protocol import keys
@@ -8,7 +11,10 @@ from coxless.protocol.values import Listed, Member, parse_members, parse_record
 
 
 def learn(state: RankState) -> Steps[Phase]:
-    """Adopt the newer record `state.news`: as this rank's decision if it lists the rank, else as the place to join."""
+    """Adopt a newer decision that another rank has made (`state.news`), and return the next phase.
+
+    That is DECIDED if this rank takes part in the decided iteration, and JOIN if it was dropped or is not listed yet.
+    """
     record, news = state.record, state.news
     if state.is_member and news.epoch == record.epoch and news.iteration == record.iteration + 1:
         members = state.listed
@@ -33,7 +39,7 @@ def named_in(members: tuple[Listed, ...]) -> frozenset[Member]:
 
 
 def _newer_still(state: RankState) -> Steps[Phase]:
-    """Read the register again when the membership list of `state.news` is missing: a newer epoch has replaced it."""
+    """Read the latest decision again, since the membership list of `state.news` is gone. Returns the next phase."""
     text = yield from read("read_register", keys.REGISTER)
     if text is None:
         return Phase.RECOVER

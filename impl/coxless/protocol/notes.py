@@ -112,7 +112,7 @@ class HealthReport(NamedTuple):
 
 
 def health_of(rank: int) -> str:
-    """The name under which a rank publishes its `HealthReport`."""
+    """Return the name under which a rank publishes its `HealthReport` in the store."""
     return f"health_of_rank_{rank}"
 
 
@@ -120,7 +120,7 @@ _Note = TypeVar("_Note", ProcessNote, Eviction, HealthReport)
 
 
 def encode_note(note: ProcessNote | Eviction | HealthReport) -> str:
-    """The note as JSON in ASCII."""
+    """Serialize a status note as ASCII JSON, for the store."""
     return json.dumps(note._asdict(), separators=(",", ":"))
 
 

@@ -1,7 +1,7 @@
-"""What a protocol generator may ask of its driver: one store operation, or one question about time.
+"""The requests that protocol generators yield: store operations, and questions about timeouts.
 
-Each operation carries the name of the step that asks, as in docs/protocol.md. The driver sends the reply
-back into the generator. If it does not know whether the operation took effect, it throws `ConnectionBroken`.
+Each carries the name of the step that asks, as in docs/protocol.md. The driver, which runs the generator, performs the
+request and sends the reply back in. If it does not know whether an operation took effect, it throws `ConnectionBroken`.
 """
 
 from collections.abc import Generator
@@ -11,7 +11,7 @@ from coxless.protocol.values import Member
 
 
 class Add(NamedTuple):
-    """Add to a counter. Reply: the new value."""
+    """A request to add `amount` to a counter in the store. The reply is the new value."""
 
     step: str
     key: str
@@ -19,9 +19,9 @@ class Add(NamedTuple):
 
 
 class Barrier(NamedTuple):
-    """Add this caller to the barrier's count, and wait until `size` callers have arrived.
+    """A request to arrive at a barrier in the store, and to wait until `size` callers have arrived.
 
-    Reply: True when they were, False when the patience ran out. The caller stays counted either way, and so must never
+    The reply is True if they have, and False after a timeout. The caller stays counted either way, and so must never
     ask twice. This is one command of TCPStore (Store.barrier).
     """
 
@@ -31,7 +31,7 @@ class Barrier(NamedTuple):
 
 
 class Set(NamedTuple):
-    """Set a key. No reply."""
+    """A request to set a key in the store. It has no reply."""
 
     step: str
     key: str
@@ -39,7 +39,7 @@ class Set(NamedTuple):
 
 
 class Append(NamedTuple):
-    """Append to a key. No reply."""
+    """A request to append to a key's value in the store. It has no reply."""
 
     step: str
     key: str
@@ -47,7 +47,7 @@ class Append(NamedTuple):
 
 
 class CompareSet(NamedTuple):
-    """Set a key if it holds what is expected.
+    """A request for a compare-and-swap in the store: set the key to `desired` if it holds `expected`.
 
     Reply: `desired` if the key held `expected`, or was missing and `expected` is "". Otherwise the value that it holds.
     When the key is missing and `expected` is not "", the reply is `expected` itself.
@@ -60,35 +60,35 @@ class CompareSet(NamedTuple):
 
 
 class Read(NamedTuple):
-    """Read a key without blocking. Reply: the value, or None when the key is missing."""
+    """A request to read a store key without blocking. The reply is its value, or None if the key is missing."""
 
     step: str
     key: str
 
 
 class Wait(NamedTuple):
-    """Wait for a key. Reply: True when it exists, False when the patience (the limit of one wait) ran out."""
+    """A request to wait until a store key exists. The reply is True if it does, and False after a timeout."""
 
     step: str
     key: str
 
 
 class Delete(NamedTuple):
-    """Delete a key. Nobody uses the reply."""
+    """A request to delete a key from the store. Its reply is not used."""
 
     step: str
     key: str
 
 
 class ReadHeartbeat(NamedTuple):
-    """Read a member's heartbeat. Reply: whether this rank now suspects the member."""
+    """A request to read a member's heartbeat. The reply is whether this rank now suspects that the member is dead."""
 
     step: str
     member: Member
 
 
 class JoinTimedOut(NamedTuple):
-    """Ask whether the first iteration has waited long enough for ranks that never joined. No store is involved."""
+    """A request to check whether the wait for all ranks at the job's start has timed out. The reply is a bool."""
 
     step: str
 
@@ -112,35 +112,35 @@ Steps = Generator[Operation, object, T]
 
 
 def add(step: str, key: str, amount: int) -> Generator[Operation, int, int]:
-    """Yield an `Add`. Returns the new value."""
+    """Yield a request to add `amount` to a counter in the store, and return the new value."""
     return (yield Add(step, key, amount))
 
 
 def barrier(step: str, key: str, size: int) -> Generator[Operation, bool, bool]:
-    """Yield a `Barrier`. Returns whether all `size` callers came before the patience ran out."""
+    """Yield a request to wait at a barrier, and return whether all `size` callers arrived before the timeout."""
     return (yield Barrier(step, key, size))
 
 
 def compare_set(step: str, key: str, expected: str, desired: str) -> Generator[Operation, str, str]:
-    """Yield a `CompareSet`. Returns what the key holds now, or `expected` when the key is missing."""
+    """Yield a compare-and-swap request, and return what the key holds now, or `expected` if the key is missing."""
     return (yield CompareSet(step, key, expected, desired))
 
 
 def read(step: str, key: str) -> Generator[Operation, str | None, str | None]:
-    """Yield a `Read`. Returns the value, or None when the key is missing."""
+    """Yield a request to read a store key, and return its value, or None if the key is missing."""
     return (yield Read(step, key))
 
 
 def wait(step: str, key: str) -> Generator[Operation, bool, bool]:
-    """Yield a `Wait`. Returns whether the key was there before the patience ran out."""
+    """Yield a request to wait for a store key, and return whether it existed before the timeout."""
     return (yield Wait(step, key))
 
 
 def read_heartbeat(step: str, member: Member) -> Generator[Operation, bool, bool]:
-    """Yield a `ReadHeartbeat`. Returns whether this rank now suspects the member."""
+    """Yield a request to read the member's heartbeat, and return whether this rank now suspects that it is dead."""
     return (yield ReadHeartbeat(step, member))
 
 
 def join_timed_out(step: str) -> Generator[Operation, bool, bool]:
-    """Yield a `JoinTimedOut`. Returns whether founding has waited long enough for ranks that were never seen."""
+    """Yield a `JoinTimedOut` request, and return whether the wait for all ranks at the job's start has timed out."""
     return (yield JoinTimedOut(step))

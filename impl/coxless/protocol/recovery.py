@@ -1,8 +1,8 @@
-"""Recovery after the connection broke or the store lost its data (step 22).
+"""The protocol's recovery after the connection broke or the store lost its data (step 22 of docs/protocol.md).
 
-From here on this rank is not counted at this barrier again, since it does not know whether it was already. And a store
-that lost its data may have lost somebody's failed vote. So only the slow path, which asks everybody by name, may close
-this barrier.
+A recovering rank never adds itself to the barrier's count, since it may be counted already. And a store that lost its
+data may have lost somebody's failed vote. So the next iteration is decided on the slow path, which reads each rank's
+vote by name.
 """
 
 from coxless.protocol import keys
@@ -13,7 +13,7 @@ from coxless.protocol.values import Signature, encode_members, parse_record
 
 
 def recover(state: RankState) -> Steps[Phase]:
-    """Resume after a broken connection: restore the register and the list if lost, and pick the next phase."""
+    """Resume after a broken connection: write the last decision back if the store lost it. Returns the next phase."""
     if state.me is NOBODY:
         return Phase.TAKE_INCARNATION
     if state.record is NOTHING:

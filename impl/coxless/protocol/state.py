@@ -1,4 +1,4 @@
-"""One rank's protocol state (`RankState`), its phases, and the result of an advance (`Decision`)."""
+"""One rank's protocol state (`RankState`), the protocol's phases, and an agreed iteration (`Decision`)."""
 
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -35,7 +35,7 @@ NOTHING = Record("", -1, NO_EPOCH, committed=False, attention=False, winner=None
 
 
 class Decision(NamedTuple):
-    """A decided iteration: the register's record and its membership list, as accepted by the member `me`."""
+    """The outcome of one agreement: the decided iteration, its membership list, and this process's own identity."""
 
     record: Record
     members: tuple[Listed, ...]
@@ -44,7 +44,7 @@ class Decision(NamedTuple):
 
 
 class EpochText(NamedTuple):
-    """A cache of the parts of the register's text that stay the same during an epoch.
+    """Cached pieces of a decision's text in the store, which stay the same until the membership list changes.
 
     With them the fast path formats little and parses nothing.
     """
@@ -108,18 +108,18 @@ class RankState:
 
     @property
     def listed(self) -> tuple[Listed, ...]:
-        """The list of record.epoch, which must have been read before."""
+        """The current membership list. Raises AssertionError if it has not been read from the store yet."""
         if self.members is None:
             raise AssertionError(f"the list of epoch {self.record.epoch} was not read yet")
         return self.members
 
     def record_text(self) -> str:
-        """Return `record` as the text that the register holds, from the cache if possible."""
+        """Return the latest accepted decision as the text that the store holds, from a cache if possible."""
         record, text = self.known_text
         return text if record is self.record else str(self.record)
 
     def epoch_text(self) -> EpochText:
-        """Return the `EpochText` for the epoch of `record`. It is built once in each epoch."""
+        """Return the cached pieces from which the fast path formats a proposal, built once per membership list."""
         epoch = self.known_epoch
         if epoch is None or epoch.epoch != self.record.epoch:
             generation, name = self.record.generation, self.record.epoch
@@ -128,10 +128,10 @@ class RankState:
         return epoch
 
     def signatures_in(self, text: str) -> tuple[Signature, ...]:
-        """Parse the text of this barrier's `arrived` key into signatures. Raises CorruptStoreError.
+        """Parse the text of the barrier's `arrived` key, and return the votes in it. Raises CorruptStoreError.
 
         The key is only appended to, so only the new part is parsed. While hundreds of ranks start up, each reads the
-        key again and again. If each parsed all of it every time, founding would never end.
+        key again and again. If each parsed all of it every time, the job would never start.
         """
         known, signatures = self.arrived
         if not text.startswith(known):  # a late deletion removed it, or the store lost its data
@@ -142,7 +142,10 @@ class RankState:
         return signatures
 
     def start_barrier(self, record: Record, members: tuple[Listed, ...] | None, *, member: bool) -> None:
-        """Make `record` the present one, and reset the fields that track this rank's progress at the barrier."""
+        """Move this rank to the iteration of `record`, and reset its vote and its progress at the barrier.
+
+        `member` says whether the rank takes part in that iteration, or still has to join.
+        """
         self.record, self.members, self.is_member = record, members, member
         self.flag = "j"
         self.signed = self.full = False
@@ -153,12 +156,12 @@ class RankState:
         self.missing = self.seen = ()
 
     def decide(self, record: Record, members: tuple[Listed, ...], text: str | None = None) -> Phase:
-        """Accept a decision that lists this rank, and queue the old keys that this rank has to delete.
+        """Accept a decided iteration in which this rank takes part, queue old keys for deletion, and return DECIDED.
 
         Args:
             record: The decision.
-            members: The list of its epoch.
-            text: The record as the store has it, if that is at hand.
+            members: Its membership list.
+            text: The decision as the store has it, if that is at hand.
         """
         before = self.record
         if text is not None:
@@ -175,9 +178,9 @@ class RankState:
         return Phase.DECIDED
 
     def leave_behind(self, record: Record, members: tuple[Listed, ...] | None) -> Phase:
-        """Become a joiner at `record`, which has dropped this member or has moved past this joiner.
+        """Prepare this rank to rejoin, because the others have decided `record` without it, and return `Phase.JOIN`.
 
-        Keys that this rank may have written too late are queued for deletion.
+        It also queues for deletion the keys that this rank may have written after the others cleaned them up.
         """
         k = self.record.iteration
         if record.iteration > k:

@@ -1,4 +1,4 @@
-"""The types of the store's values, and their parsers: members, records, membership lists, signatures, heartbeats.
+"""The types and parsers of the values in the store: process IDs, decisions, membership lists, votes, heartbeats.
 
 Everything from the store is parsed here, strictly and with bounds. Anything else is a `CorruptStoreError` that names
 the key and the value. Each encoding is canonical: `encode(parse(text)) == text`, so that compare_set can compare text.
@@ -30,15 +30,15 @@ _beat = re.compile(rf"({_NUMBER}) ({_NUMBER}) ({_NUMBER}\.[0-9]{{3}})")
 
 
 def flag_of(ok: bool, *, holds: bool) -> Flag:
-    """Return a rank's flag: "o" if its step succeeded, else "f" if it holds the training state, else "j"."""
+    """Encode a rank's vote: "o" if its step succeeded, else "f" if it still holds the model state, else "j"."""
     return "o" if ok else "f" if holds else "j"
 
 
 class Member(NamedTuple):
-    """One process of a rank: the rank together with its incarnation, which tells restarts apart.
+    """The identity of one process of a rank. A restart keeps the rank, and gets a new *incarnation*.
 
-    The incarnation is a number, from a counter in the store, and a nonce. The nonce keeps it unique even when the store
-    has lost the counter. Members of one rank are ordered by age, the newest last (property S6).
+    The incarnation is a number, from a counter in the store, and a random nonce. The nonce keeps it unique even when
+    the store has lost the counter. Members of one rank are ordered by age, the newest last.
     """
 
     rank: int
@@ -47,19 +47,19 @@ class Member(NamedTuple):
 
     @property
     def incarnation(self) -> str:
-        """Number and nonce, as the store writes them."""
+        """The text `number-nonce`, which tells this process from earlier and later ones of the same rank."""
         return f"{self.number}-{self.nonce}"
 
     def __str__(self) -> str:
         return f"{self.rank}.{self.number}-{self.nonce}"
 
     def replaces(self, other: "Member") -> bool:
-        """Whether this is a newer incarnation of the same rank."""
+        """Return whether this is a newer process of the same rank as `other`."""
         return self.rank == other.rank and self[1:] > other[1:]
 
 
 class Listed(NamedTuple):
-    """One entry of a membership list: a member, and whether it holds the model state when the epoch begins."""
+    """One entry of a membership list: a process, and whether it holds the model state when the list takes effect."""
 
     member: Member
     holds: bool
@@ -76,9 +76,10 @@ class Signature(NamedTuple):
 
 
 class Record(NamedTuple):
-    """The register's value: the latest decided iteration, its epoch, and the member whose proposal won.
+    """A decision as the store holds it: the iteration, its membership list's name (`epoch`), and who proposed it.
 
-    `committed` is about the iteration before: whether its update counts (property S8).
+    `committed` says whether the update of the iteration before counts. `attention` makes all ranks read the votes
+    before they decide the next one. `generation` is a random ID, chosen when the key is created.
     """
 
     generation: str
@@ -93,9 +94,9 @@ class Record(NamedTuple):
         return f"c1 {self.generation} {self.iteration} {self.epoch} {self.committed:d} {self.attention:d} {winner}"
 
     def same_decision(self, other: "Record") -> bool:
-        """Whether both are equal except for attention.
+        """Return whether both records are the same decision: equal in all fields but `attention`.
 
-        Attention may be raised on a record. Everything else in it is final.
+        That bit is the only part of a record that may change later.
         """
         return self._replace(attention=other.attention) == other
 
@@ -122,9 +123,9 @@ LEFT = "left"
 
 
 def genesis(generation: str) -> Record:
-    """The first value of the register: iteration 0, without members.
+    """Return a new job's initial record: iteration 0, without members.
 
-    Attention is raised, since everybody is yet to join.
+    Its attention bit is set, which makes the ranks read who has asked to join.
     """
     return Record(generation, 0, NO_EPOCH, committed=False, attention=True, winner=None)
 
@@ -138,7 +139,7 @@ def corrupt(key: str, value: str | bytes, wanted: str) -> CorruptStoreError:
 
 
 def parse_record(text: str) -> Record:
-    """Parse the register's value. Raises CorruptStoreError, as every parser here does."""
+    """Parse the text of a decision in the store. Raises CorruptStoreError if it is invalid."""
     match = _record.fullmatch(text)
     if match is None:
         raise corrupt(keys.REGISTER, text, "a coxless record")
@@ -172,22 +173,22 @@ def encode_members(members: tuple[Listed, ...]) -> str:
 
 
 def epoch_of(iteration: int, encoded_members: str) -> str:
-    """Return the epoch name for a membership list that takes effect at `iteration`.
+    """Return the name (epoch) of a membership list that takes effect at `iteration`: that number and a digest.
 
-    It contains a digest of the list. So whoever writes under this name writes the same bytes, and two ranks that
-    propose the same list do not disturb each other. A proposal whose reply was lost can never point to another list
-    than the one it was made with (property S1).
+    Because of the digest, whoever writes under this name writes the same bytes, and two ranks that propose the same
+    list do not disturb each other. A proposal whose reply was lost can never point to another list than the one it was
+    made with (property S1 of docs/guarantees.md).
     """
     return f"{iteration}-{hashlib.sha256(encoded_members.encode()).hexdigest()[:12]}"
 
 
 def epoch_start(epoch: str) -> int:
-    """The iteration at which the epoch's list took effect."""
+    """Return the iteration at which the membership list with the name `epoch` took effect."""
     return int(epoch.partition("-")[0])
 
 
 def parse_members(epoch: str, text: str) -> tuple[Listed, ...]:
-    """Parse the list of this epoch. It must have the digest that is in the epoch's name."""
+    """Parse a membership list, and check it against the digest in its name, `epoch`. Raises CorruptStoreError."""
     key = keys.members(epoch)
     listed = tuple(
         Listed(Member(int(rank), int(number), nonce), holds == "h")
@@ -200,7 +201,7 @@ def parse_members(epoch: str, text: str) -> tuple[Listed, ...]:
 
 
 def parse_signatures(iteration: int, text: str) -> tuple[Signature, ...]:
-    """Parse signatures, in the order in which they were appended. A repeated one (after a lost reply) is kept."""
+    """Parse the votes at an iteration's barrier, in the order in which they were appended. Duplicates are kept."""
     key = keys.arrived(iteration)
     return tuple(
         Signature(Member(int(rank), int(number), nonce), flag)  # type: ignore[arg-type]  # the pattern admits only flags
@@ -220,14 +221,14 @@ def _parse_all(pattern: re.Pattern[str], key: str, text: str, wanted: str) -> li
 
 
 def parse_counter(key: str, text: str) -> int:
-    """Parse a count of incarnations."""
+    """Parse the value of a counter in the store. Raises CorruptStoreError, which names `key`, if it is no number."""
     if re.fullmatch(_NUMBER, text) is None:
         raise corrupt(key, text, "a count")
     return int(text)
 
 
 def published_text(name: str, value: str) -> tuple[str, str]:
-    """Return the store key and the value for publishing under `name`. Raises ValueError if either is not allowed."""
+    """Check a name and a text for `Crew.publish`, and return the store key and the text. Raises ValueError."""
     if not name.isascii() or not name.isprintable() or not 0 < len(name) <= 200:
         raise ValueError(f"{name[:60]!r} is not a name to publish under: it has 1 to 200 printable ASCII characters")
     if not value.isascii() or len(value) > LONGEST_PUBLISHED:

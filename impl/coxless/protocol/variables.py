@@ -68,5 +68,5 @@ def set_within(environ: MutableMapping[str, str], values: Mapping[str, str]) -> 
 
 
 def bad_value(name: str, text: str, wanted: str, way_out: str) -> ValueError:
-    """The error for a variable whose value is not what is `wanted`."""
+    """Build the error for an environment variable whose value is not what is `wanted`. `way_out` is the remedy."""
     return ValueError(f"{name}={text[:60]!r} is not {wanted}: {way_out}")
