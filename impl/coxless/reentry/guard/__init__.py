@@ -1,4 +1,4 @@
-"""Makes torch's process groups abortable during one call of an elastic function, so a lost rank causes no hang.
+"""Makes torch's process groups abortable inside an `@coxless.elastic` function, so that a lost rank causes no hang.
 
 Start with `groups.py`.
 
