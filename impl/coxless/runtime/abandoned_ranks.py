@@ -1,7 +1,7 @@
-"""Abandoned ranks: those that their supervisor will not start again. Nobody waits for them.
+"""Marks in the store the ranks that `coxless run` will not restart (abandoned ranks), so that nobody waits for them.
 
-The supervisor leaves a mark in the store, which holds how many processes the rank has had. So the mark is void as soon
-as another process of the rank has joined, whoever started it. A supervisor that starts the rank again removes the mark.
+The mark holds how many processes the rank has had. So it is void as soon as another process of the rank has joined,
+whoever started it. A launcher that starts the rank again removes the mark.
 """
 
 import logging
@@ -23,7 +23,7 @@ class _Deletes(Protocol):
 
 
 def mark_abandoned(connection: Connection, prefix: str, rank: int) -> None:
-    """Mark the rank as abandoned.
+    """Write to the store that this rank will not be restarted, so that the others stop waiting for it.
 
     Args:
         connection: Any connection to the store.
@@ -39,13 +39,15 @@ def mark_abandoned(connection: Connection, prefix: str, rank: int) -> None:
 
 
 def unmark_abandoned(store: _Deletes, prefix: str, ranks: Iterable[int]) -> None:
-    """Remove the marks of ranks that are started (again)."""
+    """Delete the store keys that say that these ranks will not be restarted, because they are being started."""
     for rank in ranks:
         store.delete_key(prefix + keys.abandoned(rank))
 
 
 def nobody_will_come(connection: Connection, state: RankState) -> bool:
-    """Whether every rank that the first iteration still waits for is abandoned. In a large crew only monitors check.
+    """Return whether all ranks that are missing at the job's start are marked as never to be restarted.
+
+    In a large job only a few ranks check this, and the others get False.
 
     Raises:
         CrewEndedError: Nobody else will come, and those who are here are fewer than min_ranks.
@@ -70,12 +72,12 @@ def nobody_will_come(connection: Connection, state: RankState) -> bool:
 
 
 def still_away(connection: Connection, iteration: int, ranks: frozenset[int]) -> tuple[frozenset[int], bool]:
-    """Return the ranks that have not signed at this iteration's barrier, and whether any of them may still come.
+    """Return those of `ranks` that have not asked to rejoin at this iteration, and whether any of them may still come.
 
-    None is away once the crew is beyond the iteration, or the store has lost it: only an advance restores that.
+    The set is empty once the others are beyond the iteration, or the store has lost it: waiting would not help then.
 
     Raises:
-        ConnectionBroken: Nothing is known.
+        ConnectionBroken: The store did not answer.
     """
     signatures = parse_signatures(iteration, connection.read(keys.arrived(iteration)) or "")
     signed = {member for member, _ in signatures if member.rank in ranks}

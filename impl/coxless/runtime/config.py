@@ -223,7 +223,7 @@ class Settings:
         self._flags = flags
 
     def check(self) -> None:
-        """Check each variable, and that they fit together."""
+        """Validate the COXLESS_* variables, alone and against each other. Raises ValueError for a bad one."""
         self.min_ranks(1, MOST_RANKS)
         self.duration(COLLECTIVE_TIMEOUT)
         self.duration(SETUP_TIMEOUT)
@@ -240,7 +240,7 @@ class Settings:
         self._refuse_rare_beats(durations, durations)
 
     def duration(self, variable: str, *, zero: bool = False) -> timedelta | None:
-        """The duration in this variable, or None. `zero`: whether 0 is allowed."""
+        """Return the duration that an environment variable gives in seconds, or None if unset. `zero` allows 0."""
         text = self._text(variable)
         if text is None:
             return None
@@ -257,7 +257,7 @@ class Settings:
         return timedelta(seconds=seconds)
 
     def min_ranks(self, default: int, world_size: int) -> int:
-        """The fewest ranks that may go on, out of `world_size`."""
+        """Return the fewest ranks with which the job may go on: COXLESS_MIN_RANKS, or `default` if that is unset."""
         text = self._text(MIN_RANKS)
         if text is None:
             return default
@@ -271,7 +271,7 @@ class Settings:
         return int(text)
 
     def savepoint_every(self) -> int | None:
-        """The fixed number of steps between two savepoints, or None."""
+        """Return the fixed number of steps between two savepoints (COXLESS_SAVEPOINT_EVERY), or None if unset."""
         return self._count(SAVEPOINT_EVERY, "steps")
 
     def checkpoint_policy(self) -> tuple[float | None, int | None, int | None]:
@@ -293,7 +293,10 @@ class Settings:
         return None if text is None else int(text)
 
     def resume_from(self) -> str:
-        """The step or the name of the checkpoint to roll back to, with its label; or ""."""
+        """Return the step or name of the checkpoint to roll back to (COXLESS_RESUME_FROM), or "" if unset.
+
+        An optional label stays attached, as in `1200:again`.
+        """
         if (text := self._text(RESUME_FROM)) is None:
             return ""
         form = r"(?:0*(\d{1,15})|(savepoint-\d{9,15}(?:/\d{1,20}-[0-9a-f]{13})?)/?)(:[\w.-]{1,40})?"
@@ -307,11 +310,11 @@ class Settings:
         return "".join(found.groups(""))
 
     def reset(self) -> list[str]:
-        """The variables and attributes that a new launch takes from the script, and not from the savepoint."""
+        """Return the names of the script's variables that `--reset` excludes from being restored in a new launch."""
         return [name for each in (self._text(RESET) or "").split(";") if (name := each.strip(" `"))]
 
     def exact(self) -> bool:
-        """Whether the job must end if a resumed run differs from the first run."""
+        """Return whether `--exact` is on: the job ends if a resumed run differs from the first run."""
         return self._switch(EXACT)
 
     def drill(self) -> bool:
@@ -323,7 +326,7 @@ class Settings:
         return self._switch(ALLOW_DELAYED_WRITES)
 
     def explicit_state(self) -> bool:
-        """Whether savepoints hold only what the script has named."""
+        """Return whether `--state explicit` is on: savepoints hold only what the script has passed to `track`."""
         if (text := self._text(STATE)) not in (None, "inferred", "explicit"):
             raise ValueError(f"{self._said(STATE)} is not allowed: give inferred or explicit")
         return text == "explicit"
@@ -357,7 +360,7 @@ class Settings:
         return folder
 
     def timing(self, **arguments: Any) -> Timing:
-        """The durations of the protocol: the script's `arguments`, except where a variable is set.
+        """Build the protocol's `Timing` from the script's `arguments`, overridden by the environment variables.
 
         The script's heartbeat interval and patience are shortened to fit a timeout from a variable.
         """
@@ -392,7 +395,10 @@ class Settings:
     def _text(
         self, variable: str, read: Callable[[str, Mapping[str, str]], str | None] = variables.variable
     ) -> str | None:
-        """Return the variable's value, or None. An empty flag gives "", an error: unlike a variable it is explicit."""
+        """Return the environment variable's value, or None if it is unset or blank.
+
+        A blank value from a command-line flag gives "" instead, so that the caller rejects it.
+        """
         return read(variable, self._environ) or ("" if variable in self._flags else None)
 
     def _said(self, variable: str) -> str:

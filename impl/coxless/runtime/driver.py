@@ -54,7 +54,7 @@ Observer = Callable[[RankState, Operation, object], None]
 
 @dataclass(slots=True)
 class FastCalls:
-    """The store calls of one advance on the fast path (fast_path.py). Kept only while a recording is written."""
+    """The arguments and progress of the store calls in one fast-path iteration, kept for the log of COXLESS_TRACE."""
 
     began: int
     k: int
@@ -124,7 +124,7 @@ class Driver:
     _perform: dict[type, Callable[[Any], object]] = field(default_factory=dict)
 
     def __post_init__(self, join_timeout: float) -> None:
-        """Build the table of operations. A look-up by class is faster than matching."""
+        """Create the helpers for waits and peers, and the dispatch table from each operation's class to its handler."""
         connection = self.connection
         peers = self.peers = Peers(connection, self.state, self.failure_detector, join_timeout=join_timeout)
         self.waits = Patience(self.patience)
@@ -141,7 +141,7 @@ class Driver:
         }
 
     def belong_to(self, run_id: str) -> None:
-        """Use the keys of this run from now on."""
+        """Bind the driver to a run: all store keys get that run's prefix from now on."""
         self._run_id, self.connection.prefix = run_id, prefix_of(run_id)
         self.state.generation = generation_of(run_id)
 
@@ -149,17 +149,17 @@ class Driver:
 
     @property
     def unfinished(self) -> bool:
-        """Whether an advance is in progress. `run(None)` continues it."""
+        """Whether a move to the next iteration has begun and not finished. `run(None)` continues it."""
         return self.in_progress is not None
 
     def owes(self, number: int) -> bool:
-        """Whether an advance from iteration `number` has begun and its decision is not fetched yet."""
+        """Return whether the move on from iteration `number` has begun, and the caller still lacks its result."""
         return self.unfinished or self._has_decided(number)
 
     def decided(self, number: int) -> Decision | None:
-        """Finish the advance from iteration `number` and return its decision; None if it has not decided yet.
+        """Return the decision that follows iteration `number` if this rank has reached it already, else None.
 
-        An advance may have reached it and been interrupted before it could return it.
+        An interrupted call may have reached it without returning it. That call's bookkeeping is finished here.
         """
         return self._finish() if self._has_decided(number) else None
 
@@ -233,7 +233,7 @@ class Driver:
             raise
 
     def _observe(self, operation: Operation, reply: object) -> None:
-        """Log a restored register, check the reply for signs of another run or release, and call the observers."""
+        """Process an operation's reply: log a restored store, raise for a foreign run or version, call observers."""
         state = self.state
         if operation.step == "restore_register" and reply == str(state.record._replace(attention=False)):
             k = state.record.iteration
@@ -297,7 +297,7 @@ class Driver:
         self.failure_detector.pause()
 
     def _refuse_other_run(self) -> None:
-        """Raise if another run or release has taken the store while this process was frozen or the data was lost."""
+        """Raise if another run or coxless version has taken over the store, as it can after a freeze or a data loss."""
         if self._run_id:
             refuse_other(self.connection.claim("", self._run_id), self._run_id, address(self.connection.store))
             if self._reconnected:  # else what `join` wrote is still there
@@ -321,7 +321,7 @@ class Driver:
     # --- for the fast path
 
     def fall_back(self, *replies: object) -> None:
-        """Hand an advance over from the fast path to the protocol's generator, after a reply that it cannot handle.
+        """Switch from the fast path to the full protocol in mid-iteration, after a store reply that it cannot handle.
 
         Args:
             replies: What the store has answered so far in this advance. The generator gets them as if it had asked.
@@ -346,7 +346,7 @@ class Driver:
         fallen.generator, fallen.operation, fallen.in_doubt = generator, operation, False
 
     def log_fast_path(self, reply: str, *, spared: bool) -> None:
-        """Write a complete advance on the fast path to the recording.
+        """Write one iteration that completed on the fast path to the log of COXLESS_TRACE.
 
         Args:
             reply: The store's reply to the proposal.
@@ -359,10 +359,7 @@ class Driver:
         done.fast_calls, self._last_logged = None, calls.k + 1
 
     def _log_fast_calls(self, interrupted: Advance) -> None:
-        """Write an interrupted fast path to the recording, one line for each operation.
-
-        A complete one writes a single line.
-        """
+        """Write the store calls of an interrupted fast-path iteration to the log of COXLESS_TRACE, one line each."""
         calls, recorder = interrupted.fast_calls, self.recorder
         if calls is None or recorder is None:
             return
@@ -377,7 +374,7 @@ class Driver:
     # --- between two advances
 
     def ask(self, question: Callable[[Connection], T]) -> T:
-        """Return `question(connection)`, for a store query between two advances or while one is interrupted.
+        """Run a store query outside of the protocol's steps, and return its result, `question(connection)`.
 
         Connects again if necessary. Then the next advance recovers first, since the store may have lost its data.
 
@@ -400,7 +397,7 @@ class Driver:
     # --- operations that need more than one call
 
     def _add(self, operation: Add) -> int:
-        """Add to an incarnation counter, after checking that it holds a number.
+        """Add to a counter in the store, after checking that it holds a number, and return the new value.
 
         A server adds to "12abc" as to 12, and closes the connection for a text that does not begin with a number.
         """
@@ -410,9 +407,9 @@ class Driver:
         return self.connection.add(operation.key, operation.amount)
 
     def _arrive(self, operation: Barrier) -> bool:
-        """Wait at the barrier.
+        """Wait at the barrier, and return whether all members arrived before the timeout.
 
-        A rank whose step failed checks soon who is missing: it has signed already, and probably somebody has died.
+        A rank whose step failed waits only briefly: it has written its vote already, and probably somebody has died.
         """
         waits, worked = self.waits, self.state.flag == "o"
         wait = waits.at_barrier if worked else waits.after_no(operation.size)

@@ -25,24 +25,24 @@ class _Seen:
 
 
 def is_monitor(member: Member, present: Sequence[Member]) -> bool:
-    """Whether this member is one of the monitors: those who read the heartbeats of missing members.
+    """Return whether this member is one of the few (the monitors) that read the heartbeats of missing members.
 
     The first of `present` is one. The others are spread evenly, since neighbours tend to die together.
 
     Args:
-        member: The one to ask about. One that is not in `present` does not know better, and is a monitor.
+        member: The one to ask about. If it is not in `present`, it counts as a monitor.
         present: The members that are known to be at the barrier.
     """
     return member not in no_monitors(present)
 
 
 def no_monitors(present: Sequence[Member]) -> set[Member]:
-    """Return the members at the barrier that are not monitors, and so read no heartbeats."""
+    """Return the members at the barrier that leave it to others to read the heartbeats of missing members."""
     return set(present).difference(present[:: max(1, len(present) // _MONITORS)])
 
 
 class FailureDetector:
-    """Suspects a member whose heartbeat has not changed for `timeout` seconds, or that is marked dead or left.
+    """Suspects that a member is dead if its heartbeat is unchanged for `timeout` seconds, or says "dead" or "left".
 
     Only time in which this process could read counts: at most `longest_gap` seconds between two reads. So nobody is
     suspected because the store hung or because this process was frozen. The value of a heartbeat is opaque here: clocks
@@ -55,7 +55,7 @@ class FailureDetector:
         self._seen: dict[Member, _Seen] = {}
 
     def observe(self, member: Member, value: str | None, now: float) -> bool:
-        """Take note of a heartbeat.
+        """Record a heartbeat value that was read from the store, and return whether the member is suspected dead.
 
         Args:
             member: Whose heartbeat it is.
@@ -77,7 +77,7 @@ class FailureDetector:
         return seen.silent >= self.timeout
 
     def pause(self) -> None:
-        """Do not count the time from the last read to the next one: the connection to the store was lost in between."""
+        """Do not count the time until the next read as silence, because the connection to the store was lost."""
         for seen in self._seen.values():
             seen.paused = True
 
@@ -87,5 +87,5 @@ class FailureDetector:
         return 0.0 if seen is None else seen.silent
 
     def forget_all_but(self, members: set[Member]) -> None:
-        """Drop what is known of members that are not in the crew any more."""
+        """Drop the heartbeat history of all members except these."""
         self._seen = {member: seen for member, seen in self._seen.items() if member in members}

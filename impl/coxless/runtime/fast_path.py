@@ -1,4 +1,4 @@
-"""The fast path: an optimized advance for an iteration in which no rank fails, joins or leaves.
+"""The fast path: an optimized move to the next iteration, for when no rank fails, joins or leaves.
 
 Where several ranks share a core, every Python instruction here counts, since it runs with a cold cache. So this is one
 function that calls little but the store. What does not change during an epoch lies ready in its closure.
@@ -28,7 +28,7 @@ _BARRIER = keys.count(0).removesuffix("0:count")
 def fast_path(
     driver: Driver, housekeeper: Housekeeper, iteration: Iteration, *, timeout: float = math.inf, watched: bool = False
 ) -> FastPath:
-    """Build the function that advances quickly from this iteration on, for as long as its epoch lasts.
+    """Return an optimized function that agrees on each next iteration, as long as no rank fails, joins or leaves.
 
     It does what the protocol's `advance` does with a vote of "o" when there is no trouble, without a generator: the
     barrier, and one compare_set, which some member of this epoch wins. It returns None when there was trouble before,

@@ -45,10 +45,10 @@ watching: list[EventObserver] = []
 
 
 def observers_of_crew(environment: Mapping[str, str] = os.environ) -> list[Observer]:
-    """Return observers that trigger the faults planned at protocol steps. Logs a warning if COXLESS_FAULT is set.
+    """Return the callbacks that inject the faults planned at protocol steps. Logs a warning if COXLESS_FAULT is set.
 
     Raises:
-        ValueError: COXLESS_FAULT has no fault that can strike.
+        ValueError: COXLESS_FAULT is not a valid fault point.
     """
     text = variable("COXLESS_FAULT", environment)
     if text:
@@ -60,10 +60,10 @@ def observers_of_crew(environment: Mapping[str, str] = os.environ) -> list[Obser
 def observers_of_training(
     environment: Mapping[str, str] = os.environ, *, with_steps: bool = False
 ) -> list[EventObserver]:
-    """Return observers that trigger the faults planned at training events or collectives.
+    """Return the callbacks that inject the faults planned at training events or collectives.
 
-    With `with_steps` the protocol's steps count as events, for a rank whose launcher takes part in the crew on its
-    behalf. Raises ValueError as `observers_of_crew` does.
+    With `with_steps`, faults at protocol steps are included, for a rank whose launcher runs the protocol for it. Raises
+    ValueError if COXLESS_FAULT is invalid.
     """
     plans, events = _all(environment), EVENTS + STEPS * with_steps
     observers = [
@@ -125,7 +125,7 @@ def _named(point: str) -> str:
 
 
 def at(point: str, strike: Strike) -> Observer:
-    """An observer that calls `strike` once, at an exact point of the protocol.
+    """Return a callback for the protocol's driver that injects a fault: it calls `strike` once, at `point`.
 
     Args:
         point: `step@k` is right after the named step (docs/protocol.md) at the barrier of iteration k.

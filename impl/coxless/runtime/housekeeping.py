@@ -57,7 +57,7 @@ class Housekeeper:
     def __init__(
         self, connection: Connection, *, interval: float, stall: float = math.inf, recorder: Recorder | None = None
     ) -> None:
-        """Prepare the thread; `beat_as` starts it.
+        """Create the background thread without starting it. `beat_as` starts it.
 
         Args:
             connection: Used by nobody else.
@@ -137,29 +137,29 @@ class Housekeeper:
         self._note, self._waits = note, waits
 
     def belong_to(self, run_id: str) -> None:
-        """Use the keys of this run. Call it before the first heartbeat."""
+        """Bind the thread to a run: its store keys get that run's prefix. Call it before the first heartbeat."""
         self._run_id, self._connection.prefix = run_id, prefix_of(run_id)
 
     def alive(self) -> None:
-        """Note a sign of life of the training thread, which calls this now and then."""
+        """Record that the training thread is making progress, and resume the heartbeats if a stall had stopped them."""
         self.alive_at = time.monotonic()
         if self.stalled:
             self.beat_now()
 
     def in_call(self) -> None:
-        """Note that the training thread is in a call of the crew. Such a call has a deadline of its own."""
+        """Suspend the stall timeout until `alive`: the training thread begins a wait that has its own deadline."""
         if self.stalled:
             self.beat_now()  # heartbeats that have ended begin again at once
         self._thread_of_loop = threading.get_ident()
         self.alive_at = math.inf
 
     def beat_now(self) -> None:
-        """Send a heartbeat as soon as the thread wakes."""
+        """Wake the background thread to send a heartbeat now."""
         self._beat_due = 0.0
         self._wake.set()
 
     def delete(self, doomed: Iterable[str]) -> None:
-        """Delete these keys soon."""
+        """Queue these store keys for deletion by the background thread."""
         for key in doomed:
             (self._rare if self._lists_keys and keys.is_rare(key) else self._deletions).append(key)
         if len(self._deletions) >= _BATCH:
@@ -170,7 +170,7 @@ class Housekeeper:
         self._sweep = (before, participants)
 
     def publish(self, key: str, value: str) -> None:
-        """Set this key soon, and again whenever the store may have lost its data."""
+        """Have the background thread set this store key, and set it again whenever the store may have lost its data."""
         self._published = {**self._published, key: value}
         self._unpublished = True
         self._wake.set()
@@ -181,11 +181,11 @@ class Housekeeper:
         self._wake.set()
 
     def withdraw(self, key: str) -> None:
-        """Stop publishing this key again after a data loss. Its value stays in the store."""
+        """Undo `publish`: stop rewriting this key after the store loses its data. Its value stays in the store."""
         self._published = {each: value for each, value in self._published.items() if each != key}
 
     def leave(self, *, patience: float) -> None:
-        """Stop the heartbeats, write `left`, and finish the deletions.
+        """Stop the heartbeats, mark this process in the store as having left, and finish the queued deletions.
 
         The others then do not wait for the heartbeat timeout.
 
@@ -287,7 +287,7 @@ class Housekeeper:
         self._told = ""
 
     def _forget_the_interrupted_deletion(self) -> None:
-        """Record the interrupted deletion as uncertain. It is repeated, and the recording counts that as a new one."""
+        """Log, for COXLESS_TRACE, that the deletion which a broken connection interrupted may have taken effect."""
         if self._recorder is not None and self._began and _is_of_the_protocol(self._deletions[0]):
             self._recorder.forgot([self._deletions[0]], self._began)
         self._began = 0
@@ -334,7 +334,7 @@ class Housekeeper:
             self._told = text
 
     def _write_last_note(self) -> None:
-        """Write the final status note, with the latest failures; under another key if a newer process has the rank."""
+        """Write this process's final status to the store, under another key if a newer process has taken its rank."""
         if self._note is None or self._member is None:
             return
         there = self._note_of(self._member.rank)
@@ -412,10 +412,10 @@ class Housekeeper:
         happened(event, logger, logging.WARNING, message, self._member, *arguments, rank=self._member.rank)
 
     def _delete_pending(self, deadline: float | None = None) -> None:
-        """Delete what is pending.
+        """Delete the queued keys from the store, and those of dead ranks if `sweep` has asked for that.
 
         Args:
-            deadline: Given when this rank leaves. Then the rare keys are deleted, too, even if they are few.
+            deadline: Given when this rank leaves. Then keys that seldom exist are deleted too, even if few are queued.
         """
         if self._sweep is not None:
             (before, participants), self._sweep = self._sweep, None
@@ -434,7 +434,10 @@ class Housekeeper:
             self._began = 0
 
     def _skip_absent_keys(self) -> None:
-        """List the store's keys once, and queue only the rare keys that exist. The rest count as deleted."""
+        """Drop the queued deletions of keys that do not exist, by listing the store's keys once.
+
+        This concerns only the keys that are seldom written (`keys.is_rare`). Those that exist join the main queue.
+        """
         pending = len(self._rare)  # before asking: the training thread may add keys that are written after the answer
         began = now() if self._recorder is not None else 0
         held = set(self._connection.list_keys())
@@ -455,7 +458,7 @@ class Housekeeper:
 
 
 def replaced_of(rank: int) -> str:
-    """The name under which a process publishes its note when it leaves, if a newer one has taken its rank."""
+    """Return the name under which a process publishes its last status note if a newer process has taken its rank."""
     return f"replaced_of_rank_{rank}"
 
 
@@ -483,7 +486,7 @@ def _tell_of_stragglers(me: Member, named: Sequence[Straggler]) -> None:
 
 
 def place_of(thread: int) -> str:
-    """Say at which line of the user's own code a thread is, such as "train.py:42 in load"; "" if it has none.
+    """Return the line of the user's own code at which a thread is, such as "train.py:42 in load"; "" if there is none.
 
     That is the innermost frame outside of this library, of Python's own modules and of installed packages.
     """

@@ -1,4 +1,4 @@
-"""An agreed iteration, as one rank sees it."""
+"""`Iteration`: the number and the participants of an agreed iteration, as training code sees them."""
 
 from typing import NamedTuple
 
@@ -14,27 +14,27 @@ class Iteration(NamedTuple):
     """
 
     number: int
-    """1, 2, 3 and so on: no number is left out or repeated (property S2)."""
+    """1, 2, 3 and so on: no number is left out or repeated."""
     epoch: str
     """The name of the membership list. A process group lives exactly as long as its epoch. A new epoch means that
     members have changed or that a step failed."""
     participants: tuple[Member, ...]
-    """Who takes part, by rank."""
+    """The processes that take part, sorted by rank."""
     index: int  # type: ignore[assignment]  # takes the place of tuple.index, which nobody needs here
     """This rank's place in `participants`: its rank in the epoch's process group."""
     holders: tuple[bool, ...]
-    """For each participant, whether it holds the model state as this iteration begins (property S7)."""
+    """For each participant, whether it holds the model state as this iteration begins."""
     joined: tuple[Member, ...]
     """Participants that did not take part in the last iteration that this rank saw."""
     left: tuple[Member, ...]
-    """Members that took part then, and do not now."""
+    """Members that took part in the last iteration that this rank saw, and do not now."""
     committed: bool
-    """Whether the update of iteration number - 1 counts: all its members that go on voted ok (property S8)."""
+    """Whether the update of the previous iteration counts: all its participants that remain have voted ok."""
     winner: Member | None
     """The member whose proposal decided this iteration."""
     rejoined: bool
-    """This rank did not take part in iteration number - 1: at founding, after a restart, or because it was left behind.
-    Its model state is outdated, and it has to receive a new one."""
+    """Whether this rank missed the previous iteration: at the job's start, after a restart, or because it was
+    dropped. Its model state is outdated then, and it has to receive a new one."""
 
     @property
     def world_size(self) -> int:
@@ -43,19 +43,19 @@ class Iteration(NamedTuple):
 
     @property
     def me(self) -> Member:
-        """This rank, with its incarnation."""
+        """This process's own entry in `participants`."""
         return self.participants[self.index]
 
     @property
     def holds(self) -> bool:
-        """Whether this rank holds the model state."""
+        """Whether this rank has the up-to-date model state as this iteration begins."""
         return self.holders[self.index]
 
     @property
     def source(self) -> int | None:
         """The index in `participants` of the first one that holds the model state.
 
-        None when nobody holds it: at founding, or when all holders were lost.
+        None when nobody holds it: at the job's start, or when all ranks that had it were lost.
         """
         return self.holders.index(True) if True in self.holders else None
 

@@ -1,6 +1,6 @@
-"""What a rank tells the supervisor of `coxless run`, and what it has to know of other launchers.
+"""A rank's reports to `coxless run` (its supervisor) on its identity and why it exits, and a warning under torchrun.
 
-It writes to files that the supervisor has named: they can be read when the store cannot.
+The reports go to files that the supervisor has named: they can be read when the store cannot.
 """
 
 import atexit
@@ -40,11 +40,11 @@ _LONGEST_CHAIN = 10
 
 
 class RefusalError(Exception):
-    """The base class of errors that a restart would only repeat. The supervisor does not restart a rank after one."""
+    """The base class of errors that a restart would only repeat. `coxless run` does not restart a rank after one."""
 
 
 class Ending(NamedTuple):
-    """A process's latest report to its supervisor about why it may exit."""
+    """A rank's latest report to `coxless run` about why it may exit."""
 
     cause: str = OWN
     error: str = ""
@@ -58,7 +58,10 @@ class Ending(NamedTuple):
 
 
 def cause_of(error: BaseException | None) -> tuple[str, str]:
-    """Return `Ending.cause` and `Ending.error` for an exception. Follows `raise … from`, and `sys.exit` in handlers."""
+    """Classify the exception that ends a rank, and return its cause (such as OWN or OTHERS) and its message.
+
+    It follows `raise … from`, and `sys.exit` in handlers. The message is "" for the cause OWN.
+    """
     for _ in range(_LONGEST_CHAIN):
         if error is None:
             break
@@ -72,7 +75,7 @@ def cause_of(error: BaseException | None) -> tuple[str, str]:
 
 
 def read_ending(path: Path) -> Ending:
-    """Read a process's `Ending` from its file. A missing or invalid file gives the default, with the cause OWN."""
+    """Read a rank's report on why it exited. If the file is missing or invalid, the exit counts as its own fault."""
     try:
         ending = Ending(**json.loads(path.read_bytes()))
     except (OSError, ValueError, TypeError, RecursionError):
@@ -81,7 +84,7 @@ def read_ending(path: Path) -> Ending:
 
 
 def tell_ending(ending: Ending) -> None:
-    """Write the `Ending` to the supervisor's file, replacing the last one. Does nothing without a supervisor."""
+    """Write why this process may exit to the file that `coxless run` reads. Does nothing under other launchers."""
     if path := path_variable(END_FILE, os.environ):
         with contextlib.suppress(OSError):  # then the failure counts as this rank's own
             partial = Path(f"{path}.{os.getpid()}")
@@ -90,7 +93,7 @@ def tell_ending(ending: Ending) -> None:
 
 
 def tell_member(prefix: str, member: Member) -> None:
-    """Tell the supervisor, if there is one, which member this process is. `prefix` is its run's key prefix."""
+    """Write this process's identity and its key `prefix` to the file that `coxless run` reads, if there is one."""
     if path := path_variable(MEMBER_FILE, os.environ):
         try:
             with open(path, "a", encoding="ascii") as file:
@@ -101,7 +104,7 @@ def tell_member(prefix: str, member: Member) -> None:
 
 
 def launched_ranks(rank: int) -> range:
-    """The ranks of this process's supervisor, which logs their ends and restarts. Empty without a supervisor."""
+    """Return the ranks that were started by the same `coxless run` as this one; empty under other launchers."""
     local_rank, size = (variable(name, os.environ) or "" for name in ("LOCAL_RANK", "LOCAL_WORLD_SIZE"))
     if not (path_variable(END_FILE, os.environ) and local_rank.isdecimal() and size.isdecimal()):
         return range(0)
@@ -116,20 +119,27 @@ _TWO_CREWS = (
 
 
 def refuse_member() -> None:
-    """Raises RuntimeError if this process has joined a crew under `coxless run`."""
+    """Raise RuntimeError if this process has called `join` under `coxless run`, which rules out savepoints."""
     with contextlib.suppress(OSError):
         if os.path.getsize(path_variable(MEMBER_FILE, os.environ) or ""):
             raise RuntimeError(_TWO_CREWS)
 
 
 def be_represented() -> None:
-    """Note that the launcher keeps this process's savepoints and votes for it, and let it request stack dumps."""
+    """Mark this process as one with savepoints, whose launcher runs the protocol for it. A later `join` then raises.
+
+    It also lets the launcher request stack dumps.
+    """
     _represented[:] = [True]
     print_stacks_on_request()
 
 
 def meet_launcher() -> None:
-    """Set up exit reports and stack dumps under `coxless run`, or warn under torchrun. Each is done only once."""
+    """Set up exit reports and stack dumps under `coxless run`, or warn under torchrun. Each is done only once.
+
+    Raises:
+        RuntimeError: This process has savepoints, so it cannot call `join`.
+    """
     if _represented:
         raise RuntimeError(_TWO_CREWS)
     if path_variable(END_FILE, os.environ):

@@ -1,4 +1,4 @@
-"""How long a rank waits for the others before it checks who is missing.
+"""Adaptive timeouts (the *patience*): how long a rank waits for the others before it checks who is missing.
 
 Timing.patience is the longest such wait. A crew that advances quickly notices a dead rank sooner.
 """
@@ -26,7 +26,7 @@ RELAX_AFTER = 60.0
 
 
 class Patience:
-    """Decides how long each wait for the others may take.
+    """Adapts the timeout after which a rank that waits for the others checks who is missing.
 
     At a barrier, a rank whose step worked waits for PERIODS times the usual time between two iterations. If that runs
     out, or if its own step failed, something is wrong. Then it checks again and again, and the pauses in between double
@@ -42,7 +42,7 @@ class Patience:
     """
 
     def __init__(self, longest: timedelta) -> None:
-        """Begin with the longest patience."""
+        """Start with the timeout `longest`, which is also the upper limit."""
         self.longest = longest
         self.at_barrier = longest
         """How long a rank whose step worked waits at the present barrier."""
@@ -61,7 +61,7 @@ class Patience:
         self._pause = 0.0
 
     def begin_epoch(self, epoch: str, size: int, iteration: int) -> None:
-        """Reset the measurements and the patience for a new epoch. Does nothing if the epoch is the same."""
+        """Reset the measurements and the timeout for a new membership list, `epoch`. Does nothing if it is the same."""
         if epoch == self._epoch:
             return
         self._epoch = epoch
@@ -72,7 +72,7 @@ class Patience:
         self.next_window = iteration + FIRST_WINDOW
 
     def end_window(self, iteration: int, now: float) -> None:
-        """End a measuring window, and adapt the patience to the mean time per iteration in it.
+        """End a measuring window, and adapt the barrier's timeout to the mean time per iteration in it.
 
         Args:
             iteration: The one that this rank has reached.
@@ -91,7 +91,7 @@ class Patience:
         self.unwoken = min(longest, 0.8 * max(usual, self._floor))
 
     def ran_out(self) -> None:
-        """Double the patience, up to the longest, after a barrier wait timed out: the others may only be slow."""
+        """Double the barrier's timeout, up to its limit, after a wait has timed out: the others may only be slow."""
         if self.at_barrier < self.longest:
             longest = self.longest.total_seconds()
             self._least = min(longest, 2 * self.at_barrier.total_seconds())
@@ -107,6 +107,6 @@ class Patience:
         return min(self.longest, timedelta(seconds=max(AFTER_NO, size * PER_RANK)))
 
     def next_pause(self, size: int) -> timedelta:
-        """How long to wait until the next check, in a crew of this size."""
+        """Return the next wait between two checks for missing ranks, in a job of `size` ranks. Each call doubles it."""
         self._pause = min(self.longest.total_seconds(), max(FIRST_PAUSE, size * PER_RANK, 2 * self._pause))
         return timedelta(seconds=self._pause)

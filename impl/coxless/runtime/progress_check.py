@@ -20,7 +20,7 @@ class ProgressCheck:
         self._next_to_ask = 0
 
     def trouble(self, iteration: Iteration) -> str | None:
-        """Why this iteration cannot complete, or None. Raises StoreUnreachableError."""
+        """Return why this iteration cannot complete, such as a dead rank, or None. Raises StoreUnreachableError."""
         return self._driver.ask(lambda connection: self._reason(connection, iteration))
 
     def _reason(self, connection: Connection, iteration: Iteration) -> str | None:
@@ -41,7 +41,7 @@ class ProgressCheck:
 
 
 def moved_on(connection: Connection, iteration: Iteration) -> str | None:
-    """Return why the iteration cannot complete, judging by the register and the ranks' votes; else None."""
+    """Return why the iteration cannot complete, judging by the store's latest decision and the votes; else None."""
     text = connection.read(keys.REGISTER)
     if text is None:  # the store has lost its data, and nobody has restored it yet: each rank does so when it advances
         return None

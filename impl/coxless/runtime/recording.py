@@ -54,7 +54,7 @@ def clock_name() -> str:
 
 
 class Recorder:
-    """Writes one process's recording to a JSON lines file. Several threads may use it."""
+    """Logs one process's store operations to a JSON lines file, for `coxless validate`. It is thread-safe."""
 
     def __init__(self, folder: Path, name: str, *, limit: int = LIMIT) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -71,11 +71,11 @@ class Recorder:
         """The latest iteration that was not meant to commit."""
 
     def write(self, kind: str, **fields: Any) -> None:
-        """Write one line, unless the file is full."""
+        """Log one JSON line of this `kind` with these fields, unless the file has reached its size limit."""
         self._put(json.dumps({"t": kind, **fields}, separators=(",", ":"))[1:])
 
     def _put(self, fields: str) -> None:
-        """Write one line. `fields` is JSON text up to the end of the object."""
+        """Append one numbered line to the file. `fields` is the JSON text of an object without its opening brace."""
         with self._lock:
             if self._left <= 0:
                 return
@@ -97,9 +97,9 @@ class Recorder:
             self._size += len(line)
 
     def _end(self, why: str) -> None:
-        """End the file with a line that says so.
+        """Stop recording, log a warning with `why`, and write a last line that marks the file as full.
 
-        If the disk has no room for it, it replaces the last line.
+        If the disk has no room for that line, it replaces the one before.
         """
         logger.warning("nothing more is recorded to %s: %s", self.path, why)
         self._left = 0
@@ -122,33 +122,33 @@ class Recorder:
     # --- what a rank does
 
     def start(self, state: RankState) -> None:
-        """Log that the process begins."""
+        """Log the start of this process, with its rank, world size and clock."""
         world = {"rank": state.rank, "world_size": state.world_size, "min_ranks": state.min_ranks, "nonce": state.nonce}
         self.write("start", **world, clock=clock_name(), b=now())
 
     def vote(self, state: RankState) -> None:
-        """Log that an advance begins, with this vote on the present iteration."""
+        """Log this rank's vote on the present iteration, if it takes part in it."""
         if state.is_member:
             planned = {"planned": True} if state.record.iteration == self.without_update else {}
             self.write("vote", k=state.record.iteration, flag=state.flag, **planned)
 
     def operation(self, operation: Operation, reply: object, began: int) -> None:
-        """Log an operation that has its reply."""
+        """Log a completed store operation, with its reply and the times at which it began and ended."""
         step, *arguments = operation
         self.write("op", s=step, o=type(operation).__name__, a=list(map(_plain, arguments)), r=reply, b=began, e=now())
 
     def broken(self, operation: Operation, began: int) -> None:
-        """Log an operation that may or may not have taken effect."""
+        """Log a store operation whose reply was lost, so that it may or may not have taken effect."""
         step, *arguments = operation
         self.write("broken", s=step, o=type(operation).__name__, a=list(map(_plain, arguments)), b=began, e=now())
 
     def decision(self, decision: Decision) -> None:
-        """Record the decision that ends an advance."""
+        """Log the iteration that the ranks have agreed on, with its membership list."""
         record, members, me = decision
         self.write("decision", record=str(record), members=encode_members(members), me=str(me))
 
     def fast(self, k: int, size: int, expected: str, desired: str, reply: str, began: int, *, spared: bool) -> None:
-        """Log an advance from iteration k on the fast path.
+        """Log, in one line, a move from iteration `k` to the next that needed only the barrier and one compare_set.
 
         The line is formatted by hand: these texts need no escapes.
 
@@ -167,15 +167,15 @@ class Recorder:
         )
 
     def forgot(self, doomed: Sequence[str], began: int) -> None:
-        """Log keys that this process will not delete. The first of them may have been deleted."""
+        """Log queued deletions that were dropped after a broken connection. The first may have taken effect."""
         self.write("forgot", a=list(doomed), b=began, e=now())
 
     def deletion(self, key: str, began: int) -> None:
-        """Log that a key was deleted, besides the protocol's steps."""
+        """Log that the background clean-up has deleted a store key."""
         self.write("delete", a=[key], b=began, e=now())
 
     def error(self, error: CoxlessError) -> None:
-        """Log that the protocol has ended for this process."""
+        """Log the type of the fatal error that ends the protocol for this process."""
         self.write("end", what=type(error).__name__)
 
     def left(self, error: BaseException | None = None) -> None:
@@ -188,7 +188,7 @@ class Recorder:
     # --- what its supervisor sees
 
     def event(self, kind: str, rank: int | None, **fields: object) -> None:
-        """Log something that a supervisor saw."""
+        """Log an event that `coxless run` has observed, such as the exit of a rank."""
         self.write("event", what=kind, rank=rank, **fields, b=now())
 
 

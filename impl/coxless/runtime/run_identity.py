@@ -1,7 +1,7 @@
-"""Which run a rank belongs to, and whether the store is free for it.
+"""Keeps jobs that use the same store apart: determines a rank's run (one launch of a job), and claims the store.
 
 One key of the store, `coxless_run`, names the run that uses it. All other keys of a crew begin with that run, so two
-runs never read or write each other's keys, whatever else goes wrong. The genesis of a crew carries the run, too.
+runs never read or write each other's keys, whatever else goes wrong. The run's digest is in each decision, too.
 
 A second run that comes while a rank of the first is alive is refused by name. One that comes when the first has
 finished takes the store over. So does one that comes when no rank of the first has given a sign of life for a heartbeat
@@ -52,7 +52,7 @@ class Wanted(NamedTuple):
 
     @property
     def in_empty_store(self) -> str | None:
-        """The name that the run gets in a store that has no run yet. None means a random one."""
+        """The run name to write into a store that has none yet; None for a random name."""
         return self.run
 
 
@@ -60,7 +60,7 @@ ANY_RUN = Wanted(None)
 
 
 def checked_run(run: str, source: str) -> str:
-    """Check the name of a run.
+    """Validate the name of a run, and return it.
 
     Args:
         run: The name.
@@ -78,7 +78,7 @@ def checked_run(run: str, source: str) -> str:
 
 
 def wanted_run(argument: str | None, environ: Mapping[str, str] = os.environ) -> Wanted:
-    """The run of this process, from the argument or the environment.
+    """Return the run that this process asks to join, from `argument` or else from the environment.
 
     COXLESS_RUN_ID is set by `coxless run`. TORCHELASTIC_RUN_ID is torchrun's --rdzv-id; its default `none` says
     nothing. Then comes the job of SLURM, and then None.
@@ -112,17 +112,20 @@ def prefix_of(run: str) -> str:
 
 
 def digest_of(run: str) -> str:
-    """Return a hash of the run's name, in eight hexadecimal digits. Each generation of the run begins with it."""
+    """Return a hash of the run's name, in eight hexadecimal digits."""
     return hashlib.sha256(run.encode()).hexdigest()[:8]
 
 
 def generation_of(run: str) -> str:
-    """Return a new random ID for a register that this run creates. `run` is "" for no run."""
+    """Return a new ID (a generation) for the store's decision key: the hash of the run's name, and random digits.
+
+    `run` is "" for no run, which leaves the hash out.
+    """
     return (digest_of(run) if run else "") + os.urandom(4).hex()
 
 
 def parse_run(text: str) -> str:
-    """Parse what `coxless_run` holds. Raises CorruptStoreError."""
+    """Validate and return the run name that the store key `coxless_run` holds. Raises CorruptStoreError."""
     try:
         return checked_run(text, keys.RUN)
     except ValueError:
@@ -145,11 +148,7 @@ def refuse_other(text: str, mine: str, where: str) -> None:
 
 
 def refuse_foreign_generation(generation: str, mine: str) -> None:
-    """Check that the generation (the register's random ID) was made by the run `mine`.
-
-    Raises:
-        CorruptStoreError: It did not.
-    """
+    """Raise CorruptStoreError unless `generation`, the ID in the store's decision key, was made by the run `mine`."""
     if not generation.startswith(digest_of(mine)):
         raise CorruptStoreError(
             f"the store's key {prefix_of(mine) + keys.REGISTER!r} is of generation {generation!r}, "
@@ -163,7 +162,7 @@ class Claim:
     def __init__(
         self, connection: Connection, wanted: Wanted, where: str, *, timeout: float, longest_gap: float
     ) -> None:
-        """Begin to claim the store.
+        """Prepare the claim without using the store yet. `settle` makes it.
 
         Args:
             connection: One that does not belong to a run yet.
@@ -183,7 +182,7 @@ class Claim:
         self._seen: dict[Member, str | None] | None = None
 
     def settle(self) -> str | None:
-        """Check once which run uses the store.
+        """Try once to claim the store for this rank's run, taking it over if the run that used it has ended.
 
         Returns:
             The run of this rank, as soon as that uses the store. Else None: then ask again a little later.
@@ -252,7 +251,7 @@ class Claim:
             )
 
     def _heartbeats(self, run: str) -> dict[Member, str | None]:
-        """The heartbeat of every rank that takes part in this run, or has signed, as far as the store tells."""
+        """Read and return the heartbeat of each process that takes part in this run or has asked to join it."""
         connection = self._connection
         with connection.within(prefix_of(run)):
             text = connection.read(keys.REGISTER)

@@ -1,4 +1,4 @@
-"""A rank's membership in the crew (the job's live ranks): `crew` has the class, `joining` and `leaving` the rest."""
+"""A rank's membership in the job: `crew.py` has the class `Crew`, `joining.py` builds one, `leaving.py` ends it."""
 
 from coxless.runtime.crew.crew import LEAVE_PATIENCE, Crew, checked_vote, driver_of, in_call, limit_loop, watch_deaths
 from coxless.runtime.crew.joining import Durations, JoinOptions, join, join_from_env, join_within_host

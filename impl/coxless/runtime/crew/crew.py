@@ -88,7 +88,7 @@ class Crew:
         run: Wanted = ANY_RUN,
         of_hosts: bool = False,
     ) -> None:
-        """Connect to the store and settle which run uses it. If any of this fails, close what was opened.
+        """Connect to the store and claim it for this rank's run. If any of this fails, close what was opened.
 
         Args:
             store: Where the crew meets. The crew uses clones of it.
@@ -194,7 +194,7 @@ class Crew:
 
     @property
     def member(self) -> Member:
-        """This rank and its incarnation. Known once the first iteration is."""
+        """This process's identity: its rank, and which restart of it this is. Known from the first iteration on."""
         return self._state.me
 
     @property
@@ -203,7 +203,7 @@ class Crew:
         return self._iteration
 
     def get_global_iteration(self) -> int:
-        """The iteration that the whole crew has agreed on, as the store says now; 0 before the first.
+        """Read from the store the number of the latest iteration that the ranks have agreed on; 0 before the first.
 
         Raises:
             StoreUnreachableError: Within a few seconds.
@@ -212,7 +212,9 @@ class Crew:
         return 0 if text is None else parse_record(text).iteration
 
     def get_active_ranks_for_coordination(self) -> list[int]:
-        """The ranks of the present iteration that this rank does not suspect now. For information, not for a decision.
+        """Return the ranks of the present iteration that seem alive, judging by their heartbeats.
+
+        This is only for information: another rank may get another answer.
 
         Raises:
             StoreUnreachableError: Within a few seconds.
@@ -258,7 +260,10 @@ class Crew:
         self._housekeeper.beat_now()
 
     def expect_no_update(self) -> None:
-        """Declare that the present iteration is not meant to commit, as after a `break`, so it counts as no failure."""
+        """Declare that this iteration is not meant to update the model, as after a `break`.
+
+        The log and `coxless status` then do not count it as a failed update.
+        """
         self._without_update = self._iteration
         if self._recorder is not None and self._iteration is not None:
             self._recorder.without_update = self._iteration.number
@@ -307,14 +312,17 @@ class Crew:
             logger.warning("rank %d is too late: the others have finished iteration %d and left", self.rank, until)
 
     def vote(self, ok: bool, *, holds: bool | None = None) -> None:
-        """Vote in an `iterations` loop on whether this rank's step worked (default: yes). `holds`: see `advance`."""
+        """Report whether this rank's step worked, in a loop over `iterations`. Without a call it counts as ok.
+
+        `holds` says whether this rank still has the model state: see `advance`.
+        """
         self._vote = checked_vote(ok, holds)
         self._housekeeper.alive()
 
     def advance(self, ok: bool = True, *, holds: bool | None = None, timeout: timedelta | None = None) -> Iteration:
         """Arrive at the barrier with this rank's vote on the present iteration, and return the next one.
 
-        The first call founds or joins the crew; its vote is not used.
+        The first call waits for the job to start, or joins one that runs. Its vote is not used.
 
         Args:
             ok: This rank's step worked. The update is committed only if every member that goes on says so.
@@ -329,8 +337,8 @@ class Crew:
             SupersededError: A newer process of this rank has taken over. This error is final, as are those below.
             CrewEndedError: Fewer than min_ranks are here, and nobody else will come.
             CorruptStoreError: The store holds a value that no member wrote.
-            ReleaseMismatchError: A rank of a release that cannot work with this one has come while the crew was being
-                founded, or while the store had lost its data.
+            ReleaseMismatchError: A rank of a release that cannot work with this one has come before the first
+                iteration, or while the store had lost its data.
         """
         began = time.monotonic()
         if ok is not True or holds is not None:
@@ -365,7 +373,7 @@ class Crew:
         return iteration
 
     def _advance(self, ok: bool, holds: bool | None, began: float, seconds: float) -> Iteration:
-        """Finish an advance with the full protocol, from wherever the fast path has stopped."""
+        """Agree on the next iteration with the full protocol, from where the fast path has stopped, and return it."""
         if self._over is not None:
             raise self._over
         if self._left:
@@ -477,8 +485,8 @@ class Crew:
     def await_return(self, ranks: Iterable[int], timeout: timedelta) -> frozenset[int]:
         """Wait for ranks that are restarted or were left behind, so that they take part in the next iteration.
 
-        Call it between two advances. It waits until each of these ranks has signed at the barrier of the present
-        iteration, or its supervisor has said that it will not be started again. While the store does not answer, it
+        Call it between two advances. It waits until each of these ranks has asked to join the next
+        iteration, or `coxless run` has said that it will not be started again. While the store does not answer, it
         goes on waiting, and may overrun `timeout` by a few seconds. The time counts as `waited`. Two ranks that call
         this may get different answers: only the next `advance` decides who takes part.
 
@@ -515,7 +523,7 @@ class Crew:
         return away
 
     def _announce(self, member: Member) -> None:
-        """Start the heartbeats of the incarnation just taken, and tell the supervisor which member this process is."""
+        """Start this process's heartbeats as `member`, publish its status note, and tell `coxless run` its identity."""
         if not self._of_hosts:
             tell_member(prefix_of(self.run_id), member)
         timing = self.timing
@@ -536,7 +544,7 @@ class Crew:
         self._deaths.update(member)
 
     def _successor(self) -> str:
-        """A sentence that says where the newer process of this rank runs; "" if the store does not tell."""
+        """Return a sentence for an error message on where this rank's newer process runs, or "" if that is unknown."""
         try:
             note = parse_as(ProcessNote, self._driver.ask(lambda store: store.read(keys.process_note(self.rank))))
         except CoxlessError:
@@ -573,7 +581,7 @@ class Crew:
         self._before_leave.add(callback, self)
 
     def leave(self) -> None:
-        """Leave cleanly, so that the others do not wait for the heartbeat timeout. Calling it twice is harmless.
+        """Leave the job cleanly, so that the others do not wait for the heartbeat timeout. A second call is harmless.
 
         It takes a few seconds at most, even when the store does not answer. Only a rank that runs the store in its own
         process waits for the others to leave, for at most ten seconds: they need the store until then.
@@ -626,7 +634,7 @@ def in_call(crew: Crew) -> Iterator[None]:
 
 
 def limit_loop(crew: Crew, seconds: float) -> None:
-    """Publish, for the supervisor, after how many seconds the other ranks treat this rank's loop as hung."""
+    """Tell `coxless run`, through the store, after how many seconds the others treat this rank's loop as hung."""
     crew._housekeeper.loop_timeout = seconds
 
 
@@ -646,7 +654,7 @@ def driver_of(crew: Crew) -> Driver:
 
 
 def withdraw(crew: Crew, *names: str) -> None:
-    """Stop publishing these names again after a store loss, so that another member can take them over."""
+    """Stop rewriting these published names after the store loses its data, so that another rank can take them over."""
     for name in names:
         crew._housekeeper.withdraw(published_text(name, "")[0])
 

@@ -53,17 +53,17 @@ def join(
             "file:///shared/job-17". None means COXLESS_STORE, or else MASTER_ADDR and MASTER_PORT. There rank 0 starts
             a server, unless torchrun already runs one.
         rank: Which rank this process is. From RANK when None.
-        world_size: How many ranks founding waits for. More may join later. From WORLD_SIZE when None.
+        world_size: How many ranks the first iteration waits for. More may join later. From WORLD_SIZE when None.
         min_ranks: No iteration is decided with fewer participants. Must be the same on all ranks.
         run_id: The name of the run: the same on all its ranks, and different from that of every other job. None means
             COXLESS_RUN_ID, TORCHELASTIC_RUN_ID or the number of the SLURM job, or else a name that the ranks on this
             store agree on. A store is free for another run once the last one has finished, or has been silent for a
             heartbeat timeout.
         heartbeat_interval: How often this rank sends a heartbeat. See `Timing` for all durations.
-        heartbeat_timeout: A member without a new heartbeat for so long is suspected.
+        heartbeat_timeout: A member without a new heartbeat for so long is taken for dead.
         patience: The longest time that a rank waits at a barrier before it checks who is missing.
-        join_timeout: How long founding waits for ranks that were never seen.
-        timeout: How long one advance may take. A joiner's first one lasts until the others have ended their step.
+        join_timeout: How long the first iteration waits for ranks that have not joined yet.
+        timeout: How long `Crew.advance` may take. On a rank that joins late, it waits until the others end their step.
         stall_timeout: The heartbeats end after so long without a sign of life from the training loop. None means never.
         watch_peers: Notice the death of a rank at once, by its closed connections, and not after `heartbeat_timeout`.
             This opens a port on Gloo's interface. Give it on all ranks. `DataParallel` always turns it on.
@@ -153,7 +153,10 @@ class JoinOptions(Durations, total=False):
 def join_within_host(
     store: Store | str | None, rank: int | None, world_size: int | None, **durations: Unpack[Durations]
 ) -> Crew:
-    """Join a crew of one host's ranks only. COXLESS_MIN_RANKS is ignored: they have to notice when one is missing."""
+    """Join a crew that consists of one host's ranks, the lower level of `coxless.hosts`, and return it.
+
+    COXLESS_MIN_RANKS is ignored: the ranks of a host have to go on to notice that one of them is missing.
+    """
     settings = Settings()
     settings.check()
     defaults = {field.name: (join.__kwdefaults__ or {})[field.name] for field in fields(Timing)}

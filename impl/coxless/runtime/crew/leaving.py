@@ -1,4 +1,4 @@
-"""What runs before a rank leaves its crew, also if its script ends without leaving."""
+"""Runs the callbacks of `Crew.before_leave`, also if the script exits without calling `Crew.leave`."""
 
 import atexit
 import os
@@ -23,7 +23,10 @@ class LeaveCallbacks:
         self._leaves_at_exit: AbstractContextManager[object] | None = None
 
     def add(self, callback: Callable[[BaseException | None], None], crew: AbstractContextManager[object]) -> None:
-        """Register a callback. For a launched rank on the main thread, also have `crew` leave at interpreter exit."""
+        """Register a callback to run before the rank leaves `crew`.
+
+        If RANK is set and the crew was joined on the main thread, the rank now also leaves at interpreter exit.
+        """
         self._callbacks.append(callback)
         if self._leaves_at_exit is None and self._on_main_thread and variable("RANK", os.environ) is not None:
             self._leaves_at_exit = crew
@@ -34,7 +37,10 @@ class LeaveCallbacks:
                 atexit.register(self._at_exit, early=False)
 
     def call(self, error: BaseException | None, crew: AbstractContextManager[object]) -> None:
-        """Call and drop each callback. If one raises, the rest get its error, and `crew` leaves as after that error."""
+        """Run each registered callback once, newest first, with the `error` that makes the rank leave.
+
+        If one raises, the remaining ones get that exception instead, the rank leaves `crew`, and it propagates.
+        """
         if os.getpid() != self._pid:
             return
         if isinstance(error, SystemExit) and error.code in (0, None):

@@ -1,12 +1,12 @@
-"""What a rank finds out about the others while it waits for them: who is suspected, who never came, who is missing.
+"""Failure detection between ranks: finds out which of the others are dead, hung, unreachable or slow.
 
-absences.py    the log's lines about who is waited for, dropped or back
-deaths.py      whose connection was closed, and reports.py for how the store has that
-evictions.py   who is alive, and is not waited for any longer
-culprits.py    who has to go when attempts keep failing
-stragglers.py  who is always late
-links.py       the sockets between ranks: probes, lines, and the listener that answers both
-releases.py    who has a release that cannot work with this one
+absences.py    logs which ranks are waited for, dropped or back
+deaths.py      detects a dead rank by its closed TCP connection, and reports.py writes that to the store
+evictions.py   stops waiting for a rank that is alive but hangs
+culprits.py    chooses the ranks to drop when steps keep failing
+stragglers.py  finds the ranks that are slow in every step
+links.py       the TCP connections between ranks, for reachability probes and for deaths.py
+releases.py    refuses ranks with an incompatible version of coxless
 """
 
 import logging
@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 
 class Peers:
-    """Answers the protocol's questions about other ranks: whether one is suspected, and whether joining timed out.
+    """Answers the protocol's questions about other ranks: whether one seems dead, and whether joining timed out.
 
     The questions are the operations `ReadHeartbeat` and `JoinTimedOut`.
     """
@@ -36,7 +36,7 @@ class Peers:
     def __init__(
         self, connection: Connection, state: RankState, failure_detector: FailureDetector, *, join_timeout: float
     ) -> None:
-        """Start with nothing known.
+        """Set up the failure detection of one rank, without using the store yet.
 
         Args:
             connection: The training thread's connection.
@@ -67,11 +67,10 @@ class Peers:
         """Who was present when this rank last checked whether it is a monitor, and the answer."""
 
     def join_timed_out(self, now: float) -> bool:
-        """Whether founding has waited long enough for ranks that were never seen.
+        """Return whether the first iteration has waited long enough for the ranks that have not joined.
 
-        The time counts from when this process first saw this genesis. A store that lost its data gets a new genesis. If
-        the old time still counted, a rank could found alone at once, and decide again what the others decided before
-        and are about to restore. The wait ends early when nobody else will come.
+        The wait ends early when nobody else will come. It begins anew if the store loses its data. Otherwise a rank
+        could start the job alone at once, and decide again what the others decided before and are about to restore.
         """
         generation, since = self._founding
         if generation != self._state.record.generation:
@@ -104,12 +103,15 @@ class Peers:
         return self._monitors[1] or time.monotonic() - self._waiting[1] > 3 * self._failure_detector.timeout
 
     def suspects(self, member: Member) -> bool:
-        """Whether the member is taken for dead or is evicted. For use between two advances. Raises ConnectionBroken."""
+        """Return whether the member seems dead, or was evicted as hung or unreachable. Raises ConnectionBroken."""
         gone = self.is_dead(member) or self._is_reported(member)
         return gone or self.evictions.mark_of(member, time.monotonic()) is not None
 
     def goes_on_without(self, member: Member) -> bool:
-        """Whether this rank may close the barrier without the member, as dead or evicted. Raises ConnectionBroken."""
+        """Return whether this rank may decide the next iteration without the member, because it is dead or evicted.
+
+        It evicts a member that has hung for too long. Raises ConnectionBroken.
+        """
         gone = self.is_dead(member) or (may_evict(self._state) and self._is_reported(member))
         return gone or self.evictions.evicts(member, time.monotonic())
 
@@ -154,7 +156,7 @@ class Peers:
         )
 
     def _end_if_deserted(self) -> None:
-        """Raise CrewEndedError if this rank is a joiner, every member has left, and fewer than min_ranks are here.
+        """Raise CrewEndedError if this rank wants to join, but all members have left and fewer than min_ranks wait.
 
         Without this, a rank that comes back after the others have finished would wait for min_ranks until its deadline.
         """
@@ -169,7 +171,7 @@ class Peers:
             )
 
     def missing(self) -> str:
-        """Return the message for an advance that timed out: what this rank waited for, and which ranks are missing."""
+        """Return the message of an IterationTimeoutError: what this rank waited for, and which ranks are missing."""
         state = self._state
         k = state.record.iteration
         present = {member.rank for member in state.seen} | {state.rank}

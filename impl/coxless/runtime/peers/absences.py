@@ -33,7 +33,7 @@ class Absences:
     """Tracks the members that this rank sees missing, and logs them. It has no effect on the protocol."""
 
     def __init__(self, connection: Connection, state: RankState, *, timeout: float) -> None:
-        """`timeout` is the heartbeat timeout: the seconds after which a silent member is dropped."""
+        """Start with no member missing. `timeout` is the seconds without a heartbeat after which one is dropped."""
         self._connection, self._state, self._timeout = connection, state, timeout
         self.long_silence = math.inf
         """Seconds without a heartbeat after which the wait for a member is logged."""
@@ -93,7 +93,7 @@ class Absences:
             logger.warning("the wait for %s is over after %s. %s", ranks_named(sorted(over)), waited, _crew(iteration))
 
     def founding_waits(self, absent: list[int], waited: float, join_timeout: float) -> None:
-        """Log that the crew's first iteration is waiting for the `absent` ranks."""
+        """Log that the job's first iteration is still waiting for the `absent` ranks."""
         self._open([Member(rank, 0, "") for rank in absent], waited)
         logger.warning(
             "founding has waited %.0f s for ranks %s: they were not started, or have not come to their first "
@@ -110,7 +110,10 @@ class Absences:
         return member not in self._logged and member.rank not in self.launched and self._is_first()
 
     def _is_first(self) -> bool:
-        """Whether this rank is the one to log: all lower members are missing. A joiner counts as the highest."""
+        """Return whether this rank is the one that logs a wait: it is if all lower ranks are missing.
+
+        A rank that is still joining counts as the highest.
+        """
         state = self._state
         for member, _ in state.members or ():
             if member == state.me:

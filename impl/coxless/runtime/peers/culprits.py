@@ -1,4 +1,4 @@
-"""Chooses the ranks to drop when steps keep failing although all are alive: a pure function of their reports.
+"""Chooses the ranks to drop when steps keep failing although all ranks are alive, from their health reports.
 
 Ranks that read the same reports name the same culprits. Ranks that read different ones lose time, and nothing else: a
 culprit only abstains from the barrier, and a rank that holds the state has to close it.
@@ -26,7 +26,7 @@ def cut_links(ranks: Collection[int], reports: Mapping[int, HealthReport]) -> di
 
 
 def culprits(ranks: Collection[int], holders: Collection[int], reports: Mapping[int, HealthReport]) -> frozenset[int]:
-    """Return the ranks to drop so that no two of the remaining ranks conflict.
+    """Return the ranks to drop so that the rest can train: those with broken links, or with errors of their own.
 
     Two ranks conflict if their link is cut. Where no link is, they conflict if only one of them has errors of its own:
     an error that all have is the script's. Ranks are kept one by one unless they conflict with one that is kept. First

@@ -1,4 +1,4 @@
-"""Notices the death of a rank by its sockets, which its kernel closes.
+"""Detects at once that a rank has died, because its kernel then closes its TCP connections.
 
 Each rank holds an idle connection to a few others. If one is closed and no new one is answered, the rank reports that
 in the store. To the protocol a report is a suspicion. It is a guess, unlike a supervisor's mark `dead`: the suspect's
@@ -42,7 +42,7 @@ _SECOND_REPORT_AFTER = 0.5
 
 
 def watched_by(me: Member, participants: Sequence[Member]) -> list[Member]:
-    """The participants that `me` watches: the next one, and others that are spread evenly over the crew.
+    """Return the participants whose death `me` watches for: the next one, and others spread evenly over the ranks.
 
     So the ranks of a machine have watchers on other machines, whether ranks are placed in blocks or in turn.
     """
@@ -52,7 +52,7 @@ def watched_by(me: Member, participants: Sequence[Member]) -> list[Member]:
 
 
 class Contact(NamedTuple):
-    """The state of the watch on one member: the last connection's outcome, the backoff, and the verdict."""
+    """The state of a connection that watches one member: how it last ended, the retry delay, and if it seems dead."""
 
     end: End = End.UNANSWERED
     """How the last connection ended."""
@@ -62,7 +62,7 @@ class Contact(NamedTuple):
 
 
 def after(contact: Contact, end: End, lasted: float) -> Contact:
-    """Return the new `Contact` after a connection that lasted `lasted` seconds and ended as `end`.
+    """Return the next retry delay, and whether the peer seems dead, after a connection to it has ended as `end`.
 
     A member is suspected only if an established connection was closed in order, and the next one is not answered. A
     firewall refuses, drops or resets. A proxy that closes idle connections lets the next one through.
@@ -76,7 +76,7 @@ class DeathWatch:
     """Detects dead members through idle TCP connections, and accepts theirs. It is off until `enabled` is set."""
 
     def __init__(self, housekeeper: Housekeeper, *, expects_others: bool) -> None:
-        """Prepare the watch.
+        """Create the watch, disabled and without any connection yet.
 
         Args:
             housekeeper: Reads and writes the store for the watches.
@@ -91,7 +91,7 @@ class DeathWatch:
         self._reported: dict[int, Member] = {}
 
     def listen(self) -> links.Address | None:
-        """Open the port for the other ranks, and publish its address. Returns None if the interface has no address.
+        """Open the port for the other ranks, and publish and return its address; None if the interface has none.
 
         Raises:
             PeerUnreachableError: GLOO_SOCKET_IFNAME names an interface that this host does not have.
@@ -107,7 +107,7 @@ class DeathWatch:
         return None if listener is None else listener.address
 
     def update(self, me: Member, participants: Sequence[Member] = ()) -> None:
-        """Update the listener and the watched members, after a new incarnation of this process or a new epoch."""
+        """Listen as `me`, and connect to the participants to watch. Call it when either of them has changed."""
         self._me = me
         if not self.enabled:
             return
@@ -142,7 +142,7 @@ class DeathWatch:
 
 
 class _Watch:
-    """A thread that holds a connection to one member, until it is stopped or has reported the member."""
+    """A thread that holds an idle connection to one member, and reports it in the store as dead if that closes."""
 
     def __init__(
         self, member: Member, soon: Callable[[Callable[[Connection], None]], None], reported: dict[int, Member]

@@ -1,7 +1,7 @@
-"""Eviction: the crew stops waiting for a member that still sends heartbeats, because it hangs or has withdrawn.
+"""Eviction: the ranks stop waiting for a member that still sends heartbeats, because it hangs or has withdrawn.
 
-To the protocol that is a suspicion. Only a rank that holds the state evicts another holder, and whoever closes a
-barrier is in the next list. So an eviction never removes the last holder.
+The protocol treats an evicted member like a dead one. A rank that holds the model state is evicted only by another that
+does, and the evicting rank is in the next membership list. So an eviction never removes the last copy.
 """
 
 import logging
@@ -32,14 +32,17 @@ class EvictionPolicy(NamedTuple):
 
 
 def may_evict(state: RankState) -> bool:
-    """Whether this rank may evict: it is a member, and holds the model state or the iteration began with no holder."""
+    """Return whether this rank may drop a member that is still alive, without risking the last copy of the model.
+
+    It may if it takes part in the iteration, and either holds the model state or nobody did when the iteration began.
+    """
     began_now = epoch_start(state.record.epoch) == state.record.iteration
     nobody_holds = began_now and not any(holds for _, holds in state.listed)
     return state.is_member and (state.flag != "j" or nobody_holds)
 
 
 def is_hung(note: ProcessNote, waited: float, limit: float) -> bool:
-    """Whether a member's loop hangs: this rank has waited `limit` seconds, and the loop made no crew call as long."""
+    """Return whether a member hangs: for `limit` seconds this rank has waited, and its loop has not called `Crew`."""
     return not note.waits and min(waited, note.quiet) >= limit
 
 
@@ -59,7 +62,7 @@ class Evictions:
         self._told: dict[int, tuple[str, int]] = {}
 
     def evicts(self, member: Member, now: float) -> bool:
-        """Whether this rank, at the barrier, evicts a member that still sends heartbeats. Raises ConnectionBroken."""
+        """Return whether this rank drops a live member because it hangs or has withdrawn. Raises ConnectionBroken."""
         allowed = may_evict(self._state)
         mark = self.mark_of(member, now, may_write=allowed)
         if mark is None or not allowed:
@@ -68,7 +71,10 @@ class Evictions:
         return True
 
     def tell(self, member: Member, mark: Eviction) -> None:
-        """Log an eviction once: at WARNING for a rank of this launcher, else at INFO, since `Absences` warns of it."""
+        """Log that the member was evicted, once for each eviction.
+
+        The level is WARNING for a rank of this launcher. For others it is INFO, since `Absences` warns of them.
+        """
         if self._told.get(member.rank) != mark[:2]:
             self._told[member.rank] = mark[:2]
             happened(
@@ -83,7 +89,7 @@ class Evictions:
             )
 
     def mark_of(self, member: Member, now: float, *, may_write: bool = False) -> Eviction | None:
-        """Return the member's eviction from the present iteration, or None. Raises ConnectionBroken.
+        """Return the note that evicts the member from the present iteration, or None. Raises ConnectionBroken.
 
         With `may_write`, a member whose loop hangs is evicted here.
         """

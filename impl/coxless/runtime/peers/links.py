@@ -120,7 +120,7 @@ class Listener:
         self._thread.start()
 
     def close(self) -> None:
-        """Stop listening, and close the lines."""
+        """Stop listening, and close the connections that were accepted."""
         self._closed.set()
         with suppress(OSError):
             self._server.shutdown(socket.SHUT_RDWR)  # wakes the thread
@@ -153,7 +153,7 @@ class Listener:
             each.close()
 
     def _ends(self, connection: socket.socket) -> bool:
-        """Read what has come, and answer a line. Returns whether the connection has ended."""
+        """Read from an accepted connection, acknowledge it if it sent our `name`, and return whether it has ended."""
         try:
             came = connection.recv(len(_PAYLOAD))
             if came and came == self.name.encode():
@@ -204,7 +204,10 @@ class Line:
         self._lock = threading.Lock()
 
     def hold(self, address: Address, name: str, on_answer: Callable[[], object]) -> End:
-        """Connect to the listener of this name, and block until the connection ends."""
+        """Connect to the process `name` at `address`, block until the connection ends, and return how it ended.
+
+        `on_answer` is called once the peer has acknowledged the connection.
+        """
         end = End.UNANSWERED
         try:
             connection = self._socket = socket.socket(_family(address.host))
@@ -224,7 +227,7 @@ class Line:
         return end
 
     def close(self) -> None:
-        """Make `hold` return, now and from now on. Any thread may call this."""
+        """Close the connection for good, which makes a blocked `hold` return. Any thread may call this."""
         self._is_closed = True
         self._hang_up(close=False)
 
@@ -244,7 +247,10 @@ def _keep_alive(connection: socket.socket) -> None:
 
 
 def unreachable(addresses: Mapping[int, Address], timeout: float) -> dict[int, str]:
-    """Probe these ranks, and return those that fail, each with the reason. timeout: seconds, for every 256 of them."""
+    """Probe these ranks over TCP, and return those that cannot be reached, each with the reason.
+
+    `timeout` is in seconds, and applies to each batch of 256 ranks.
+    """
     failed: dict[int, str] = {}
     ranks = list(addresses)
     for start in range(0, len(ranks), _AT_ONCE):

@@ -1,4 +1,4 @@
-"""Keeps ranks of releases that cannot work together out of one job.
+"""Refuses ranks whose versions (releases) of coxless are incompatible with those of the job's other ranks.
 
 The first rank names its release under `keys.RELEASE`, by compare-and-swap, and each later one compares its own.
 
@@ -27,7 +27,7 @@ _FOUNDING = re.compile(r"c1 [0-9a-f]+ 0 ")
 
 
 def agree_on_release(connection: Connection) -> None:
-    """Name this rank's release in the store, or check it against the one that is named there.
+    """Write this rank's coxless version to the store, or check that it is compatible with the one that is there.
 
     Raises:
         ReleaseMismatchError: The job belongs to a release that cannot work with this one.
@@ -49,21 +49,24 @@ def agree_on_release(connection: Connection) -> None:
 
 
 def heed_refusal(connection: Connection, signatures: str) -> None:
-    """Raise ReleaseMismatchError if a rank of another release has appended its refusal to the signatures' text."""
+    """Raise ReleaseMismatchError if a rank with an incompatible coxless version has tried to join.
+
+    Such a rank appends a notice to the first barrier's votes, whose text is `signatures`.
+    """
     if match := _refusal.search(signatures):
         raise _mismatch(connection, match[1])
 
 
 def without_refusals(signatures: str) -> str:
-    """Return the signatures' text without the refusals that ranks of other releases have appended."""
+    """Return the text of a barrier's votes without the notices that ranks of incompatible versions have appended."""
     return _refusal.sub("", signatures)
 
 
 def _refuse(connection: Connection, theirs: str) -> ReleaseMismatchError:
-    """Stop a crew that is still being founded, and return this rank's error. A crew that trains is left alone.
+    """Return the error for a version mismatch, and make the other ranks fail too if the job has not started yet.
 
-    The founding ranks would otherwise wait for this rank, and then start without it. They poll the signatures, and in
-    every release they raise an error at a text that is not a signature, so the refusal is appended there.
+    They would otherwise wait for this rank, and then start without it. They poll the first barrier's votes, and in
+    every release they raise an error at a text that is not a vote, so a notice is appended there.
     """
     register = connection.read(keys.REGISTER)
     if register is None or _FOUNDING.match(register):

@@ -18,11 +18,11 @@ def report_closed(connection: Connection, member: Member) -> None:
 
 
 def is_reported(connection: Connection, member: Member) -> bool:
-    """Whether the member is reported, and has sent no heartbeat since."""
+    """Return whether a rank has reported the member's connection as closed, and no heartbeat has come since."""
     name, _, heartbeat = (connection.read(report_key(member.rank)) or "").partition(" ")
     return name == str(member) and heartbeat == str(connection.read(keys.heartbeat(member)))
 
 
 def report_key(rank: int) -> str:
-    """The key of the last report about a process of this rank."""
+    """Return the store key of the last report that a process of this rank has closed its connections."""
     return keys.published(f"closed_of_rank_{rank}")

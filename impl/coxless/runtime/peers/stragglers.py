@@ -1,4 +1,4 @@
-"""Stragglers: ranks for which the others wait in every iteration. No I/O: the caller reads the notes and the clock."""
+"""Detects stragglers: slow ranks for which the others wait in every iteration. It does no I/O and reads no clock."""
 
 import math
 from collections.abc import Mapping, Sequence
