@@ -16,7 +16,7 @@ from coxless.stores.torch_stores import CONNECT_TIMEOUT, SPACE_TIMEOUT, base_of,
 
 
 def connect(address: str, *, timeout: timedelta = CONNECT_TIMEOUT) -> Store:
-    """Return a store for the address. It waits for a server that is not up yet.
+    """Connect to the store at this address and return it. It waits for a server that is not up yet.
 
     Args:
         address: A TCPStore server ("host:port" or "tcp://host:port"), a run in etcd
