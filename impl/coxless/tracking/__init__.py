@@ -6,8 +6,8 @@ find the rest, and an import contract keeps the engine free of that package.
 
 track.py        `coxless.track`, for a script's own loops. Start here
 marked.py       the same for the loop of a framework, or of a library with `coxless.savepoint`
-session.py      what both need of the launcher
-engine.py       counts the boundaries, and leads the parts through their phases
+session.py      the interface to the launcher for both
+engine.py       counts the steps, and has each part of the state saved and restored in order
 checks.py       warnings of datasets that differ between the ranks, and of NaN weights
 signals.py      SIGTERM, and the script's own handlers
 process.py      tells the launcher how the script ends

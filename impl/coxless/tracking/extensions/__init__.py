@@ -1,12 +1,13 @@
-"""Extension points of the savepoint engine. The base classes here implement `--state explicit` and infer nothing.
+"""The hooks through which savepoints can include state that the script has not passed to `track`.
 
-The package `inference` has a subclass for each, and is loaded only if a job wants it.
+The base classes here add nothing, which is `--state explicit`. The package `inference` has a subclass for each, and
+is loaded only if a job wants it.
 
 layer.py      further parts of a savepoint. Start here
 variables.py  state that the script has not named
 callers.py    how the script drives a tracked iterator
 data.py       state within datasets, samplers and workers
-sites.py      tells the trainings of a script apart
+sites.py      tells apart several trainings in one script
 """
 
 from importlib import import_module
@@ -19,7 +20,7 @@ _PLUGIN = "coxless.inference.plugin"
 
 
 def extended(base: type[_T]) -> type[_T]:
-    """Return the class that this job uses at an extension point."""
+    """Return the subclass of the hook class `base` that infers or lints untracked state; `base` if neither is on."""
     settings, chosen = Settings(), base
     if not settings.explicit_state():
         chosen = import_module(_PLUGIN).INFERENCE[base]

@@ -1,1 +1,1 @@
-"""Resuming a pass over a DataLoader, a sampler or another iterable after any of its batches. Start with `cursor.py`."""
+"""Resumes a DataLoader, a sampler or another iterable in mid-epoch, after any batch. Start with `cursor.py`."""

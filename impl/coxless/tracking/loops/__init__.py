@@ -1,11 +1,11 @@
 """Resumable loops, such as `state.range`, for a script that calls `coxless.track`.
 
 state.py        the object that `track` returns
-hooks.py        what is watched in torch during an entry
-iterators.py    what the script's `for` statements get
-loops.py        the loops that are active, and position.py how a later entry finds them again
-engine.py       what they need of whoever takes their savepoints
-feeds.py        a tracked loader and its open passes
+hooks.py        the hooks on torch's optimizers, loaders and modules
+iterators.py    the iterators for the script's `for` statements
+loops.py        the loops that are active, and position.py how a resume finds them again
+engine.py       the interface through which the loops take savepoints
+feeds.py        a tracked loader and its open iterators
 bars.py         moves the progress bars around a resumed loop
 gradients.py    whether gradients are being accumulated
 """

@@ -1,6 +1,6 @@
-"""The parts of a savepoint. Each saves and restores one kind of state, in the phases that `SlotEngine` announces.
+"""The parts of a savepoint: each is an object that saves and restores one kind of training state.
 
-part.py       the interface, with the phases in their order. Start here
+part.py       the interface, with the phases in which `SlotEngine` calls a part. Start here
 tracked.py    the objects that the script has named
 
 `resizing.loaders` and `resumes` have further parts.

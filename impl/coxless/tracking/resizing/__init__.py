@@ -1,4 +1,4 @@
-"""Resumes a savepoint that another number of ranks has written.
+"""Resumes a savepoint with a different world size than it was written with: reshards tensors and data.
 
 resized.py      the savepoint that this rank would have written. Start here
 old_ranks.py    reads and compares what the old ranks have saved

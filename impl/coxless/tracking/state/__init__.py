@@ -1,6 +1,6 @@
 """Saves and restores each kind of object that is passed to `coxless.track`: modules, optimizers and so on.
 
-things.py       sorts what the script names
+things.py       classifies the objects that are passed to `track`
 adapters.py     gathers what the adapters of libraries say
 parameters.py   names the parameters
 tensors.py      parameters, buffers and optimizer state; subclasses.py takes quantized tensors apart
