@@ -59,27 +59,29 @@ class Step:
     It gets the mean over the participants that give one, each by its weight. When nobody gives one, the scheduler
     makes no step."""
     positions: int = field(default=1)
-    """By how much this update moves the position. A participant where it differs gets StateMismatchError.
+    """How many steps this update adds to `position`. A rank with another value than the others gets
+    StateMismatchError.
 
-    A loop that counts batches sets it to the number of batches in the update."""
+    A loop that counts batches sets it to the number of batches in the update.
+    """
     _cut: tuple[float, float] | None = field(default=None, init=False, repr=False)
     """The lengths of the part and of the batch in the last call of `shard`."""
     _work: StepWork | None = field(default=None, repr=False)
     samples: str = field(default="", init=False, repr=False)
     """A description of the batch's data source: see `loads`."""
     length: int = field(default=0, init=False, repr=False)
-    """The number of samples in a stream; 0 if it is not known."""
+    """The number of samples in an IterableDataset; 0 if it is not known."""
     batch: str = field(default="", init=False, repr=False)
     """Which batch the loop is at, in words, where the position alone does not say it. The ranks compare this."""
 
     @property
     def index(self) -> int:
-        """The place of this rank among the participants, 0 to size - 1."""
+        """This rank's index among the ranks that take part in this step, from 0 to size - 1."""
         return self.iteration.index if self._work is None else self._work.place[0]
 
     @property
     def size(self) -> int:
-        """The number of participants."""
+        """The number of ranks that take part in this step."""
         return len(self.iteration.participants) if self._work is None else self._work.place[1]
 
     @property
@@ -107,26 +109,26 @@ class Step:
         return self._work.micro_batches(batch, max_samples)
 
     def weigh(self, own: int, whole: int) -> None:
-        """Sets `weight` to `own`, this rank's number of samples. `whole` is the number on all participants together."""
+        """Sets this rank's weight in the gradient average to `own`, its share of the `whole` batch's samples."""
         self.weight = float(own)
         self._cut = self.weight, float(whole)
 
     def loads(self, samples: str, length: int = 0) -> None:
-        """Declares the batch's data source. The ranks compare it, since different sources would lose samples.
+        """Declares which dataset this step's batch comes from, so that the ranks can check that they all use the same.
 
         `Batches` calls it. In a step with several datasets, the first one counts.
 
         Args:
-            samples: The same text on all participants.
-            length: The number of samples in a stream, as soon as it is known.
+            samples: A description of the dataset, the same on all participants.
+            length: The number of samples in an IterableDataset, as soon as it is known.
         """
         if not self.samples:
             self.samples, self.length = samples, length
 
     def whole(self) -> float:
-        """Returns the expected sum of all participants' weights, without communication, or 0 if it is unknown.
+        """Returns the expected sum of all ranks' `weight`, usually the global batch size, or 0 if it is unknown.
 
-        It assumes that all participants set their weight in the same way as this one.
+        It does not communicate: it assumes that all participants set their weight in the same way as this one.
         """
         if self._cut is None:
             return float(self.size) if self.weight == 1 else 0.0

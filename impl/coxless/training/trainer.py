@@ -112,7 +112,7 @@ class DataParallel:
         check_finite: bool = True,
         seed_generators: bool = True,
     ) -> None:
-        """Prepare the training. Nothing is exchanged yet.
+        """Sets up the training, without communicating with other ranks yet.
 
         Args:
             crew: The ranks that train together.
@@ -224,7 +224,9 @@ class DataParallel:
 
     @property
     def first(self) -> bool:
-        """Whether this rank is the first participant: in a loop body as `Step.first`, after a loop as at its end.
+        """Whether this is the one rank that should write logs and files: the one that has taken part longest.
+
+        In a loop body it equals `Step.first`. After a loop it keeps the value from the loop's end.
 
         Raises:
             RuntimeError: Before the first loop. Use `once` there.
@@ -240,12 +242,12 @@ class DataParallel:
         A rank that comes back skips the loops that the crew has ended, and runs the code between them. There `evaluate`
         and the sums return what they returned then, `once` does nothing, and `first` is false.
 
-        May be called again: with a larger total for another phase, or after an error that may be repeated. A decision
-        that was still to come is waited for (leave the gradients alone until then); an attempt that an error has ended
-        is rolled back.
+        Call it again with a larger total for another phase, or to retry after an error such as a timeout. If the ranks
+        had not finished voting on an update, the new call waits for the result: leave the gradients alone until then.
+        An attempt that an error has ended is rolled back.
 
-        Errors of the crew (superseded, out of time, the store is gone) pass through, and those of training.
-        `TrainingFinishedError`, which ends the process with exit code 0, when the job has ended without this rank.
+        It raises what `Crew.advance` raises, and the errors of the training. If the job has ended without this rank,
+        it raises `TrainingFinishedError`, which ends the process with exit code 0.
         """
         token = object()
         steps = (step for step in self._turns(total, token) if step is not None)
@@ -290,10 +292,11 @@ class DataParallel:
         return evaluation.total(None, participants.device) if result is None else result
 
     def once(self, function: Callable[..., object], *arguments: Any, **named: Any) -> None:
-        """Calls a function, such as `torch.save`, on the first participant only. If that rank dies, another calls it.
+        """Calls a function, such as `torch.save`, on one rank only. If that rank dies, another calls it.
 
-        All ranks call it at the same place, as `evaluate`, and wait for it. The function may run more than once, so let
-        it replace what it writes. An error in it is raised on the rank that runs it.
+        It runs on the rank whose `first` is true. All ranks call `once` at the same place, as `evaluate`, and wait for
+        it. The function may run more than once, so let it replace what it writes. An error in it is raised on the rank
+        that runs it.
         """
         driver = self._driver
         done: list[object] = []

@@ -1,1 +1,1 @@
-"""Which samples a rank trains on, and how they are loaded. Start with `batches.py`."""
+"""Data loading for `DataParallel`: splits each global batch among the live ranks. Start with `batches.py`."""

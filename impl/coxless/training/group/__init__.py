@@ -1,4 +1,4 @@
-"""The process group and collectives of one membership epoch: a span of iterations with the same participants.
+"""Abortable process groups and their collectives. A group lasts for one *epoch*: while its ranks stay the same.
 
 Start with `epoch_group.py`.
 """

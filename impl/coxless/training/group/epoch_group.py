@@ -105,7 +105,7 @@ class EpochGroup:
         self.waited = 0.0
         """For how long (s) `finish` has waited so far."""
         self.progressed: Callable[[], object] = lambda: None
-        """A transfer calls it between its collectives, for those who watch this rank."""
+        """A callback that a state transfer calls between its collectives, to show that this rank does not hang."""
         self._backend = backend  # None when closed, or when there is nobody to talk to
         self._watch, self._schedule, self._background = watch, WatchSchedule(size), background
         self._timeout, self._device, self._name = timeout.total_seconds(), device, name
@@ -126,7 +126,7 @@ class EpochGroup:
 
     @property
     def may_be_stale(self) -> bool:
-        """Whether a collective can complete with wrong numbers when a peer has given up: with any backend but Gloo."""
+        """Whether a collective can return wrong numbers after a peer has aborted it: true for any backend but Gloo."""
         return self._sentinel is not None
 
     @property
@@ -141,7 +141,7 @@ class EpochGroup:
 
     @property
     def backend(self) -> Any:
-        """The connected backend, for a caller that launches and watches its work itself. None: closed, or alone."""
+        """The underlying torch backend, for a caller that runs collectives itself; None if closed or of size 1."""
         return self._backend
 
     @property
@@ -159,7 +159,10 @@ class EpochGroup:
         self._start_in_place(lambda backend, sent: backend.allreduce([sent]), _as_real(tensor))
 
     def direct_sum(self, tensor: torch.Tensor) -> DirectSum | None:
-        """Prepares a faster all-reduce of this flat tensor for `start_direct`. Returns None if none applies."""
+        """Prepares a one-round all-reduce of a small flat tensor, which is faster than Gloo's ring, for `start_direct`.
+
+        Returns None if the tensor or the group is too large, the rank is alone, or the backend is not Gloo.
+        """
         gloo = type(self._backend) is dist.ProcessGroupGloo
         return DirectSum(tensor, self.index, self.size) if gloo and suits(tensor, self.size) else None
 
@@ -214,9 +217,10 @@ class EpochGroup:
         self.confirm()
 
     def finish_unconfirmed(self, *, pending: int = 0) -> None:
-        """Waits for all started collectives but the last `pending`, without confirming their results.
+        """Waits for all started collectives but the last `pending`, without checking that no peer has aborted them.
 
-        The results may be stale until `confirm` returns, or all participants have voted yes.
+        With NCCL the results may be wrong until `confirm` returns, or all participants have voted that their step
+        worked.
         """
         began = time.monotonic()
         try:
@@ -248,7 +252,7 @@ class EpochGroup:
             )
 
     def voted(self) -> None:
-        """Notes that all participants have voted yes, which confirms the results so far."""
+        """Marks the results so far as valid, without `confirm`. Call it when all ranks have voted for the step."""
         self._unconfirmed = False
 
     def abort(self, reason: str) -> None:
@@ -413,7 +417,7 @@ def open_group(
     lookout: Watch | None = None,
     spares: SpareConnections | None = None,
 ) -> EpochGroup:
-    """Creates the process group of one membership epoch. Its ranks rendezvous in `store` under the name `epoch`.
+    """Creates an abortable process group of `size` ranks, which rendezvous in `store` under the name `epoch`.
 
     The rendezvous blocks inside the backend until all have come, and, on a store that is stopped, until it resumes. It
     runs on a thread and a connection of its own, so that it can be abandoned when `watch` reports a problem, or after

@@ -27,20 +27,26 @@ def average_gradients(
     on_bucket: Callable[[int], None] | None = None,
     device: torch.device | str = "cpu",
 ) -> float:
-    """Replaces every gradient by the mean over the participants, weighted by `weight`: sum(w·g) / sum(w).
+    """Replaces every gradient by its mean over the group's ranks, sum(w·g) / sum(w), and returns sum(w).
 
-    Returns sum(w).
+    With the shard's number of samples as `weight` and the mean loss over the shard, that is the gradient of the whole
+    batch, up to rounding. The result has the same bits on all ranks. A gradient that a rank lacks counts as zero. One
+    that all lack stays None, so that the optimizer skips it as it would in a single process.
 
-    With the number of samples of the shard as weight and the mean loss over the shard, that is the gradient of the
-    whole batch, up to rounding. The result has the same bits on all participants. A gradient that a participant lacks
-    counts as zero; one that all lack stays absent, so that the optimizer skips it as it would in a single process. A
-    participant of weight 0 contributes nothing, whatever its gradients hold; where all weights are 0, no gradient is
-    left. `on_bucket` is called with a number before each exchange. device: where numbers must lie that the backend
-    sends.
+    Args:
+        group: The ranks that average.
+        parameters: The same on all ranks, in the same order.
+        weight: This rank's w. With 0 it contributes nothing, whatever its gradients hold. If all weights are 0, no
+            gradient is left.
+        bucket_bytes: How many bytes of gradients are sent at once.
+        on_bucket: Called with each bucket's number before it is sent.
+        device: The device on which the backend takes tensors.
 
-    Raises TypeError for a sparse gradient; ValueError for a bad weight, and on all when participants give other
-    parameters (shapes, types, frozen ones, or in another order); `CollectiveError` when a participant is gone. After
-    that the gradients are a mixture and must be dropped.
+    Raises:
+        TypeError: A gradient is sparse.
+        ValueError: The weight is invalid. Or, on all ranks, their parameters differ in shape, type, order, or in which
+            are frozen.
+        CollectiveError: A rank is gone. The gradients are then partly averaged, and must be dropped.
     """
     trained = [parameter for parameter in parameters if parameter.requires_grad]
     words = repr([(str(parameter.dtype), tuple(parameter.shape)) for parameter in trained])

@@ -50,11 +50,11 @@ class Background:
 
     @property
     def pending(self) -> int:
-        """How many pieces of work have not ended yet."""
+        """The number of abandoned collectives that are held here and have not ended yet."""
         return len(self._parked)
 
     def hold(self, work: Work, *things: object) -> None:
-        """Keeps `work` and `things` alive until the work has completed. The caller drops its own references."""
+        """Keeps the collective `work` and the objects `things` alive until it ends, so the caller can drop them."""
         with self._lock:
             self._parked.append((work, things))
         self.call(lambda: None)  # wakes the thread

@@ -2,9 +2,9 @@
 
     link_watch.py  whom this rank cannot reach, and since when
     evidence.py    the reports and evictions in the store
-    verdict.py     what a rank does after a failed attempt, as pure functions
-    quarantine.py  the time that a culprit stays out
-    monitor.py     the driver of these
+    verdict.py     what a rank does after a failed step, as pure functions
+    quarantine.py  how long a faulty rank stays out
+    monitor.py     gathers the evidence, and does what verdict.py says
     keep_alive.py  tells the watchdogs that a transfer makes progress
     lookout.py     asks the store while the training thread is stuck in a wait for its GPU
 

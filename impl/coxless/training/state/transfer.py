@@ -38,16 +38,26 @@ def broadcast_state(
     keep: bool = True,
     home: torch.device | None = None,
 ) -> Any:
-    """Broadcasts `tree`, a nested state dict, from participant `source` and returns it. Only the source reads `tree`.
+    """Broadcasts `tree`, a nested state dict, from participant `source` and returns it.
 
-    The received tensors are new; nothing of the receiver is touched. They lie on the CPU if they do so at the source,
-    as some counters of optimizers have to, else on `home`, by default on `device`, which must suit the backend. What
-    arrived is compared with a digest of what was sent. A transfer that fails leaves the receiver as it was. keep:
-    whether this participant wants the state; if not, None is returned.
+    The received tensors are new, so a failed transfer leaves the receiver as it was. What has arrived is compared with
+    a digest of what was sent.
 
-    Raises `CollectiveError`; `CorruptStateError` for something that is no state, DamagedStateError for one that did
-    not arrive as it was sent; TypeError, at the source, when `tree` holds something that `pack` cannot take, and then
-    StateTransferError, which names the reason, at all others.
+    Args:
+        group: The ranks that take part.
+        tree: The state. Only the source reads it.
+        source: The index of the sender in the group.
+        device: The device on which the backend takes tensors.
+        keep: Whether this receiver wants the state. If not, it gets None.
+        home: Where the received tensors go, by default `device`. Those that are on the CPU at the source, as some
+            counters of optimizers have to be, stay on the CPU.
+
+    Raises:
+        CollectiveError: The broadcast cannot complete.
+        CorruptStateError: What has arrived is not a state.
+        DamagedStateError: The state did not arrive as it was sent.
+        TypeError: At the source, if `tree` holds something that `pack` cannot take.
+        StateTransferError: At all other ranks in that case. It names the reason.
     """
     if group.index == source:
         try:

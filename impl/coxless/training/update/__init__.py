@@ -1,4 +1,4 @@
-"""The exchange for one optimizer update: the participants compare their step's metadata and average gradients."""
+"""The communication for one optimizer step of `DataParallel`: ranks compare their metadata and average gradients."""
 
 from coxless.training.update.averager import Averager, Update
 
