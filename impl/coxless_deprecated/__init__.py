@@ -134,7 +134,7 @@ def getattr_of(module: str) -> Callable[[str], Any]:
 
 
 def _exports(module: ModuleType) -> list[str]:
-    """What `from module import *` binds."""
+    """Return the names that `from module import *` binds."""
     return list(getattr(module, "__all__", (name for name in vars(module) if not name.startswith("_"))))
 
 
@@ -145,7 +145,7 @@ def _public_home(name: str, home: str) -> str:
 
 
 class _MovedModuleImporter:
-    """Imports the modules of MOVED_MODULES, which need no files then."""
+    """An import hook that serves the old module names of MOVED_MODULES, so that they need no stub files."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         """Return the spec of a moved module, or None for any other."""
@@ -155,10 +155,10 @@ class _MovedModuleImporter:
         return ModuleSpec(name, self, is_package=is_package)  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """Ask for an ordinary, empty module."""
+        """Return None, which makes Python create an ordinary, empty module."""
 
     def exec_module(self, module: ModuleType) -> None:
-        """Make the module forward its names."""
+        """Warn that the module is deprecated, and make it forward attribute look-ups to the new modules."""
         old = module.__name__
         warn(old, _INSTEAD_OF_MODULE.get(old) or f"use {MOVED_MODULES[old][0]}")
         if old == _DISTRIBUTED:  # its functions are called in each step, so it warns only here

@@ -1,4 +1,4 @@
-"""Reads the checkpoints that elastic functions wrote before they had savepoints. No file is changed or deleted.
+"""Reads the checkpoints that `@coxless.elastic` wrote in earlier releases. No file is changed or deleted.
 
     released.py      which checkpoint is resumed, and what it holds. Start here
     shards.py        the files of `coxless run --sharded`
