@@ -197,7 +197,10 @@ def kind_owning(store_class: type) -> StoreKind:
 
 
 def register(store_class: type, kind: StoreKind) -> None:
-    """Say of which kind the stores of this class are, in this process: for stores that have no addresses."""
+    """Register a `Store` subclass of your own, so that `coxless.join` accepts its instances in this process.
+
+    `kind` describes how these stores behave. A store that is named by an address is registered by an entry point.
+    """
     _known[store_class] = kind
 
 
