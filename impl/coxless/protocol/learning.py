@@ -39,7 +39,11 @@ def named_in(members: tuple[Listed, ...]) -> frozenset[Member]:
 
 
 def _newer_still(state: RankState) -> Steps[Phase]:
-    """Read the latest decision again, since the membership list of `state.news` is gone. Returns the next phase."""
+    """Read the latest decision from the store again, and return the next phase.
+
+    The list of members of the decision that this rank was learning (`state.news`) is missing. Either a newer decision
+    has replaced it, or the store has lost its data.
+    """
     text = yield from read("read_register", keys.REGISTER)
     if text is None:
         return Phase.RECOVER
