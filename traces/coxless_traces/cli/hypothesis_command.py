@@ -50,8 +50,8 @@ def hypothesis(context: click.Context, /, what: str, seconds: float | None, **op
 
     Unless you say otherwise, there are 3 ranks and 3 iterations, and each fault that the protocol tolerates may happen
     once. With a store and no bounds of yours there are 5 iterations, and explicit examples come first: the steps of the
-    named traces, and one long run. A mutant has its own bounds. `savepoints`, `mirrors`, `failover` and their mutants
-    have longer runs, with more faults.
+    named traces, one long run, malformed inputs, and rare replies of the store. A mutant has its own bounds.
+    `savepoints`, `mirrors`, `failover` and their mutants have longer runs, with more faults.
 
     With --code there are 2 ranks, no crash and no restart unless you ask for them, and up to 1000 runs or 60 seconds.
 

@@ -45,7 +45,7 @@ _CORE_SUITES = (
     "impl/launcher/watch/test_claims.py",
     "impl/metrics/test_metrics.py",
     "impl/training/health/test_[ckl]*.py",
-    "conformance/protocol/test_[cfr]*.py",
+    "conformance/protocol/test_[cfir]*.py",
     "releases/versions/test_mixed_ranks.py",
     "traces/validate/test_recorded_trouble.py",
 )

@@ -1,0 +1,226 @@
+"""Checks what the library makes of texts that no step of the model writes: foreign values, notes, variables, limits.
+
+A `Crew` meets a malformed value at each key that it reads. Then the parsers alone get valid texts and all their typos,
+and have to agree with `readers.py`.
+"""
+
+import json
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager
+from datetime import timedelta
+from functools import partial
+from itertools import product
+from typing import Any
+
+import coxless
+from coxless.errors import CorruptStoreError
+from coxless.protocol import keys, notes, text, values, variables
+from coxless.protocol.garbage import garbage
+from coxless.protocol.operations import Set, Wait
+from coxless_model.spec.process import Setting
+from coxless_traces.conformance.protocol import readers
+from coxless_traces.conformance.protocol.caller import Caller
+from coxless_traces.conformance.protocol.lockstep import Difference
+from coxless_traces.conformance.protocol.readers import LONGEST
+from coxless_traces.conformance.protocol.stepped_store import ListKeys, Request
+from coxless_traces.conformance.targets import Target
+
+_Read = Callable[[str], object]
+
+_LIST = "1.1-a.h,"
+_EPOCH = readers.epoch_name(9, _LIST)
+_OLD_JOB = {
+    keys.incarnation(0): "4",
+    keys.REGISTER: f"c1 f 300 {_EPOCH} 1 0 1.1-a",
+    keys.members(_EPOCH): _LIST,
+    keys.arrived(300): "0.4-a.j,",
+    keys.heartbeat("1.1-a"): "dead",
+}
+"""A store whose only member has died. A rank that joins there reads each of these keys."""
+_LARGEST = f"999999.{'9' * 18}-{'f' * 16}"
+_NOTES: dict[Any, dict[str, object]] = {
+    notes.ProcessNote: {"member": "", "host": "", "pid": 0, "world_size": 0, "min_ranks": 1, "heartbeat_interval": 5.0}
+    | {"heartbeat_timeout": 30.0, "join_timeout": 300.0, "first": 0, "failed": 0, "waits": False, "quiet": 0}
+    | {"step": 0.0, "waited": 0.0, "place": "", "timeout": 600.0, "loop_timeout": 0.0, "stalled": False},
+    notes.Eviction: {"member": "", "iteration": 0, "cause": "", "reason": "", "position": -1},
+    notes.HealthReport: {"member": "", "host": "", "address": "", "port": 0, "iteration": 0, "unreachable": ""}
+    | {"cut_for": 0.0, "own_errors": 0, "reason": "", "stake": 0},
+}
+"""What a reader takes for each field that the note of an earlier release lacks."""
+
+
+def differences_in_inputs(target: Target) -> Iterator[Difference]:
+    """Yield each input that the library treats differently from its reference. Raises StoreUnreachableError."""
+    # The tuple runs all cases, so that no crew is left open when the caller stops at a difference.
+    for what, wanted, found in (*_of_the_store(), *_of_notes(), *_of_users(), *_of_a_crew(target)):
+        if wanted != found:
+            yield Difference(what, f"{wanted!r:.300}", f"{found!r:.300}")
+
+
+def _outcome(call: Callable[..., object], *arguments: object) -> object:
+    """The result of a call, or its error with the message."""
+    try:
+        return call(*arguments)
+    except Exception as error:  # noqa: BLE001  (it is compared)
+        return f"{type(error).__name__}: {error}"
+
+
+def _refusal(what: str, found: object, error: type[Exception], *says: str) -> Difference:
+    """Compare an outcome with an error whose message has these parts."""
+    wanted = "...".join((f"{error.__name__}: ", *says))
+    fits = str(found).startswith(f"{error.__name__}: ") and all(each in str(found) for each in says)
+    return Difference(what, wanted, wanted if fits else found)
+
+
+def _compared(
+    what: str, reader: _Read, parser: _Read, texts: Iterable[str], error: type[Exception] = CorruptStoreError
+) -> Iterator[Difference]:
+    """Pair the parser's outcome for each text with that of the reference reader."""
+    for each in texts:
+        try:
+            wanted = reader(each)
+        except ValueError:
+            yield _refusal(f"the {what} {each!r}", _outcome(parser, each), error)
+        else:
+            yield Difference(f"the {what} {each!r}", wanted, _outcome(parser, each))
+
+
+def _typos(*valid: str) -> list[str]:
+    """These texts, and each with one character dropped, doubled or replaced."""
+    places = ((each[:at], each[at], each[at + 1 :]) for each in valid for at in range(len(each)))
+    typos = (head + new + tail for head, old, tail in places for new in ("", old * 2, *"02fG "))
+    return [*dict.fromkeys((*valid, *typos))]
+
+
+# --- through a crew
+
+
+@contextmanager
+def _joined(target: Target, held: Mapping[str, str], **environment: str) -> Iterator[Callable[[Any], object]]:
+    """Let rank 0 join on a store that holds `held`. Yields a function that runs `call(crew)`, for its outcome."""
+
+    def perform(request: Request) -> Any:
+        return sorted(target.contents()) if isinstance(request, ListKeys) else line.perform(request)
+
+    def serve(request: Request, patience: float) -> Any:
+        caller.process.sleep(patience)  # nobody else runs, so each wait times out
+        return not isinstance(request, Wait) and caller.perform(request)
+
+    def ask(call: Callable[[coxless.Crew], object]) -> object:
+        found: list[object] = []
+        caller.process.do(lambda: found.append(_outcome(call, caller.crew)))
+        return found[0]
+
+    target.clear()
+    with closing(target.open()) as line:
+        for key, value in held.items():
+            line.perform(Set("", key, value))
+        caller = Caller(0, Setting(2, 1, 1000), perform, serve)
+        with closing(caller.process):
+            caller.process.processes[0].environment.update(environment)
+            caller.named(values.Member(0, 5, ""))  # so that its heartbeats are served; they are not compared here
+            caller.process.do(caller.join)
+            yield ask
+    target.clear()
+
+
+def _of_a_crew(target: Target) -> Iterator[Difference]:
+    for key in _OLD_JOB:
+        with _joined(target, _OLD_JOB | {key: "x"}) as ask:
+            found = ask(coxless.Crew.advance)
+            yield _refusal(f"an advance with a foreign {key}", found, CorruptStoreError, f"{key!r} holds 'x")
+    texts = {keys.published("long"): "x" * LONGEST, keys.published("too long"): "x" * (LONGEST + 1)}
+    with _joined(target, _OLD_JOB | texts, COXLESS_MIN_RANKS=" ", COXLESS_JOIN_TIMEOUT=" 9\r") as ask:
+        found = ask(lambda crew: (crew.world.min_ranks, crew.timing.join_timeout))
+        yield Difference("a blank variable and a padded one", (1, timedelta(seconds=9)), found)
+        found = ask(lambda crew: (crew.advance().number, crew.member.number, crew.get_global_iteration()))
+        yield Difference("iteration and incarnation after joining an old job", (301, 5, 301), found)
+        yield Difference("the longest published text", "x" * LONGEST, ask(lambda crew: crew.published("long")))
+        yield _refusal("a longer one", ask(lambda crew: crew.published("too long")), CorruptStoreError, str(LONGEST))
+        for name, value in (("n", ""), ("n" * 200, "x" * LONGEST)):
+            found = ask(partial(coxless.Crew.publish, name=name, value=value))
+            yield Difference(f"publishing {len(value)} characters under a name of {len(name)}", None, found)
+        for name in ("", "n" * 201, "n\n", "\N{DEGREE SIGN}"):
+            found = ask(partial(coxless.Crew.publish, name=name, value=""))
+            yield _refusal(f"publishing under {name!r:.60}", found, ValueError, f"{name[:60]!r} is not a name")
+        for value in ("x" * (LONGEST + 1), "\N{DEGREE SIGN}"):
+            found = ask(partial(coxless.Crew.publish, name="n", value=value))
+            yield _refusal(f"publishing {value!r:.60}", found, ValueError, f"not {value[:60]!r}")
+        found = ask(lambda crew: coxless.join(crew.store, rank=0, world_size=1_000_001))
+        yield _refusal("joining too large a world", found, ValueError, "at most 1000000,")
+
+
+# --- the parsers alone
+
+
+def _of_the_store() -> Iterator[Difference]:
+    fields = product(("0", "9", "10"), ("0", _EPOCH, f"1{_EPOCH}"), "01", "01", ("-", "1.1-a"))
+    records = [f"c1 f {' '.join(each)}" for each in fields]
+    records += _typos("c1 f 0 0 0 1 -", f"c1 {'f' * 16} {'9' * 18} {_EPOCH} 1 0 {_LARGEST}")
+    yield from _compared("record", readers.record, values.parse_record, records)
+    for each in _typos("0.1-a.h,1.9-b.j,2.1-c.h,", _LIST, ""):
+        for epoch in (readers.epoch_name(10, each), _EPOCH):
+            yield from _compared("list", partial(readers.members, epoch), partial(values.parse_members, epoch), [each])
+    signatures = _typos("1.2-a.o,0.1-b.f,1.2-a.j,", "")
+    yield from _compared("signatures", readers.signatures, partial(values.parse_signatures, 1), signatures)
+    heartbeats = _typos("10 300 17.250", "dead", "left")
+    yield from _compared("heartbeat", readers.heartbeat, partial(values.parse_heartbeat, "key"), heartbeats)
+    yield from _compared("count", readers.number, partial(values.parse_counter, "key"), _typos("10", "9" * 18))
+    yield from _compared("member", readers.member, values.parse_member, _typos("0.10-a", _LARGEST), ValueError)
+    for length in (1, 120, 121, 300):
+        quoted = repr("x" * length) if length <= 120 else f"{'x' * 100!r}... ({length} in all)"
+        found = _outcome(values.parse_record, "x" * length)
+        yield _refusal(f"a record of {length} characters", found, CorruptStoreError, f"holds {quoted},")
+    yield _refusal("a long member", _outcome(values.parse_member, "x" * 101), ValueError, f"{'x' * 100!r} is not")
+    # Of each rank the heartbeats of the participant and of the newest process stay, and so do another program's keys.
+    beats = [keys.heartbeat(each) for each in ("0.9-a", "0.10-a", "0.11-a", "1.2-a", "1.1-a", "x")]
+    held = [keys.count(9) + keys.ADDED, keys.count(9) + keys.OPENED, keys.full(10), keys.arrived(11), *beats, "0.1-a"]
+    found = _outcome(garbage, held, 10, [values.Member(0, 10, "a")])
+    yield Difference(f"the garbage before iteration 10 among {held}", [keys.count(9), beats[0], beats[4]], found)
+
+
+def _of_notes() -> Iterator[Difference]:
+    bare = json.dumps({"member": "1.1-a", "of a later release": 1})
+    for kind, defaults in _NOTES.items():
+        changed = (
+            json.dumps({"member": "1.1-a", name: value}) for name in defaults for value in (7, 7.5, "7", True, None)
+        )
+        for each in (*changed, bare, bare.ljust(LONGEST), bare.ljust(LONGEST + 1), bare[1:], "[]", "[" * LONGEST, None):
+            found = _outcome(notes.parse_as, kind, each)
+            yield Difference(f"the {kind.__name__} {each!r:.100}", readers.note(defaults, each), found)
+
+
+def _of_users() -> Iterator[Difference]:
+    characters = "".join(map(chr, (*range(0x100), *range(0x2020, 0x2070), 0xD7FF, 0xD800, 0xDFFF, 0xE000)))
+    for each in characters:
+        found = _outcome(lambda given: (text.printable(given), text.printable(given, lines=True)), each)
+        yield Difference(
+            f"{each!r} on a terminal", tuple(readers.printable(each, lines) for lines in (False, True)), found
+        )
+    for given, stored in (("plain", "plain"), ('"a"', r'"\"a\""'), ("\N{DEGREE SIGN}", r'"\u00b0"')):
+        found = _outcome(text.encode_text, given), _outcome(text.decode_text, stored)
+        yield Difference(f"{given!r} in the store, and read back", (stored, given), found)
+    for each in ("1e3", '"cut off'):
+        yield Difference(f"the stored text {each!r}", each, _outcome(text.decode_text, each))
+    sizes = [*_typos("10", "64 MiB", "1.5g", "3Ki", "1tb", "0.9b", " 17\r"), "1", "1\N{KELVIN SIGN}"]
+    yield from _compared("size", readers.size, _size, sizes, ValueError)
+    yield Difference("a blank size", 5, _outcome(_size, " "))
+    yield _refusal("a long size", _outcome(_size, "x" * 61), ValueError, f"A={'x' * 60!r} is not")
+    environment = {"BLANK": " ", "PATH": "a ", variables.AUTH_TOKEN: "t", variables.AUTH_TOKEN_PATH: "t"}
+    found = [_outcome(variables.path_variable, name, environment) for name in ("BLANK", "PATH", "UNSET")]
+    yield Difference("paths in variables", [None, "a ", None], found)
+    yield Difference(
+        "the variables of a child", {"BLANK": "b", "PATH": "c", "UNSET": "c"}, _outcome(_child, environment)
+    )
+    yield Difference("the variables afterwards", {"BLANK": "b", "PATH": "a "}, variables.without_token(environment))
+
+
+def _size(value: str) -> int:
+    return variables.size_variable("A", 5, {"A": value})
+
+
+def _child(environment: dict[str, str]) -> dict[str, str]:
+    for name in ("BLANK", "PATH"):
+        variables.set_default(environment, name, "b")
+    with variables.set_within(environment, {"PATH": "c", "UNSET": "c"}):
+        return variables.without_token(environment)
