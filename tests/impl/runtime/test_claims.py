@@ -232,3 +232,14 @@ def test_a_store_that_breaks_meanwhile_changes_nothing(looks: Looks) -> None:
     with pytest.raises(ConnectionBroken):
         claim.settle()
     assert looks.store.get(keys.RUN) == b"job-17"
+
+
+def test_the_wait_for_another_run_is_logged_once_after_a_second(looks: Looks, caplog: pytest.LogCaptureFixture) -> None:
+    looks.used_by("old", BEAT)
+    looks.clock.now = 0.5
+    claim, lines = looks.claim("new"), []
+    for looks.clock.now in (0.5, 1.5, 1.75, 3.0):
+        assert claim.settle() is None
+        lines.append(len(caplog.messages))
+    assert lines == [0, 0, 1, 1]
+    assert "used by run 'old', this is run 'new': waiting for at most 10 s" in caplog.text

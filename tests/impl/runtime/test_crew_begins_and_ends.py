@@ -9,15 +9,23 @@ from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import Mock
 
 import pytest
 import torch.distributed as dist
 
 import coxless
-from coxless.errors import CoxlessError, IterationTimeoutError, OtherRunError, StoreUnreachableError, UnfitStoreError
+from coxless.errors import (
+    CoxlessError,
+    IterationTimeoutError,
+    OtherRunError,
+    PeerUnreachableError,
+    StoreUnreachableError,
+    UnfitStoreError,
+)
 from coxless.launcher.events import Event, Kind
 from coxless.protocol import advance, enter, keys
-from coxless.runtime.config import Timing
+from coxless.runtime.config import Timing, World
 from coxless.runtime.driver import Driver
 from coxless.runtime.run_identity import Claim
 from coxless.stores.connection import Connection
@@ -57,6 +65,32 @@ def test_while_another_run_may_live_the_store_is_asked_now_and_then(monkeypatch:
         assert crew.run_id == "mine"
     assert len(looks) == 4
     assert looks[-1] - looks[0] >= 0.15
+
+
+@pytest.mark.parametrize(("settling", "left"), [(0, 10), (4, 6), (11, 0)])
+def test_the_second_connection_has_the_time_that_is_left(
+    monkeypatch: pytest.MonkeyPatch, settling: int, left: int
+) -> None:
+    clock = Clock().installed(monkeypatch, "runtime.crew.crew")
+    clock.now = 1.5
+    connect = Mock(side_effect=[Mock(broken=False), StoreUnreachableError("away")])
+    monkeypatch.setattr("coxless.runtime.crew.crew.Connection", connect)
+    monkeypatch.setattr(Driver, "ask", lambda *_: "mine")
+    monkeypatch.setattr(Driver, "belong_to", lambda *_: clock.sleep(settling))
+    timing = Timing(*(timedelta(seconds=each) for each in (5, 30, 0.25, 300, 600)))
+    with pytest.raises(StoreUnreachableError):
+        coxless.Crew(dist.HashStore(), World(0, 1, 1), timing)
+    assert [each.kwargs["limit"].total_seconds() for each in connect.call_args_list] == [10, left]
+
+
+def test_a_wrong_interface_is_refused_before_connecting_and_only_if_peers_are_watched(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "nowhere0")
+    monkeypatch.setattr("coxless.runtime.crew.joining._join", lambda *_: "a crew")
+    assert coxless.join(dist.HashStore(), rank=0, world_size=1) == "a crew"
+    with pytest.raises(PeerUnreachableError, match="has no interface 'nowhere0'"):
+        coxless.join(dist.HashStore(), rank=0, world_size=1, watch_peers=True)
 
 
 def test_an_epoch_begins_with_its_first_iteration_and_with_no_other(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -232,7 +232,7 @@ def test_each_incarnation_that_a_process_takes_is_announced_once(store: VirtualS
     state.members = ()
 
     def steps() -> Generator[Any, object, Decision]:
-        for number in (1, 1, 2):
+        for number in (1, 1, 3, 2):  # after a store loss a number may be lower
             if number != state.me.number:
                 yield Read("take", "x")
                 state.me = Member(0, number, "a")
@@ -240,7 +240,7 @@ def test_each_incarnation_that_a_process_takes_is_announced_once(store: VirtualS
         return Decision(state.record, (), state.me)
 
     driver.run(steps(), deadline=store.clock.now + 1)
-    assert [member.number for member in announced] == [1, 2]
+    assert [member.number for member in announced] == [1, 3, 2]
 
 
 def test_before_it_writes_a_record_a_rank_makes_sure_that_the_store_is_its_runs(store: VirtualStore) -> None:

@@ -18,6 +18,7 @@ from coxless.runtime.peers import Peers, links
 from coxless.runtime.peers.absences import long_silence
 from coxless.runtime.peers.culprits import cut_links, unreached
 from coxless.runtime.peers.evictions import EvictionPolicy, is_hung, may_evict
+from coxless.runtime.peers.reports import report_closed
 from coxless.runtime.peers.stragglers import StragglerWatch, stragglers
 from coxless.runtime.progress_check import moved_on
 from coxless.stores.connection import Connection
@@ -63,7 +64,7 @@ def test_about_eight_of_those_present_are_monitors(present, monitors):
 
 
 def test_in_a_crew_above_32_the_others_read_heartbeats_after_three_timeouts_at_one_barrier(store, clock):
-    assert peers_of(store, 1, size=32, seen=range(31)).monitors()
+    assert all(peers_of(store, 1, size=size, seen=range(size - 1)).monitors() for size in (20, 31, 32))
     assert peers_of(store, 0, size=33, seen=range(31)).monitors()
     peers, answers = peers_of(store, 1, size=33, seen=range(31)), []
     for seconds, k in ((0, K), (90, K), (0.5, K), (0, K + 1), (91, K + 1), (0, K - 1)):
@@ -229,7 +230,59 @@ def test_the_wait_for_a_dead_rank_is_logged_only_if_the_crew_needs_it(store, clo
     assert ("the wait for rank 1 is over after 30 s" in caplog.text) == logged
 
 
+def test_a_wait_names_neither_a_rank_that_is_logged_already_nor_one_of_this_launcher(store, caplog):
+    absences = peers_of(store, size=6).absences
+    absences.long_silence, absences.launched = 10, [2]
+    for rank, silence in ((1, 10), (2, 10), (3, 9), (4, 8.5), (5, 11), (3, 12)):
+        absences.observe(member(rank), "1 1 0.000", silence)
+    assert [each.partition(" in iteration 300")[0] for each in caplog.messages] == [
+        "waiting for rank 1",
+        "waiting for ranks 3, 5",
+    ]
+
+
+def changes(absences, *, joined=(), left=()):
+    absences.decided(SimpleNamespace(number=K + 1, joined=joined, left=left, participants=[member(0)]), first=True)
+
+
+def test_each_dropped_rank_is_logged_with_its_cause_at_the_barrier_before(store, caplog):
+    peers = peers_of(store, size=8)
+    peers.reads_reports, peers.absences.launched = True, [7]
+    store.data[keys.eviction(1)] = encode_note(Eviction(str(member(1)), K, "hung", "it hangs"))
+    store.data |= {keys.heartbeat(member(2)): DEAD, keys.heartbeat(member(3)): LEFT}
+    report_closed(Connection(store), member(4))
+    changes(peers.absences, left=[*map(member, range(1, 8))])
+    assert [each.removesuffix(". Iteration 301 has rank 0") for each in caplog.messages] == [
+        "rank 1 is dropped: it hangs",
+        "rank 2 is dropped: marked dead by a supervisor",
+        "rank 4 is dropped: connection closed",
+        "ranks 5, 6 are dropped: no heartbeat for 30 s",
+    ]
+
+
+def test_a_rank_is_back_if_it_took_part_before_or_is_not_its_first_process(store, caplog):
+    absences = peers_of(store).absences
+    changes(absences, joined=[member(1), Member(2, 2, "a"), Member(3, 3, "a")], left=[member(3)])
+    changes(absences, joined=[member(1)])
+    assert [each.removesuffix(". Iteration 301 has rank 0") for each in caplog.messages] == [
+        "rank 2 is back",
+        "rank 3 is back after a restart",
+        "rank 1 is back",
+    ]
+
+
 # --- reports
+
+
+def test_a_report_of_a_closed_connection_counts_only_for_ranks_that_watch_and_is_told_once(store, caplog):
+    caplog.set_level(logging.INFO, "coxless")
+    peers = peers_of(store)
+    for rank in (1, 2):
+        report_closed(Connection(store), member(rank))
+    assert not peers.suspects(member(1))
+    peers.reads_reports, peers.absences.launched = True, [2]
+    assert [peers.suspects(member(rank)) for rank in (1, 1, 2)] == [True] * 3
+    assert caplog.messages == ["rank 1 has closed its connections: taken for dead"]
 
 
 def test_a_report_cuts_no_link_of_a_rank_to_itself_or_to_a_stranger():

@@ -1,18 +1,24 @@
 """The numbers in what a rank reports: in events, notes, probes and recordings, and to its supervisor."""
 
+import errno
+import hashlib
 import json
 import os
+import threading
 from contextlib import suppress
 from datetime import timedelta
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from coxless import IterationTimeoutError, StoreUnreachableError, events
+from coxless.metrics.pace import Step
 from coxless.protocol import keys
 from coxless.protocol.notes import ProcessNote, encode_note, parse_note
 from coxless.protocol.values import Member
 from coxless.runtime import housekeeping, recording
+from coxless.runtime.crew.crew import withdraw
 from coxless.runtime.launchers import END_FILE, read_ending
 from coxless.runtime.peers import links
 from coxless.runtime.peers.stragglers import Straggler
@@ -305,3 +311,92 @@ def test_before_the_first_iteration_rank_0_is_the_one_that_tells_of_a_lost_store
         site.start(rank, lambda crew: tells.update({crew.rank: crew._outage.first}))
     site.run(1)
     assert tells == {0: True, 1: False}
+
+
+def test_a_sign_of_life_that_is_later_than_the_heartbeat_s_time_is_no_quiet(beating):
+    housekeeper, store, clock = beating
+    housekeeper.alive()
+    housekeeper._write_note(clock.now - 2)
+    assert store.data[keys.process_note(0)] == encode_note(ProcessNote(str(ME)))
+
+
+def test_a_crew_withdraws_a_text_by_its_name(beating):
+    housekeeper, store, _ = beating
+    for name in "abc":
+        housekeeper.publish(keys.published(name), "text")
+    withdraw(SimpleNamespace(_housekeeper=housekeeper), "a", "c")
+    housekeeper._publish()
+    assert set(store.data) == {keys.published("b")}
+
+
+@pytest.mark.parametrize(("leaves", "named", "reads"), [(False, [(1, "h")], 4), (True, [], 0)])
+def test_the_notes_name_a_straggler_unless_the_rank_is_leaving(beating, told, leaves, named, reads):
+    housekeeper, store, clock = beating
+    housekeeper.participants = members = [Member(rank, 1, "a") for rank in range(2)]
+    store.data[keys.process_note(1)] = encode_note(ProcessNote(str(members[1]), "h", step=10.0))
+    if leaves:
+        housekeeper._stop.set()
+    for clock.now in range(10, 90, 10):
+        housekeeper._step = Step(10.0, 5.0)
+        for _ in range(2):  # a measurement counts once
+            housekeeper._name_stragglers()
+    assert told("straggler", "suspect", "host") == named
+    assert sum(store.asked("compare_set", keys.process_note(rank)) for rank in range(2)) == reads
+
+
+def test_the_place_of_a_loop_is_its_innermost_line_outside_the_library_in_200_characters():
+    for name, place in (("load", "train.py:2 in load"), ("f" * 300, "train.py:2 in ".ljust(200, "f"))):
+        script = {"place_of": housekeeping.place_of, "thread": threading.get_ident()}
+        exec(compile(f"def {name}():\n return place_of(thread)", "/job/train.py", "exec"), script)
+        assert script[name]() == place
+
+
+def test_closing_a_recording_again_closes_no_other_file(tmp_path, monkeypatch):
+    recorder, closed = recording.Recorder(tmp_path, "rank0"), []
+    recorder.close()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "close", closed.append)
+        recorder.close()
+    assert closed == []
+
+
+def test_a_recording_on_a_disk_that_is_full_from_the_start_stays_empty(tmp_path, monkeypatch, caplog):
+    recorder = recording.Recorder(tmp_path, "rank0")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "write", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+        recorder.write("start")
+    recorder.close()
+    assert recorder.path.read_bytes() == b""
+    assert caplog.messages == [f"nothing more is recorded to {recorder.path}: No space left"]
+
+
+@pytest.mark.parametrize(("variable", "limit"), [("", 67_108_864), ("1.5k", 1536)])
+def test_a_recording_may_have_64_mib_unless_a_variable_says_otherwise(tmp_path, variable, limit):
+    recorder = recording.recorder_from_env("rank0", {"COXLESS_TRACE": str(tmp_path), "COXLESS_TRACE_LIMIT": variable})
+    assert recorder._left == limit
+    recorder.close()
+
+
+@pytest.mark.parametrize(("limit", "lines"), [(15, 0), (16, 0), (17, 1), (32, 1), (33, 2)])
+def test_a_recording_ends_with_the_line_that_would_reach_its_limit(tmp_path, limit, lines):
+    recorder = recording.Recorder(tmp_path, "rank0", limit=limit)
+    for _ in range(4):
+        recorder.write("x")  # 16 bytes
+    recorder.close()
+    assert [json.loads(line)["t"] for line in recorder.path.read_text().splitlines()] == ["x"] * lines + ["full"]
+
+
+def test_only_the_vote_on_the_iteration_without_an_update_is_recorded_as_planned(tmp_path):
+    recorder = recording.Recorder(tmp_path, "rank0")
+    recorder.without_update = 300
+    for k in range(299, 302):
+        recorder.vote(SimpleNamespace(is_member=True, flag="f", record=SimpleNamespace(iteration=k)))
+    recorder.close()
+    assert [json.loads(line).get("planned") for line in recorder.path.read_text().splitlines()] == [None, True, None]
+
+
+def test_a_clock_is_named_after_the_boot_and_the_time_namespace_or_else_after_the_host(monkeypatch):
+    monkeypatch.setattr(recording.platform, "node", lambda: "host")
+    for read, facts in (([b"boot", b"offsets"], b"bootoffsets"), ([b"boot", OSError], b"boot"), (OSError, b"host")):
+        monkeypatch.setattr(recording, "Path", Mock(return_value=Mock(read_bytes=Mock(side_effect=read))))
+        assert recording.clock_name() == hashlib.sha256(facts).hexdigest()[:8]
