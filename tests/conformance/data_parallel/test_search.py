@@ -97,16 +97,6 @@ def test_two_ranks_survive_any_two_faults(script):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.name)
-@pytest.mark.parametrize(("ranks", "faults"), [(2, 3), (3, 2)], ids=["2 ranks, 3 faults", "3 ranks, 2 faults"])
-def test_the_properties_hold_within_the_full_bounds(ranks, faults, script):
-    result = explore(Training(ranks, 2, any_of(faults), scripts=[script]))
-    assert (result.verdict, result.counterexamples) == (Verdict.HOLDS, ())
-    assert result.reached == {"the job exits 0": True}
-
-
-@pytest.mark.long
 @pytest.mark.parametrize("script", [each for each in SCRIPTS if each.breaks], ids=lambda script: script.name)
 def test_an_early_stop_before_the_first_update_survives_any_two_faults_or_fails_for_want_of_the_state(script):
     result = explore(Training(2, 1, any_of(2), scripts=[script]))

@@ -79,6 +79,7 @@ CAMPAIGNS = {
     },
     "models": {
         "conformance": Part("model/ conformance/"),
+        "bounds": Part("conformance/data_parallel/test_full_bounds.py"),
         "traces": Part("traces/"),
         "seeds": Part(commands=_SEEDS),
         "proof": Part(
