@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial, update_wrapper
+from operator import itemgetter
 from types import ModuleType
 from typing import Any
 
@@ -21,9 +22,26 @@ def replaced(owner: object, name: str, value: object) -> Iterator[None]:
             delattr(owner, name)
 
 
+def pickled_as(value: object) -> tuple[Any, ...]:
+    """Return the result of a `__reduce__` by which a copy or a pickle is that of `value`, and needs no coxless."""
+    return itemgetter(0), ([value],)
+
+
+class Wrapper(partial[Any]):
+    """`Wrapper(function, original)` passes the original first. A copy or a pickle of it is that of the original."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pickled_as(self.args[-1])
+
+
 def wrapped(owner: object, name: str, wrapper: Callable[..., Any]) -> AbstractContextManager[None]:
     """Within the block, calls of an object's method go to `wrapper`, which gets that method as its first argument."""
-    return replaced(owner, name, partial(wrapper, getattr(owner, name)))
+    return replaced(owner, name, Wrapper(wrapper, getattr(owner, name)))
+
+
+def overridden(owner: object, name: str, function: Callable[..., Any]) -> AbstractContextManager[None]:
+    """Within the block, calls of an object's method go to `function` instead."""
+    return wrapped(owner, name, lambda _, /, *arguments, **named: function(*arguments, **named))
 
 
 def skipped(owner: object, name: str) -> AbstractContextManager[None]:

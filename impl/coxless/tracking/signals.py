@@ -4,22 +4,25 @@ Patches:
     - The handler of SIGTERM: a savepoint comes first, so the script's handler runs one step later. A fork has the
       default action again.
     - The script's handlers of other signals, and that of Ctrl-C, wait while a savepoint is written. `signal.getsignal`
-      returns a wrapper.
-    - `torch.utils.data._utils.signal_handling._set_worker_signal_handlers`: a loader's workers ignore SIGTERM until the
-      last savepoint is taken.
+      returns a wrapper that equals the script's handler.
+    - `_set_worker_signal_handlers` and `_set_worker_pids` of `torch.utils.data._utils.signal_handling`: a loader's
+      forked workers ignore SIGTERM until the last savepoint is taken, since a scheduler sends it to all processes. So
+      their `terminate()` sends `SIGRTMIN+9`, which ends them at once.
 """
 
+import ctypes
 import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from operator import itemgetter
 from types import FrameType
 from typing import Any
 
-from coxless._internal.pytorch.loaders import wrapping_worker_signals
+from coxless._internal.patching import pickled_as
+from coxless._internal.pytorch.loaders import terminating_workers_by, wrapping_worker_signals
+from coxless._internal.stacks import STACK_SIGNAL
 from coxless.savepoints.messages import RELEASED, SIGNALLED
 from coxless.tracking.extensions import extended
 from coxless.tracking.extensions.variables import HandlerWrites
@@ -30,6 +33,8 @@ _REQUESTS = (
 )
 """The signals with which schedulers, timers and people ask something of a script."""
 _MOST_NESTED = 2
+_TERMINATE = STACK_SIGNAL + 2
+"""What a rank sends to a loader's worker in place of SIGTERM. A handler in Python does not learn the sender."""
 
 
 class _Handler:
@@ -43,7 +48,14 @@ class _Handler:
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A copy or a pickle is the script's handler: an object of the script may hold the result of `getsignal`."""
-        return itemgetter(0), ([self.own],)
+        return pickled_as(self.own)
+
+    def __eq__(self, other: object) -> bool:
+        """A script that took this for a foreign handler might chain its own to it, and so to itself."""
+        return other is self or (callable(self.own) and bool(self.own == other))
+
+    def __hash__(self) -> int:
+        return hash(self.own)
 
 
 class _Forks(threading.local):
@@ -92,10 +104,15 @@ class Signals:
         self.wrap()
         self._installed = ExitStack()
         self._installed.enter_context(wrapping_worker_signals(self._in_worker))
+        self._installed.enter_context(terminating_workers_by(_TERMINATE))
 
     def _in_worker(self, of_torch: Callable[[], None]) -> None:
         is_wrapped = _forks.has_reset or isinstance(signal.getsignal(signal.SIGTERM), _Handler)
         of_torch()
+        # torch's native handler also ends a worker that is stuck, and with the exit code that its loader expects.
+        libc, action = ctypes.CDLL(None), ctypes.create_string_buffer(256)
+        libc.sigaction(signal.SIGTERM, None, action)
+        libc.sigaction(_TERMINATE, action, None)
         if is_wrapped:
             signal.signal(signal.SIGTERM, self._end_worker)
 

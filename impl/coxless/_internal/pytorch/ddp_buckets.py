@@ -6,7 +6,7 @@ undisturbed run, unless it takes over the layout. Without a fault, this module o
 
 Patches:
     - Hooks on DDP's gradients until its buckets are final, and one on the registration of modules: a resume sums the
-      gradients in the same order. With `static_graph`, the DDP cannot be pickled in the first steps of an early resume.
+      gradients in the same order.
 """
 
 import weakref
@@ -23,6 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.hooks import RemovableHandle
 
+from coxless._internal.patching import Wrapper
 from coxless._internal.trees.mapping import copy_of
 
 TESTED = "2.13"
@@ -33,6 +34,8 @@ _PRIVATE = {
         *("_remove_autograd_hooks", "_set_static_graph", "get_backward_stats"),
     ),
 }
+_IDLE_HOOK = dict[object, object]().get
+"""A forward pre-hook that returns the arguments as they are. A pickled DDP has it in place of ours."""
 
 Layout = Sequence[Sequence[int]]
 """For each bucket, the indices of its parameters."""
@@ -159,7 +162,7 @@ class _Followed:
                 accumulator = torch.autograd.graph.get_gradient_edge(parameter).node
                 self._hooks.append(accumulator.register_hook(partial(self._came, index)))
             if at.has_traced:
-                self._hooks.append(ddp.register_forward_pre_hook(self._catch_up))
+                self._hooks.append(ddp.register_forward_pre_hook(Wrapper(self._catch_up, _IDLE_HOOK)))
         self._is_behind = at.has_traced
         """Whether this DDP has to trace the graph again, and so would rebuild its buckets one pass late."""
         self._views = {index: parameters[index].grad for index, is_view in enumerate(at.views) if is_view == "1"}
@@ -234,7 +237,7 @@ class _Followed:
         layout, _ = dist._compute_bucket_assignment_by_size([parameters[i] for i in order], limits, self._sparse, order)
         return layout
 
-    def _catch_up(self, ddp: nn.Module, arguments: object) -> None:
+    def _catch_up(self, _: object, ddp: nn.Module, arguments: object) -> None:
         if torch.is_grad_enabled() and _has_traced(ddp) and not ddp._has_rebuilt_buckets:
             _adopt(ddp, self._foreseen(ddp))
             ddp._has_rebuilt_buckets = True

@@ -1,7 +1,10 @@
 """The insides of torch's DataLoader, and of its workers."""
 
+import multiprocessing
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any
 
 import torch
@@ -32,6 +35,16 @@ def batches_given(iterator: object) -> int | None:
     return getattr(iterator, "_num_yielded", None)
 
 
+def attribute_of(iterator: Any, name: str, given: int) -> Any:
+    """Return a private attribute of torch's iterator, whose pass has given so many batches. Raises AttributeError."""
+    if not (isinstance(iterator, ITERATOR_CLASS) and name.startswith("_") and not name.startswith("__")):
+        raise AttributeError(f"the iterator of a tracked loader has no attribute {name!r}")
+    found = given if name == "_num_yielded" else getattr(iterator, name)  # a resumed one has skipped batches
+    if name != "_shutdown_workers" and getattr(found, "__self__", None) is iterator:
+        raise AttributeError(f"{name}() would move a tracked loader unseen by its savepoints: use iter() and next()")
+    return found
+
+
 def replace_indices(iterator: Any, indices: Iterator[Any]) -> None:
     """Give the workers these indices from now on, in place of the sampler's."""
     iterator._sampler_iter = indices
@@ -46,3 +59,15 @@ def end_workers(iterator: object) -> None:
 def wrapping_worker_signals(wrapper: Callable[..., None]) -> AbstractContextManager[None]:
     """As `wrapped`, for the function with which a new worker installs its signal handlers."""
     return wrapped(signal_handling, "_set_worker_signal_handlers", wrapper)
+
+
+def terminating_workers_by(number: int) -> AbstractContextManager[None]:
+    """For the workers that loaders fork within the block, `terminate()` sends this signal in place of SIGTERM."""
+
+    def register(of_torch: Callable[..., None], key: int, pids: tuple[int, ...]) -> None:
+        of_torch(key, pids)
+        for popen in (vars(each)["_popen"] for each in multiprocessing.active_children() if each.pid in pids):
+            if popen.method == "fork":  # at exit, multiprocessing calls this method and not that of the process
+                popen.terminate = partial(type(popen)._send_signal, weakref.proxy(popen), number)
+
+    return wrapped(signal_handling, "_set_worker_pids", register)

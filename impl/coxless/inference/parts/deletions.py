@@ -7,8 +7,8 @@ Patches:
     - `os.remove` and `os.unlink`, from `track` on: a repeated step may delete a file that its lost first run has
       deleted. So a stop file that a lost step has consumed is found once more.
     - After the loss of a machine or launcher, that holds only for files of `torch.save`, and for those with a digit in
-      their names in the last 8 folders used. Delete others with `missing_ok=True`, and folders with
-      `ignore_errors=True`.
+      their names in the last 8 folders used, since the record of deletions is lost too. Delete others with
+      `missing_ok=True`, and folders with `ignore_errors=True`.
 """
 
 import json

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from operator import itemgetter
 from typing import Any
 
 import numpy as np
@@ -44,6 +45,10 @@ class Indices:
 
     def __len__(self) -> int:
         return len(self.source)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A spawned worker gets the script's sampler, if its dataset or collator refers to the loader."""
+        return itemgetter(0), ([self.source],)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self).get("source"), name)

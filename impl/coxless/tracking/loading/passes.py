@@ -2,7 +2,7 @@
 
 Patches:
     - The sampler, collate function and worker set-up of a tracked loader, while it makes an iterator: a pass can begin
-      in its middle. `in_order=False` is switched off, with a warning.
+      in its middle. `in_order=False` is switched off, with a warning, since a resume needs the same order.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Any
 
 import torch
 
+from coxless._internal.patching import pickled_as
 from coxless._internal.trees.checksum import checksum
 from coxless._internal.trees.generators import set_state, state_of
 from coxless.adapters import datasets
@@ -339,6 +340,8 @@ class Pass:
     def __init__(self, progress: Progress, at_start: State, iterator: Iterator[Any]) -> None:
         self.progress, self.at_start, self._process = progress, at_start, os.getpid()
         self._iterator: Iterator[Any] | None = iterator
+        self.source: Iterator[Any] | None = iterator
+        """The loader's iterator, also when it has run out."""
         self.announce: Callable[[], None] | None = None
         """Called before each batch."""
         self.after_first_batch: Callable[[], None] | None = None
@@ -371,6 +374,10 @@ class Pass:
             check()
         return batch
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A pickled Trainer of Lightning has None in place of a DataLoader's iterator."""
+        return pickled_as(None)
+
     def catch_up(self) -> bool:
         """See `Progress.catch_up`."""
         assert self._iterator is not None
@@ -378,7 +385,7 @@ class Pass:
 
     def detach(self) -> Iterator[Any] | None:
         """End the pass at once, and return the loader's iterator."""
-        iterator, self._iterator = self._iterator, None
+        iterator, self._iterator, self.source = self._iterator, None, None
         self._open_gate(restore=False)
         return iterator
 

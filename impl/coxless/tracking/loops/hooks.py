@@ -6,7 +6,8 @@ objects that the script has forgotten to track are seen.
 Patches:
     - Global hooks on the steps of optimizers count the updates, and check a resume.
     - `DataLoader.__iter__`, and `__iter__` and `__next__` of the classes of tracked loaders, with `track`: their loops
-      get savepoints. The iterator of a tracked loader has another type, without torch's private attributes.
+      get savepoints. The iterator of a tracked loader has another type. Of torch's private methods it has only
+      `_shutdown_workers`, since the others would move the loader unseen.
     - `LRScheduler.step`, `ReduceLROnPlateau.step` and `CosineAnnealingWarmRestarts.step`, if `track` has an optimizer:
       an untracked scheduler gets a warning.
     - `Module.state_dict`, `Module.__reduce_ex__`, a global forward hook, and a filter for `torch.compile`'s warning

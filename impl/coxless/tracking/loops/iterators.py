@@ -19,6 +19,7 @@ from coxless._internal.introspection.frames import (
 )
 from coxless._internal.introspection.wrappers import counting_wrapper, may_count
 from coxless._internal.patching import replaced
+from coxless._internal.pytorch.loaders import attribute_of
 from coxless.tracking.extensions import extended
 from coxless.tracking.extensions.callers import Callers
 from coxless.tracking.loops.bars import show_skipped
@@ -214,6 +215,11 @@ class Pass:
 
     def __len__(self) -> int:
         return len(cast(Sized, self._feed.loader))
+
+    def __getattr__(self, name: str) -> Any:
+        if (opened := vars(self).get("_opened")) is None:
+            raise AttributeError(name)
+        return attribute_of(getattr(opened.iterator, "source", None), name, opened.consumed)
 
     def __next__(self) -> Any:
         if (loops := self._link.get()) is None:

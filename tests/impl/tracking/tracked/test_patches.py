@@ -11,6 +11,7 @@ import threading
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import DataLoader
 
 from coxless.adapters.accelerate import CheckpointNumbers
 from coxless.inference.variables.baseline import Baseline
@@ -60,6 +61,49 @@ def test_terminate_ends_a_fork_that_is_stuck_in_native_code():
         return child.exitcode, signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, [])
 
     assert in_a_step(terminate) == (-signal.SIGTERM, False)
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_terminate_ends_a_stuck_worker_of_a_loader_and_sigterm_does_not():
+    def end_worker():
+        reader, writer = os.pipe()
+        loader = DataLoader([writer], None, num_workers=1, collate_fn=_stuck, multiprocessing_context="fork")
+        [worker] = (iterator := iter(loader))._workers
+        try:
+            os.read(reader, 1)
+            os.kill(worker.pid, signal.SIGTERM)
+            worker.join(0.3)
+            has_survived = worker.is_alive()
+            worker.terminate()
+            worker.join(10)
+            return has_survived, worker.exitcode
+        finally:
+            worker.kill()
+            iterator._shutdown_workers()
+            os.close(reader), os.close(writer)
+
+    assert in_a_step(end_worker) == (True, 0)
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_the_iterator_of_a_tracked_loader_has_torchs_private_attributes_also_after_a_resume():
+    def script(track, fault):
+        model, optimizer, loader = parts(4, num_workers=1, multiprocessing_context="fork")
+        state, batches = track(model, optimizer, loader), iter(loader)
+        for step in state.range(5):
+            update(model, optimizer, next(batches))
+            if step == 3:
+                fault(step)
+        given, rest = batches._num_yielded, list(batches)
+        batches._shutdown_workers()
+        if track is not untracked:
+            with pytest.raises(AttributeError, match=r"_reset\(\) would move a tracked loader"):
+                batches._reset(loader)
+        return given, len(rest), [each.exitcode for each in batches._workers]
+
+    assert disturbed(script, max_attempts=2) == script(untracked, calm) == (5, 1, [0])
 
 
 def test_a_script_that_joins_all_threads_does_not_find_the_sampler():
