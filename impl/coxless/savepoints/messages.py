@@ -73,6 +73,10 @@ class Result(StrEnum):
     DIFFERS = auto()
 
 
+NO_UPDATE = "no update is compared, since the first run has left none"
+"""It ends the reason of a result that rests on the restored state and the batches alone."""
+
+
 def new_name() -> str:
     """For a job: it sorts by time, and is unique."""
     return f"{time.strftime('%Y-%m-%d_%H-%M-%S')}_{os.urandom(4).hex()}"

@@ -8,7 +8,7 @@ from coxless.launcher.drivers.history import History, Report
 from coxless.launcher.drivers.server import Start
 from coxless.protocol.text import printable
 from coxless.savepoints.calls import Checked
-from coxless.savepoints.messages import Result
+from coxless.savepoints.messages import NO_UPDATE, Result
 
 logger = logging.getLogger(__name__)
 
@@ -91,7 +91,8 @@ class Verdicts:
         step, result = self.step_of(start), checked.result
         if result is not Result.DIFFERS:
             text = f"{self._subject(start)} {_WORDS[result]}"
-            if self.drill is Drill.KILLED or result not in (Result.EXACT, Result.CLOSE):
+            is_plain = result in (Result.EXACT, Result.CLOSE) and not checked.reason.endswith(NO_UPDATE)
+            if self.drill is Drill.KILLED or not is_plain:
                 text += f": {checked.reason}"
             text, reason = printable(_with_changes(text, checked)), _with_changes(checked.reason, checked)
             self._report("resume_checked", None, text, position=step, result=str(result), reason=reason)

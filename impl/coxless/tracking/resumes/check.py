@@ -32,7 +32,7 @@ from coxless._internal.pytorch.compiled import uncompiled_hook
 from coxless._internal.pytorch.state_dicts import is_reading_state
 from coxless._internal.state.changes import UNKNOWN, Change, same
 from coxless.savepoints.calls import Checked, Fingerprint
-from coxless.savepoints.messages import STEP, Result
+from coxless.savepoints.messages import NO_UPDATE, STEP, Result
 from coxless.tracking.client.client import Client
 from coxless.tracking.loading.cursor import Cursor
 from coxless.tracking.loading.kept_iterators import NOT_RESUMED
@@ -321,9 +321,7 @@ def verdict(results: Mapping[str, Result], context: Context, *, is_new_launch: b
         return Finding(Result.CLOSE if Result.CLOSE in results.values() else Result.EXACT, ", and ".join(clauses))
     # Only an update could tell whether the other numbers of a restart matter. Those of a new launch are edits.
     is_open = not clauses or context.repeats_last_steps or (context.changed and not is_new_launch)
-    reason = "; ".join(
-        filter(None, (", and ".join(clauses), "no update is compared, since the first run has left none"))
-    )
+    reason = "; ".join(filter(None, (", and ".join(clauses), NO_UPDATE)))
     return Finding(Result.UNCHECKED if is_open else Result.EXACT, reason)
 
 

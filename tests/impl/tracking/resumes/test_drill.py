@@ -8,7 +8,7 @@ import pytest
 from coxless.launcher.drivers.history import History
 from coxless.launcher.drivers.verdicts import Drill, Verdicts
 from coxless.savepoints.calls import Checked
-from coxless.savepoints.messages import Result
+from coxless.savepoints.messages import NO_UPDATE, Result
 
 
 def test_a_drill_reports_its_own_cost_and_not_that_of_an_earlier_or_a_later_fault():
@@ -56,6 +56,11 @@ def reported(*of_ranks, drill=Drill.NONE):
 )
 def test_a_good_resume_logs_its_details_only_in_a_drill_and_its_event_always_has_them(result, drill, words):
     assert reported(Checked(result, "details"), drill=drill) == (f"the resume at step 0 {words}", "details")
+
+
+def test_an_exact_resume_that_has_compared_no_update_says_what_it_rests_on():
+    reason = f"the weights agree with the savepoint; {NO_UPDATE}"
+    assert reported(Checked(Result.EXACT, reason))[0] == f"the resume at step 0 is exact: {reason}"
 
 
 def test_an_exact_resume_still_lists_what_the_set_up_of_any_rank_has_computed_differently():
