@@ -1,7 +1,9 @@
 """What is special to Lightning's Trainer. With faults it gives the results and the files of the stock one."""
 
+import copy
 import inspect
 import os
+import pickle
 import re
 import signal
 import subprocess
@@ -445,6 +447,105 @@ def test_a_new_launch_names_the_timer_of_a_model_checkpoint_only_if_it_saves_by_
     for epochs in (1, 2):
         disturbed(script, epochs, checkpoint=tmp_path / "saved", fault=calm)
     assert ("_last_time_checked" in caplog.text) == bool(interval)
+
+
+class Plain(L.LightningModule):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.net = torch.nn.Linear(1, 1)
+
+    def training_step(self, batch, batch_idx):
+        return self.net(batch).square().mean()
+
+    validation_step = training_step
+
+    def test_step(self, batch, batch_idx):
+        self.log("mean", batch.mean())
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.1)
+
+
+class Ones(L.LightningDataModule, torch.utils.data.Sampler):
+    """It is its own sampler, and pickles itself with its Trainer when a pass begins, as for spawned workers."""
+
+    def __iter__(self):
+        assert pickle.loads(pickle.dumps(self)).trainer.global_step == self.trainer.global_step
+        return iter(range(2))
+
+    def __len__(self):
+        return 2
+
+    def train_dataloader(self):
+        return torch.utils.data.DataLoader(torch.ones(2, 1), sampler=self)
+
+    val_dataloader = train_dataloader
+
+
+def batch_of(value):
+    return torch.utils.data.DataLoader(torch.tensor([[value]]))
+
+
+def pickles_its_trainer(kind):
+    (trainer := kind(max_epochs=2, val_check_interval=1, **scripts.QUIET)).fit(Plain(), Ones())
+    return trainer.global_step
+
+
+def copies_its_trainer_for_each_fold(kind):
+    template, weights = kind(max_epochs=2, **BARE), []
+    for fold in (1.0, 2.0):
+        copy.deepcopy(template).fit(model := Plain(), batch_of(fold))
+        weights.append(model.net.weight.item())
+    return weights
+
+
+def runs_the_test_loop_within_fit(kind):
+    class Tests(L.Callback):
+        def on_train_end(self, trainer, module):
+            self.results = trainer.test(module, batch_of(7.0), verbose=False)
+
+    kind(max_epochs=1, callbacks=[tests := Tests()], **BARE).fit(Plain(), batch_of(1.0), batch_of(1.0))
+    return tests.results
+
+
+def cannot_write_to_its_root_folder(kind):
+    class Elsewhere(L.pytorch.loggers.logger.DummyLogger):
+        save_dir = kind.__module__
+
+    Path("file").touch()
+    trainer = kind(max_epochs=1, default_root_dir="file/root", logger=Elsewhere(), **scripts.QUIET)
+    trainer.fit(Plain(), batch_of(1.0))
+    return Path(trainer.checkpoint_callback.best_model_path).exists()
+
+
+def has_a_callback_whose_state_is_none(kind):
+    class Stateless(L.Callback):
+        def __init__(self, every):
+            self.every = every
+
+        def state_dict(self):
+            return None
+
+    (trainer := kind(max_epochs=1, callbacks=[Stateless(1)], **BARE)).fit(Plain(), batch_of(1.0))
+    return trainer.global_step
+
+
+@needs_elastic
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "script",
+    [
+        pickles_its_trainer,
+        copies_its_trainer_for_each_fold,
+        runs_the_test_loop_within_fit,
+        cannot_write_to_its_root_folder,
+        has_a_callback_whose_state_is_none,
+    ],
+)
+def test_a_script_that_runs_with_the_stock_trainer_runs_beside_the_patches(alone, script):
+    wanted = script(L.Trainer)
+    assert disturbed(lambda *_: script(Trainer), max_attempts=1) == wanted
 
 
 def test_the_signature_is_lightnings():

@@ -26,7 +26,7 @@ from coxless.integrations.transformers.requirements import check
 from coxless_traces.testkit import CrewFailed, kill_at
 from tests.impl.integrations import finetuning as scripts
 from tests.impl.integrations.finetuning import BEST, BY_EPOCHS, BY_STEPS, PRELOAD
-from tests.impl.tracking.tracked.kit import disturbed
+from tests.impl.tracking.tracked.kit import calm, disturbed
 from tests.project.tiers.older_torch.marks import needs_elastic, needs_fsdp2_on_cpu
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("loopback")]
@@ -462,3 +462,90 @@ def test_a_checkpoint_that_a_kill_has_torn_is_passed_over(tmp_path):
         if text is not None:
             (folder / "trainer_state.json").write_text(text)
     assert last_whole(str(tmp_path)) == str(tmp_path / "checkpoint-9")
+
+
+class Plain(torch.nn.Linear):
+    def forward(self, x, labels):
+        return {"loss": super().forward(x).sum()}
+
+
+def plain_trainer(kind, *callbacks, **arguments):
+    torch.manual_seed(0)
+    settings = {"max_steps": 3, "use_cpu": True, "disable_tqdm": True, "save_strategy": "no"} | arguments
+    args, rows = transformers.TrainingArguments(kind.__module__, **settings), [{"x": [1.0], "labels": 0}]
+    return kind(Plain(1, 1), args, train_dataset=rows, eval_dataset=rows, callbacks=list(callbacks))
+
+
+class AtEachStep(transformers.TrainerCallback):
+    def __init__(self, call):
+        self.call = call
+
+    def on_step_end(self, args, state, control, **_):
+        self.call(state.global_step)
+
+
+def trains_a_probe_in_a_callback(kind, _fault):
+    steps = []
+    plain_trainer(kind, AtEachStep(lambda _: steps.append(plain_trainer(kind).train().global_step))).train()
+    return steps
+
+
+def has_other_signatures(kind, _fault):
+    class Own(kind):
+        def get_train_dataloader(self, *_):
+            return super().get_train_dataloader()
+
+        def _inner_training_loop(self, *arguments, **named):
+            super()._inner_training_loop(*arguments, **named)
+
+    trainer = plain_trainer(Own, AtEachStep(lambda step: trainer.get_train_dataloader(step)))
+    return trainer.train(), trainer.state.global_step
+
+
+def has_a_loop_without_callbacks(kind, _fault):
+    return plain_trainer(type("Own", (kind,), {"_inner_training_loop": lambda *_, **__: "trained"})).train()
+
+
+def loads_its_best_model_as_sentence_transformers_does(kind, fault, steps=3):
+    class Own(kind):
+        def _load_from_checkpoint(self, path):
+            super()._load_from_checkpoint(path)
+
+        def _load_best_model(self):
+            self._load_from_checkpoint(self.state.best_model_checkpoint)
+
+    best = {"metric_for_best_model": "loss", "greater_is_better": True, "load_best_model_at_end": True}
+    callback = AtEachStep(lambda step: step == 3 and fault(step))
+    trainer = plain_trainer(Own, callback, eval_strategy="epoch", save_strategy="epoch", max_steps=steps, **best)
+    trainer.train()
+    return trainer.state.global_step, trainer.state.best_global_step, trainer.model.weight.item()
+
+
+@needs_elastic
+@long
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+    "script",
+    [
+        trains_a_probe_in_a_callback,
+        has_other_signatures,
+        has_a_loop_without_callbacks,
+        loads_its_best_model_as_sentence_transformers_does,
+    ],
+)
+def test_a_script_that_runs_with_the_stock_trainer_runs_beside_the_patches(tmp_path, monkeypatch, script):
+    monkeypatch.chdir(tmp_path)
+    wanted = script(transformers.Trainer, calm)
+    assert disturbed(lambda _, fault: script(Trainer, fault), max_attempts=2) == wanted
+
+
+@needs_elastic
+@long
+@pytest.mark.filterwarnings("ignore")
+def test_a_finished_training_goes_on_with_a_subclass_that_loads_checkpoints_by_their_path_alone(tmp_path, monkeypatch):
+    def script(_, fault, steps):
+        return loads_its_best_model_as_sentence_transformers_does(Trainer, fault, steps)[:2]
+
+    monkeypatch.chdir(tmp_path)
+    for steps in (2, 3):
+        assert disturbed(script, steps, fault=calm, checkpoint=tmp_path / "saved", max_attempts=1) == (steps, 1)

@@ -18,7 +18,10 @@ packages.py     finds the classes of a Trainer's own package
 
 Patches:
     - Lightning: the Trainer's constructor, `_run` and `distributed_sampler_kwargs`, and during `fit` the methods of its
-      loops and fetchers. They take savepoints, lead back to one, and give the Trainer the launcher's ranks.
+      loops and fetchers. They take savepoints, lead back to one, and give the Trainer the launcher's ranks. A copy or a
+      pickle of the Trainer has the stock methods.
+    - Lightning: each savepoint calls the `state_dict` of the callbacks and the DataModule, so that has to work from
+      `on_train_start` on. A loader that is a one-shot iterator is refused, since no resume could read it again.
     - Lightning: the version of loggers, the names of checkpoints and the CSV writer, so that a repeated step writes the
       same files. The removal of an old checkpoint waits until no savepoint names it as the best.
     - Lightning: its handler of SIGTERM is left out, and with several ranks so are checkpoints on an exception. Both

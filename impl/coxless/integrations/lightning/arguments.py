@@ -45,6 +45,6 @@ class Arguments:
 def _arguments_of(owner: Any) -> Tree:
     constructors = filter(inspect.isfunction, (vars(each).get("__init__") for each in type(owner).__mro__))
     names = {name for each in constructors for name in inspect.signature(each).parameters}
-    state = read_state(owner) if names & vars(owner).keys() else {}
+    state = (read_state(owner) or {}) if names & vars(owner).keys() else {}
     found = {key: each for key, each in state.items() if key in names and type(each) in (bool, int, float, str)}
     return found | {_KEY: getattr(owner, "state_key", "")}

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
 
-from coxless._internal.patching import replaced, wrapped
+from coxless._internal.patching import Wrapper, pickled_as, replaced, wrapped
 from coxless._internal.trees import generators
 from coxless.errors import StateMismatchError
 from coxless.integrations.lightning.layouts import carried_over
@@ -54,6 +54,9 @@ class _Feed:
     def __len__(self) -> int:
         return len(self.loader)
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pickled_as(self.loader)
+
     def before_fetch(self) -> None:
         """Lightning calls `set_epoch` after the first `iter`, and without workers the sampler has not run by then."""
         if self._samples_late and not self.cursor.consumed and self.cursor.is_open:
@@ -82,6 +85,9 @@ class _Combined:
 
     def __len__(self) -> int:
         return len(self._combined)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pickled_as(self._combined)
 
 
 class Loaders:
@@ -205,9 +211,14 @@ class Loaders:
 
     def _select_fetcher(self, select: Callable[..., Any], trainer: Any, stage: object) -> Any:
         fetcher = select(trainer, stage)
+
+        def set_up(own: Callable[[Any], None], combined: Any) -> None:
+            if combined is self._loop._combined_loader:  # a hook may run another loop, such as that of `test`
+                self._fetcher, combined = fetcher, _Combined(combined, self.feeds, self._before_fetch)
+            own(combined)
+
         if trainer is self._trainer:
-            set_up, self._fetcher = fetcher.setup, fetcher
-            fetcher.setup = lambda combined: set_up(_Combined(combined, self.feeds, self._before_fetch))
+            fetcher.setup = Wrapper(set_up, fetcher.setup)
         return fetcher
 
     def _before_fetch(self) -> None:

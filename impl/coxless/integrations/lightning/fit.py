@@ -109,7 +109,9 @@ class Fit:
             stack.enter_context(wrapped(self._trainer, "_run_stage", self._run_stage))
             yield
 
-    def _run_stage(self, run_stage: Callable[[], None]) -> None:
+    def _run_stage(self, run_stage: Callable[[], Any]) -> Any:
+        if self._trainer.state.fn != "fit":  # a hook calls `validate`, `test` or `predict`
+            return run_stage()
         loop = self._trainer.fit_loop
         with self._stage as stack:
             stack.enter_context(self._outputs.watching_checkpoints())
@@ -124,6 +126,7 @@ class Fit:
             run_stage()
             if self.has_begun:
                 self._marked.end()
+        return None
 
     def _watch_prelude(self) -> None:
         """Save what the sanity check and `on_train_start` leave in attributes, as far as that is possible.

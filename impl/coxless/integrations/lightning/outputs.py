@@ -14,7 +14,7 @@ from typing import Any
 
 from fsspec.core import url_to_fs
 
-from coxless._internal.patching import replaced, wrapped
+from coxless._internal.patching import overridden, wrapped
 from coxless.integrations.lightning import csv_rows
 from coxless.integrations.lightning.packages import package_of, stock
 from coxless.integrations.rollback import is_same
@@ -50,7 +50,8 @@ class Outputs:
         self._path = os.path.join(self._folder(), f".coxless-{self._run}")
         self._files = url_to_fs(self._path)[0]
         journal: Tree = {}
-        with suppress(FileNotFoundError):  # the other ranks take the versions from it, if they see it
+        # The other ranks take the versions from it, if they see it.
+        with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
             journal = json.loads(self._files.cat_file(self._path))
         self._folders: Tree | None = saved["folders"] if saved else journal.get("folders")
         self._names: dict[str, int] = journal.get("names", {})
@@ -129,10 +130,10 @@ class Outputs:
         with ExitStack() as stack:
             if self._writes:
                 stack.enter_context(csv_rows.rewritten_atomically(self._trainer))
-            stack.enter_context(replaced(strategy, "remove_checkpoint", self._remove_later))
+            stack.enter_context(overridden(strategy, "remove_checkpoint", self._remove_later))
             stack.enter_context(wrapped(strategy, "save_checkpoint", self._save))
             for saver in self._savers():
-                stack.enter_context(replaced(saver, "file_exists", self._exists))
+                stack.enter_context(overridden(saver, "file_exists", self._exists))
             yield
         strategy.barrier()  # all ranks have written the last savepoint
         if self._replays:
@@ -192,8 +193,16 @@ class Outputs:
             del self._obsolete[path]
 
     def _write_journal(self) -> None:
-        self._files.makedirs(os.path.dirname(self._path), exist_ok=True)
-        csv_rows.replace_text(self._files, self._path, json.dumps({"folders": self._folders, "names": self._names}))
+        folder, journal = os.path.dirname(self._path), {"folders": self._folders, "names": self._names}
+        try:
+            self._files.makedirs(folder, exist_ok=True)
+            csv_rows.replace_text(self._files, self._path, json.dumps(journal))
+        except OSError:  # Lightning itself may write only elsewhere, as to the folder of another logger
+            self._warn(
+                "The journal of checkpoint names cannot be written to %s, so a repeated step may save its checkpoint "
+                "under a second name. Give the Trainer a default_root_dir that it can write to.",
+                folder,
+            )
 
     def state_dict(self) -> Tree:
         """A savepoint is being taken. Only that of rank 0 counts."""

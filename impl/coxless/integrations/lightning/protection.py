@@ -1,10 +1,11 @@
 """What stands before the methods of a Trainer. Each function gets the method that it stands before."""
 
 import functools
+import itertools
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib import import_module
 from typing import Any
 
@@ -18,6 +19,7 @@ from coxless.integrations.lightning.saved import Saved
 from coxless.tracking.session import Session, attach, current_session, warn_once
 
 _OWNER = "Trainer.fit()"
+_NUMBER = "_coxless_number"
 _NESTED = (
     "This fit() has no savepoints, since it runs within another training. After a fault it begins anew, if that "
     "training comes to it again."
@@ -49,6 +51,9 @@ class _Made:
 
 _made: weakref.WeakKeyDictionary[Any, _Made] = weakref.WeakKeyDictionary()
 _trainers: weakref.WeakKeyDictionary[Session, int] = weakref.WeakKeyDictionary()
+_originals: weakref.WeakKeyDictionary[Session, dict[int, _Made]] = weakref.WeakKeyDictionary()
+"""By the number in the attribute `_NUMBER`, which the copies of a Trainer have too."""
+_numbers = itertools.count()
 _protected: set[str] = set()
 
 
@@ -90,9 +95,22 @@ def set_up(trainer: Any, construct: Callable[..., None], given: dict[str, Any]) 
     made = _made[trainer] = _Made(cluster.asked_ranks(given), requeue_signal(trainer, given))
     construct(**cluster.arguments_for_launcher(str(package_of(trainer)), given))
     cluster.check_start_method(trainer)
+    number = vars(trainer)[_NUMBER] = next(_numbers)
     made.stock_attributes = frozenset(vars(trainer))
-    if (session := _session()) is None:
+    if (session := _session()) is not None:
+        _originals.setdefault(session, {})[number] = replace(made)
+        _enlist(trainer, made, session)
+
+
+def _adopt_copy(trainer: Any) -> None:
+    """Treat the copy of a Trainer as a new one. A script may make one for each fold."""
+    if trainer in _made or (session := current_session()) is None:
         return
+    if (original := _originals.get(session, {}).get(vars(trainer).get(_NUMBER, -1))) is not None:
+        _enlist(trainer, _made.setdefault(trainer, replace(original)), session)
+
+
+def _enlist(trainer: Any, made: _Made, session: Session) -> None:
     made.session = weakref.ref(session)
     if session.reenters:  # this process may have had another rank
         stock(trainer, "utilities").rank_zero_only.rank = session.client.rank
@@ -126,6 +144,7 @@ def _outputs(trainer: Any, made: _Made, session: Session, *, is_next: bool) -> O
 
 def protected_run(trainer: Any, run: Callable[..., Any], model: Any, ckpt_path: Any = None, **named: Any) -> Any:
     """Stands before `Trainer._run`, which `fit`, `validate`, `test` and `predict` call."""
+    _adopt_copy(trainer)
     made, fits = _made.get(trainer), trainer.state.fn == "fit"
     if made is None or made.is_running:
         if made is None and fits and (trainer.is_global_zero or cluster.is_launched()):

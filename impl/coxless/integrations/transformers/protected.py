@@ -14,8 +14,12 @@ from coxless.integrations.transformers.progress import Progress, saved_progress
 from coxless.integrations.transformers.requirements import check
 from coxless.integrations.transformers.resuming import ResumedTraining
 from coxless.integrations.transformers.training import Training
-from coxless.tracking.session import Session, attach
+from coxless.tracking.session import Session, attach, current_session
 
+_NESTED = (
+    "This train() has no savepoints, since it runs within another training. After a fault it begins anew, if that "
+    "training comes to it again."
+)
 _running: "weakref.WeakSet[Any]" = weakref.WeakSet()
 """After `protect`, a call on our own Trainer comes here twice."""
 used: "weakref.WeakSet[Any]" = weakref.WeakSet()
@@ -37,7 +41,7 @@ def train(
     def stock(checkpoint: Any) -> Any:
         return original(checkpoint, *arguments, **named)
 
-    if trainer in _running or (session := attach(f"{type(trainer).__name__}.train()")) is None:
+    if trainer in _running or (session := _claim(trainer)) is None:
         return stock(resume_from_checkpoint)
     check(trainer, trial, session.client.size)
     training = _training_of(trainer, session, rollback.named(resume_from_checkpoint))
@@ -59,6 +63,14 @@ def train(
     finally:
         _running.remove(trainer)
         session.is_running = lambda: False  # a sweep may catch an exception, and go on
+
+
+def _claim(trainer: Any) -> Session | None:
+    """Returns None, after a warning, if this training gets no savepoints."""
+    if (outer := current_session()) is not None and outer.is_running():
+        outer.warn(_NESTED)
+        return None
+    return attach(f"{type(trainer).__name__}.train()")
 
 
 def _training_of(trainer: Any, session: Session, checkpoint: str) -> Training:

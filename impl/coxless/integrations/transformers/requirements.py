@@ -5,7 +5,7 @@ from typing import Any
 import transformers
 
 _PRIVATE = ("_maybe_log_save_evaluate", "_save_checkpoint")
-"""The private methods that are wrapped. A resume also silences `LOADS`."""
+"""The private methods that are wrapped. A resume also keeps `LOADS` from reading its stand-in."""
 LOADS = (
     "_load_from_checkpoint",
     "_load_optimizer_and_scheduler",

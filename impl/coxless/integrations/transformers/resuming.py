@@ -77,8 +77,7 @@ class ResumedTraining(Training):
         trainer, progress, install = self._trainer, self._progress, self._installed.enter_context
         self._stand_in = self._files.enter_context(tempfile.TemporaryDirectory(prefix="coxless-"))
         self._write_stand_in(0)
-        for name in LOADS:
-            install(replaced(trainer, name, _nothing))
+        self._wrap(trainer, **dict.fromkeys(LOADS, self._load))
         if trainer.is_deepspeed_enabled:
             self._wrap(stock_module, deepspeed_load_checkpoint=self._load_for_deepspeed)
         self._wrap(stock_module, speed_metrics=self._speed_metrics)
@@ -94,7 +93,12 @@ class ResumedTraining(Training):
         if progress.output is None:
             return self._finish(output)
         self._restore()
-        return TrainOutput(*progress.output)
+        return TrainOutput(*progress.output) if progress.output else None
+
+    def _load(self, original: Call, *arguments: Any, **named: Any) -> Any:
+        """The stand-in has nothing to load. Later a subclass or a callback may load a checkpoint, such as the best."""
+        is_real = self._is_restored and self._stand_in not in (*arguments, *named.values())
+        return original(*arguments, **named) if is_real else None
 
     def _load_for_deepspeed(self, original: Call, engine: Any, path: str, *arguments: Any, **named: Any) -> None:
         if path != self._stand_in:  # the best checkpoint, at the end
@@ -336,8 +340,8 @@ class ResumedTraining(Training):
             explicit.load_state_dict(trainer, self._of_the_state, self._loop.resumed[explicit.KEY])
         self._loop.restore(None if self._batches is None else self._batches.loop)
         if self._last_weights:
-            model = trainer.model_wrapped if trainer.is_fsdp_enabled else None
-            type(trainer)._load_from_checkpoint(trainer, self._last_weights, model)
+            model = [trainer.model_wrapped] if trainer.is_fsdp_enabled else []  # sentence-transformers takes none
+            type(trainer)._load_from_checkpoint(trainer, self._last_weights, *model)
         self._progress.load_into(trainer, self._of_the_state)
         self._is_restored = True
         for callback in trainer.callback_handler.callbacks:
@@ -386,7 +390,3 @@ class ResumedTraining(Training):
         if trainer.args.logging_nan_inf_filter and not loss.isfinite():
             return owed + owed / (1 + trainer.state.global_step - trainer._globalstep_last_logged)
         return owed + loss
-
-
-def _nothing(*_: object, **__: object) -> None:
-    """Stands in for a method that would read the checkpoint's other files."""

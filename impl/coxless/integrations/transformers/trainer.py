@@ -39,8 +39,10 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     def train(self, resume_from_checkpoint: str | bool | None = None, *arguments: Any, **named: Any) -> Any:
         """Train, from the last savepoint if there is one. `resume_from_checkpoint` counts only if there is none.
 
+        Within another training it has no savepoints, and a warning says so.
+
         Raises:
-            RuntimeError: Another training is running.
+            RuntimeError: A subclass has a training loop of its own.
             ValueError: The arguments ask for something that cannot be resumed, such as `auto_find_batch_size`.
             StateMismatchError: The savepoint is that of another training.
         """

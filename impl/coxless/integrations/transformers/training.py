@@ -22,6 +22,10 @@ from coxless.tracking.marked import MarkedLoop
 from coxless.tracking.session import Session
 
 Call = Callable[..., Any]
+_OWN_LOOP = (
+    "%s has a training loop of its own, which cannot be resumed: let it call that of transformers.Trainer, or write "
+    "the loop with coxless.track"
+)
 
 
 class Training:
@@ -56,15 +60,21 @@ class Training:
             else:
                 self._wrap(stock_module, rotate_checkpoints=self._rotation.rotate)
             output = self._train(stock, checkpoint)
-        self._loop.end()
+        if hasattr(self, "_loop"):
+            self._loop.end()
         return output
 
     def _train(self, stock: Callable[[Any], Any], checkpoint: Any) -> Any:
-        return self._finish(stock(checkpoint))
+        output = stock(checkpoint)
+        if hasattr(self, "_loop"):
+            return self._finish(output)
+        # It has not even told its callbacks. An error now would only lose what it has trained.
+        self._session.warn(f"{_OWN_LOOP}.", type(self._trainer).__name__)
+        return output
 
     def _finish(self, output: Any) -> Any:
         self._rotation.catch_up(at_end=True)
-        self._batches, self._progress.output = None, list(output)
+        self._batches, self._progress.output = None, list(output or ())  # a subclass may return nothing
         self._mark(wanted=True)
         return output
 
@@ -72,12 +82,12 @@ class Training:
         for name, each in wrappers.items():
             self._installed.enter_context(wrapped(owner, name, each))
 
-    def _make_loader(self, original: Call) -> Any:
+    def _make_loader(self, original: Call, *arguments: Any, **named: Any) -> Any:
         """Wraps `get_train_dataloader`, which a callback may call too."""
         if self._is_planned:
-            return original()
+            return original(*arguments, **named)
         with wrapped(accelerator, "prepare_data_loader", self._prepare_loader):
-            return original()
+            return original(*arguments, **named)
 
     def _prepare_loader(self, original: Call, loader: Any, *arguments: Any, **named: Any) -> Any:
         self._progress.batch_size = loader.batch_size
@@ -163,10 +173,7 @@ class Training:
 
     def _own_batches(self) -> Batches:
         if self._batches is None:
-            raise RuntimeError(
-                f"{type(self._trainer).__name__} has a training loop of its own, which cannot be resumed: let it call "
-                "that of transformers.Trainer, or write the loop with coxless.track"
-            )
+            raise RuntimeError(_OWN_LOOP % type(self._trainer).__name__)
         return self._batches
 
     def _report(self, original: Call, loss: Tensor, grad_norm: Any, *arguments: Any, **named: Any) -> None:
