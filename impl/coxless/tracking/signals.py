@@ -10,7 +10,6 @@ Patches:
       their `terminate()` sends `SIGRTMIN+9`, which ends them at once.
 """
 
-import ctypes
 import os
 import signal
 import threading
@@ -21,7 +20,11 @@ from types import FrameType
 from typing import Any
 
 from coxless._internal.patching import pickled_as
-from coxless._internal.pytorch.loaders import terminating_workers_by, wrapping_worker_signals
+from coxless._internal.pytorch.loaders import (
+    copy_worker_sigterm_handler,
+    terminating_workers_by,
+    wrapping_worker_signals,
+)
 from coxless._internal.stacks import STACK_SIGNAL
 from coxless.savepoints.messages import RELEASED, SIGNALLED
 from coxless.tracking.extensions import extended
@@ -109,10 +112,7 @@ class Signals:
     def _in_worker(self, of_torch: Callable[[], None]) -> None:
         is_wrapped = _forks.has_reset or isinstance(signal.getsignal(signal.SIGTERM), _Handler)
         of_torch()
-        # torch's native handler also ends a worker that is stuck, and with the exit code that its loader expects.
-        libc, action = ctypes.CDLL(None), ctypes.create_string_buffer(256)
-        libc.sigaction(signal.SIGTERM, None, action)
-        libc.sigaction(_TERMINATE, action, None)
+        copy_worker_sigterm_handler(_TERMINATE)
         if is_wrapped:
             signal.signal(signal.SIGTERM, self._end_worker)
 

@@ -1,6 +1,8 @@
 """The insides of torch's DataLoader, and of its workers."""
 
+import ctypes
 import multiprocessing
+import signal
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
@@ -59,6 +61,16 @@ def end_workers(iterator: object) -> None:
 def wrapping_worker_signals(wrapper: Callable[..., None]) -> AbstractContextManager[None]:
     """As `wrapped`, for the function with which a new worker installs its signal handlers."""
     return wrapped(signal_handling, "_set_worker_signal_handlers", wrapper)
+
+
+def copy_worker_sigterm_handler(number: int) -> None:
+    """In a worker, install torch's native handler of SIGTERM for this signal too.
+
+    Unlike one in Python, it also ends a worker that is stuck, and with the exit code that its loader expects.
+    """
+    libc, action = ctypes.CDLL(None), ctypes.create_string_buffer(256)  # larger than `struct sigaction`
+    libc.sigaction(signal.SIGTERM, None, action)
+    libc.sigaction(number, action, None)
 
 
 def terminating_workers_by(number: int) -> AbstractContextManager[None]:
