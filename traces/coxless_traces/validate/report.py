@@ -50,10 +50,7 @@ def _of_run(verdict: Verdict, took: str, replay: str) -> Iterator[str]:
         yield from _unexplained(verdict, replay)
     yield from (f"the run broke {each}" for each in verdict.broken)
     if verdict.void:
-        yield (
-            "the store lost data that no rank could restore: after that no property is claimed "
-            "(docs/protocol.md)"
-        )
+        yield ("the store lost data that no rank could restore: after that no property is claimed (docs/protocol.md)")
     if verdict.admitted and any(not flaw.harmless and not flaw.open_end for flaw in verdict.flaws):
         yield "the lines named above contradict the run: if nobody has changed them, report it, with this folder"
     elif verdict.admitted and verdict.updates:

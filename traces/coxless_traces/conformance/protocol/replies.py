@@ -7,7 +7,7 @@ numbers.
 
 from collections.abc import Iterator
 from random import Random
-from typing import Any
+from typing import Any, cast
 
 from coxless.errors import CorruptStoreError
 from coxless.protocol import RankState
@@ -77,7 +77,8 @@ def _walk(chance: Random, steps: list[Action]) -> list[Difference]:
 
 def _as_the_library_gets_it(step: Action) -> object:
     if step.name == "read_arrived":  # in the order of arrival, which the model does not keep
-        return "".join(translation.text("arrived", (each,)) for each in step.result) or None
+        arrived = cast("tuple[Signature, ...]", step.result)
+        return "".join(translation.text("arrived", (each,)) for each in arrived) or None
     return translation.reply(step)
 
 
