@@ -5,9 +5,10 @@ Patches:
       default action again.
     - The script's handlers of other signals, and that of Ctrl-C, wait while a savepoint is written. `signal.getsignal`
       returns a wrapper that equals the script's handler.
-    - `_set_worker_signal_handlers` and `_set_worker_pids` of `torch.utils.data._utils.signal_handling`: a loader's
-      forked workers ignore SIGTERM until the last savepoint is taken, since a scheduler sends it to all processes. So
-      their `terminate()` sends `SIGRTMIN+9`, which ends them at once.
+    - `torch.utils.data._utils.signal_handling._set_worker_signal_handlers`: a loader's forked workers ignore SIGTERM
+      until the last savepoint is taken, since a scheduler sends it to all processes.
+    - `torch.utils.data._utils.signal_handling._set_worker_pids`: `terminate()` of such a worker sends `SIGRTMIN+9`,
+      which ends it at once.
 """
 
 import os
