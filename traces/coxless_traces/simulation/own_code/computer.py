@@ -33,9 +33,14 @@ class Own:
 
 
 class Computer(Scheduler):
-    """A deterministic scheduler for the processes and threads of one run."""
+    """A deterministic scheduler for the processes and threads of one run.
 
-    def __init__(self, guarded: Callable[[Callable[[], object]], None]) -> None:
+    Args:
+        guarded: Runs the body of each thread.
+        refuse: Ends the search with a reason, when the code does something that cannot be simulated.
+    """
+
+    def __init__(self, guarded: Callable[[Callable[[], object]], None], refuse: Callable[[str], NoReturn]) -> None:
         super().__init__(seed=0)
         self.real_thread = threading.get_ident()
         self.threads: dict[Task, threading.Thread] = {}
@@ -44,7 +49,7 @@ class Computer(Scheduler):
         """How often each thread has slept since it last changed the store or entered an iteration."""
         self.has_measured_time = False
         """Whether the user's code has read a clock or hit a timeout, and so may have noticed a slow rank."""
-        self.longest_sleep, self._guarded = 0.0, guarded
+        self.longest_sleep, self._guarded, self.refuse = 0.0, guarded, refuse
         self._clock_reads = self._kills = 0
         self._loaded: Process | None = None
         self.real_environment = dict(os.environ)

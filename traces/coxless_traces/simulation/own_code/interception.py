@@ -28,7 +28,7 @@ from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from functools import partial
 from types import MethodType, ModuleType, SimpleNamespace
-from typing import Any, NoReturn
+from typing import Any
 from unittest.mock import patch
 from weakref import WeakKeyDictionary
 
@@ -100,11 +100,6 @@ class _Lock(Lock):
         return acquired
 
 
-def _task(computer: Computer) -> Task:
-    assert computer.current is not None
-    return computer.current
-
-
 def _thread_of(computer: Computer, task: Task) -> threading.Thread:
     if task not in computer.threads:
         with outside(computer):
@@ -149,48 +144,33 @@ def _import(owns: Callable[[str], bool], real: Any, computer: Computer, name: st
     return module
 
 
-@contextlib.contextmanager
-def _datetime_redirected() -> Iterator[None]:
-    """Make `datetime.now` and `datetime.utcnow` read the simulated clock during the block.
+def _draw(name: str, computer: Computer, /, *arguments: Any, **named: Any) -> Any:
+    return getattr(computer.own[computer.running()].random, name)(*arguments, **named)
 
-    The type is immutable, and a subclass in its place would break `pickle`. So its dictionary is edited.
-    """
-    names, now, utcnow = gc.get_referents(vars(datetime))[0], datetime.now, datetime.utcnow
-    before = {name: names[name] for name in ("now", "utcnow")}
-    names["now"] = Redirected(now, lambda c, tz=None: datetime.fromtimestamp(EPOCH + c.clock(), tz))
-    names["utcnow"] = Redirected(utcnow, lambda _: datetime.now(UTC).replace(tzinfo=None))
+
+def _seed(real: Any, computer: Computer, generator: random.Random, a: Any = None, version: int = 2) -> None:
+    real(generator, computer.running().random.getrandbits(64) if a is None else a, version)
+
+
+def _refused(what: str) -> Replacement:
+    return lambda computer, /, *_, **__: computer.refuse(what)
+
+
+def _set_on_datetime(name: str, method: object) -> None:
+    """Edit the dictionary of `datetime`: the type is immutable, and a subclass in its place would break `pickle`."""
+    gc.get_referents(vars(datetime))[0][name] = method
     ctypes.pythonapi.PyType_Modified(ctypes.py_object(datetime))
-    try:
-        yield
-    finally:
-        names.update(before)
-        ctypes.pythonapi.PyType_Modified(ctypes.py_object(datetime))
 
 
 @contextlib.contextmanager
-def intercepted(owns: Callable[[str], bool], refuse: Callable[[str], NoReturn]) -> Iterator[None]:
+def intercepted(owns: Callable[[str], bool]) -> Iterator[None]:
     """Redirect clocks, threads, locks and random numbers to the simulation during the block.
 
-    Args:
-        owns: Returns whether a module name is one of the user's.
-        refuse: Ends the search with a reason, when the code does something that cannot be simulated.
+    owns: returns whether a module name is one of the user's.
     """
-
-    def refused(what: str) -> Replacement:
-        return lambda *_, **__: refuse(what)
-
-    def ignored(_: Computer, first: object = None, *__: object, **___: object) -> object:
-        return first
-
-    def draw(name: str, computer: Computer, /, *arguments: Any, **named: Any) -> Any:
-        return getattr(computer.own[computer.running()].random, name)(*arguments, **named)
-
-    def seed(computer: Computer, generator: random.Random, a: Any = None, version: int = 2) -> None:
-        real_seed(generator, computer.running().random.getrandbits(64) if a is None else a, version)
-
-    real_seed, bootstrap, dist = random.Random.seed, vars(importlib)["_bootstrap"], torch.distributed
-    collective = refused("makes a process group. Only the store is simulated: put a sleep in place of the collectives")
-    process = refused("starts or signals a process. Only threads are simulated: use one, or leave this out")
+    bootstrap, dist = vars(importlib)["_bootstrap"], torch.distributed
+    collective = _refused("makes a process group. Only the store is simulated: put a sleep in place of the collectives")
+    process = _refused("starts or signals a process. Only threads are simulated: use one, or leave this out")
     # These are also replaced in each module that has imported them by name.
     everywhere: dict[object, Replacement] = {
         time.sleep: lambda c, seconds: c.sleep(seconds),
@@ -200,32 +180,36 @@ def intercepted(owns: Callable[[str], bool], refuse: Callable[[str], NoReturn]) 
         **dict.fromkeys((time.monotonic_ns, time.perf_counter_ns), lambda c: round(c.clock() * 1e9)),
         os.urandom: lambda c, size: c.running().random.randbytes(size),
         uuid.uuid1: lambda *_, **__: uuid.uuid4(),
-        threading.current_thread: lambda c: _thread_of(c, _task(c)),
+        threading.current_thread: lambda c: _thread_of(c, c.current),
         threading.main_thread: lambda c: _thread_of(c, c.running().tasks[0]),
         dist.init_process_group: collective,
     }
     in_place: list[tuple[object, str, Replacement]] = [
         *((threading, name, _Lock) for name in ("Lock", "_allocate_lock")),
         (threading, "RLock", lambda _: vars(threading)["_PyRLock"]()),
-        (threading, "get_ident", lambda c: _task(c).ident),
+        (threading, "get_ident", lambda c: c.current.ident),
         (threading.Thread, "start", _start),
         (threading.Thread, "join", _join),
         (threading.Thread, "is_alive", _is_alive),
-        *((random, name, partial(draw, name)) for name in random.__all__ if name.islower()),
-        (random.Random, "seed", seed),
+        *((random, name, partial(_draw, name)) for name in random.__all__ if name.islower()),
+        (random.Random, "seed", partial(_seed, random.Random.seed)),
         (os, "getpid", lambda c: c.running().pid),
         (os, "_exit", lambda _, code: sys.exit(code)),
         (bootstrap, "_find_and_load", partial(_import, owns, bootstrap._find_and_load)),
-        (atexit, "register", ignored),
-        (logging.Logger, "addHandler", ignored),
+        (atexit, "register", lambda _, function=None, /, *__, **___: function),
+        (logging.Logger, "addHandler", lambda *_, **__: None),
         (signal, "signal", lambda *_: signal.SIG_DFL),
         *((os, name, process) for name in ("fork", "kill", "system")),
         (subprocess.Popen, "__init__", process),
         (dist.ProcessGroupGloo, "__init__", collective),
-        (dist.TCPStore, "__init__", refused("opens a TCPStore. Use the store that it is given, or `store.clone()`")),
-        (socket.socket, "connect", refused("opens a connection. Only the store is simulated: leave this out")),
-        (asyncio.BaseEventLoop, "run_until_complete", refused("runs asyncio. Only threads are simulated: use those")),
+        (dist.TCPStore, "__init__", _refused("opens a TCPStore. Use the store that it is given, or `store.clone()`")),
+        (socket.socket, "connect", _refused("opens a connection. Only the store is simulated: leave this out")),
+        (asyncio.BaseEventLoop, "run_until_complete", _refused("runs asyncio. Only threads are simulated: use those")),
     ]
+    of_datetime: dict[str, Replacement] = {
+        "now": lambda c, tz=None: datetime.fromtimestamp(EPOCH + c.clock(), tz),
+        "utcnow": lambda _: datetime.now(UTC).replace(tzinfo=None),
+    }
     of_coxless = [
         (watchdog, SimpleNamespace(watch=id, forget=id)),  # this store always answers
         (meet_launcher, bool),
@@ -242,12 +226,14 @@ def intercepted(owns: Callable[[str], bool], refuse: Callable[[str], NoReturn]) 
         for owner, name, instead in in_place:
             real = vars(owner).get(name) or getattr(owner, name)
             stack.enter_context(patch.object(owner, name, Redirected(real, instead)))
+        for name, instead in of_datetime.items():
+            stack.callback(_set_on_datetime, name, vars(datetime)[name])
+            _set_on_datetime(name, Redirected(getattr(datetime, name), instead))
         for kind in (threading.Thread, concurrent.futures.Future):  # pools keep them in sets, whose order must repeat
             init = Redirected(kind.__init__, partial(_numbered, kind.__init__))
             stack.enter_context(patch.multiple(kind, __init__=init, __hash__=_hash))
         stack.enter_context(patch.object(threading, "local", _threading_local.local))
         # The real exit must not join simulated threads.
         stack.enter_context(patch.object(concurrent.futures.thread, "_threads_queues", WeakKeyDictionary()))
-        stack.enter_context(_datetime_redirected())
         stack.enter_context(simulated(PRESENT, of_coxless))
         yield

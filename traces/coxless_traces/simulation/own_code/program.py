@@ -91,14 +91,12 @@ class Program:
 
         `frames` go from the inside out. Unless `own_only` is set, a library's frame is the fallback.
         """
-        found = None
+        fallback = ""
         for frame, line in frames:
-            name = frame.f_globals.get("__name__", "")
-            if name in modules or frame.f_code.co_filename == self._path:
-                found = frame, line
-                break
-            if found is None and not own_only and not name.startswith("coxless_traces.simulation"):
-                found = frame, line
-        if found is None:
-            return ""
-        return f"{found[0].f_code.co_filename.rpartition('/')[2]}:{found[1]} in {found[0].f_code.co_name}"
+            code, module = frame.f_code, frame.f_globals.get("__name__", "")
+            place = f"{code.co_filename.rpartition('/')[2]}:{line} in {code.co_name}"
+            if module in modules or code.co_filename == self._path:
+                return place
+            if not fallback and not own_only and not module.startswith("coxless_traces.simulation"):
+                fallback = place
+        return fallback

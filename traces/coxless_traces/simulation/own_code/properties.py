@@ -62,8 +62,8 @@ def violation(earlier: Sequence[Entry], new: Entry, expected: Collection[int], w
         return Violation(FORWARD, f"{enters} a second time")
     if participants is not None and rank not in participants:
         return Violation(AGREEMENT, f"{enters}, and is not among its participants {list(participants)}")
-    for other in earlier if participants else ():
-        if other.number == number and participants and other.participants and other.participants != participants:
+    for other in earlier:
+        if participants and other.number == number and other.participants and other.participants != participants:
             theirs = f"rank {other.rank} has entered it with {list(other.participants)}"
             return Violation(AGREEMENT, f"{enters} with the ranks {list(participants)}, but {theirs}")
     if witnessed and number > (highest := max(each.number for each in last.values())) + 1:

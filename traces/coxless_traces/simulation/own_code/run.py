@@ -2,7 +2,6 @@
 
 import contextlib
 import gc
-import math
 import sys
 import traceback
 from collections import Counter
@@ -11,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
-from coxless_model.runs.code_trace import Event, Fault
+from coxless_model.runs.code_trace import CodeTrace, Event, Fault
 from coxless_traces.simulation.machine.scheduler import Killed, Process, Task
 from coxless_traces.simulation.network.tcp_store import Server
 from coxless_traces.simulation.own_code import interception, properties
@@ -72,15 +71,10 @@ class Run:
     """
 
     def __init__(
-        self,
-        job: Job,
-        faults: Sequence[Fault],
-        connect: Callable[["Run"], object],
-        patience: int,
-        budget: float = math.inf,
+        self, job: Job, faults: Sequence[Fault], connect: Callable[["Run"], object], patience: int, budget: float
     ) -> None:
         self.job, self._connect, self._patience, self._budget = job, connect, patience, budget
-        self.computer, self.server = Computer(self._guarded), Server()
+        self.computer, self.server = Computer(self._guarded, self.refuse), Server()
         self.events: list[Event] = []
         self.entries: list[Entry] = []
         self.struck: list[Fault] = []
@@ -117,6 +111,10 @@ class Run:
         if self._error is not None:
             raise self._error
         return self
+
+    def trace(self) -> CodeTrace:
+        job, verdict = self.job, self.violation or Violation("", "")
+        return CodeTrace(job.program.name, job.ranks, job.restarts, job.iterations, *verdict, self.struck, self.events)
 
     def _start(self, rank: Rank) -> None:
         own = {"RANK": rank.number, "LOCAL_RANK": rank.number, "WORLD_SIZE": self.job.ranks}
@@ -174,10 +172,8 @@ class Run:
         elif self.struck or (self.entries and isinstance(error, AssertionError)):
             self._stop(Violation(properties.NO_ERROR, f"rank {rank.number} raises {told}, at {where}"))
         else:
-            at = where or self.job.program.name
-            failed = UncheckableCodeError(
-                f"{at}: rank {rank.number} raises without any fault, so mend this first: {told}"
-            )
+            wrong = f"rank {rank.number} raises without any fault, so mend this first: {told}"
+            failed = UncheckableCodeError(f"{where or self.job.program.name}: {wrong}")
             failed.__cause__ = error
             self._stop(error=failed)
 
@@ -214,16 +210,11 @@ class Run:
                 self._strike(rank, fault, where, name)
         return where
 
-    def note_busy(self, name: str, where: str) -> None:
-        words = (
-            f"has to put off its {name}: another thread waits on this connection. `store.clone()` opens a second one"
-        )
-        self._note(self._rank_of[self.computer.running()], "busy", words, where)
-
-    def after_call(
-        self, kind: str, name: str, where: str, arguments: Sequence[Any], reply: object = None, *, changed: bool = False
+    def record(
+        self, kind: str, what: str, where: str, arguments: Sequence[Any], reply: object = None, *, changed: bool = False
     ) -> None:
-        self._note(self._rank_of[self.computer.running()], kind, name, where, arguments, reply)
+        """Note an event at the store, and wake those whose wait it ends. Check the properties if it has `changed`."""
+        self._note(self._rank_of[self.computer.running()], kind, what, where, arguments, reply)
         woken, self.woken = self.woken, []
         for task, *call in woken:
             if task.process.code is None:

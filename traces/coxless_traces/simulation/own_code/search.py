@@ -18,6 +18,7 @@ import hypothesis
 from hypothesis import strategies as st
 
 from coxless_model.cli.next_commands import argument, command_line, quoted
+from coxless_model.hypothesis_machine import FIND
 from coxless_model.runs.code_trace import CodeTrace, Fault
 from coxless_model.testing.isolation import without_local_constants
 from coxless_traces.simulation.machine.scheduler import Killed
@@ -87,7 +88,7 @@ class Runner:
             stack.enter_context(patch.object(sys, "unraisablehook", report))
             stack.callback(gc.collect, 1)
             stack.enter_context(self.job.program.importable())
-            stack.enter_context(intercepted(self.job.program.owns, lambda what: self._running().refuse(what)))
+            stack.enter_context(intercepted(self.job.program.owns))
             stack.enter_context(prefixes_in_python())
             stack.callback(logging.disable, logging.root.manager.disable)
             logging.disable()
@@ -96,10 +97,6 @@ class Runner:
                 stack.callback(signal.setitimer, signal.ITIMER_VIRTUAL, 0)
                 signal.setitimer(signal.ITIMER_VIRTUAL, SPINS, SPINS)
             yield
-
-    def _running(self) -> Run:
-        assert self._latest is not None
-        return self._latest
 
     def _end_a_spin(self, *_: object) -> None:
         run = self._latest
@@ -139,30 +136,20 @@ class Runner:
         """A run that violates the same property, with fewer, shorter and earlier faults."""
         assert run.violation is not None
         broken, tried = run.violation.broken, set()
-        while True:
-            for faults in _simpler(run.struck, self.job.ranks):
-                if time.monotonic() > until:
-                    return run
-                if faults not in tried:
-                    tried.add(faults)
-                    if (other := self.run(faults)).violation and other.violation.broken == broken:
-                        run = other
-                        break
-            else:
-                return run
-
-    def trace(self, run: Run) -> CodeTrace:
-        program, *bounds, _ = self.job
-        return CodeTrace(program.name, *bounds, *(run.violation or ("", "")), run.struck, run.events)  # type: ignore[arg-type,call-arg]
+        candidates = _simpler(run.struck, self.job.ranks)
+        while time.monotonic() <= until and (faults := next(candidates, None)) is not None:
+            if faults not in tried and (other := self.run(faults)).violation and other.violation.broken == broken:
+                run, candidates = other, _simpler(other.struck, self.job.ranks)
+            tried.add(faults)
+        return run
 
 
 def _simpler(faults: Sequence[Fault], ranks: int) -> Iterator[tuple[Fault, ...]]:
     yield from ((*faults[:index], *faults[index + 1 :]) for index in range(len(faults)))
     if len(faults) > 1:
         for each in faults:  # the others may only have moved it to the right place
-            yield from (
-                (each._replace(rank=rank, call=call),) for call in range(each.call + 4) for rank in range(ranks)
-            )
+            for call in range(each.call + 4):
+                yield from ((each._replace(rank=rank, call=call),) for rank in range(ranks))
         # All earlier by the same number of calls, as if an iteration was left out.
         for shift in range(min(each.call for each in faults), 0, -1):
             yield tuple(each._replace(call=each.call - shift) for each in faults)
@@ -250,21 +237,22 @@ def check_code(
     path, program = Path(output), runner.job.program
     if path.suffix.lower() != ".json" or path.is_dir():
         path /= f"{program.file.stem}-{program.function.strip('<>')}.trace.json"
-    raise CodeFailure(runner.trace(found), path)
+    raise CodeFailure(found.trace(), path)
 
 
 def _search(runner: Runner, crashes: int, longest: int, most: int, seconds: float, seed: int) -> Run | str:
     """Search for a failing run and return it shrunk. If none fails, return a summary of what was tried."""
-    first, began = runner.confirmed(runner.run(())), time.monotonic()
+    run = first = runner.confirmed(runner.run(()))
     if first.violation:
         return first
     if not first.entries or not any(first.calls):
         lacks = "makes no call of the store that it is given" if first.entries else "yields no iteration"
         raise UncheckableCodeError(f"{runner.job.program.name} {lacks}, so there is nothing to check")
-    failing: list[Run] = []
+    began = time.monotonic()
     gave_up, shortened = [first.gave_up], [False]  # for each run
 
     def example(faults: list[Fault]) -> None:
+        nonlocal run
         if len(gave_up) >= most * share or time.monotonic() - began > seconds * share:
             raise _Over
         run = runner.run(faults, budget=BUDGET if len(gave_up) % UNLIMITED else math.inf)
@@ -276,25 +264,17 @@ def _search(runner: Runner, crashes: int, longest: int, most: int, seconds: floa
             small = runner.confirmed(runner.shrunk(run, time.monotonic() + seconds))
             run = small if small.violation else runner.confirmed(runner.run(run.struck))
         if run.violation:
-            failing.append(run)
             raise _Over
 
     # The mildest faults come first, so that a failure is blamed on a crash or a long delay only if it takes one.
     short = min(longest, round(NOTICEABLE * 1000) - 1)
+    settings = hypothesis.settings(FIND, max_examples=most, verbosity=hypothesis.Verbosity.quiet)
     for share, bounds in ((0.2, (0, short)), (0.5, (crashes, short)), (0.7, (0, longest)), (1.0, (crashes, longest))):
-        settings = hypothesis.settings(
-            max_examples=most,
-            database=None,
-            deadline=None,
-            phases=[hypothesis.Phase.generate],
-            suppress_health_check=list(hypothesis.HealthCheck),
-            verbosity=hypothesis.Verbosity.quiet,
-        )
         test = hypothesis.given(_schedules(first.calls, *bounds))(example)
         with contextlib.suppress(_Over), without_local_constants():
             hypothesis.seed(f"{seed} {share}")(settings(test))()
-        if failing:
-            return failing[0]
+        if run.violation:
+            return run
     verdict = f"None of {len(gave_up)} runs failed, which is no proof."
     if any(shortened):
         verdict += (
@@ -310,4 +290,4 @@ def under_the_faults_of(trace: CodeTrace, code: str) -> CodeTrace:
     """Run `code` under the faults of `trace`, and return the new trace. Raises UncheckableCodeError."""
     runner = Runner(Job(Program(code), trace.ranks, trace.restarts, trace.iterations))
     with runner.installed():
-        return runner.trace(runner.confirmed(runner.run(trace.faults)))
+        return runner.confirmed(runner.run(trace.faults)).trace()

@@ -15,6 +15,8 @@ from coxless_traces.simulation.machine.scheduler import Task
 from coxless_traces.simulation.machine.threads import Lock
 from coxless_traces.simulation.own_code.run import Run
 
+_ONLY_WAIT = ("wait", "barrier")
+
 
 @dataclass(eq=False)
 class Connection:
@@ -34,6 +36,21 @@ class Connection:
         if self.closed:
             raise DistNetworkError("Failed to recv, got 0 bytes: the store closes a connection that adds to a text")
         return self.answer
+
+    def perform(self, method: str, arguments: Sequence[Any]) -> Any:
+        """Carry out a method of the store with the server's commands, without waiting for its keys."""
+        match method:
+            case "multi_get":
+                return [self.ask("get", key) for key in arguments[0]]
+            case "multi_set":
+                for key, value in zip(*arguments, strict=True):
+                    self.ask("set", key, value)
+                return None
+            case "num_keys":
+                return len(self.ask("list_keys"))
+            case "list_keys":
+                return sorted(self.ask("list_keys"))
+        return self.ask(method.removesuffix("_key"), *arguments)
 
     def reply(self, value: object) -> None:
         self.answer = value
@@ -126,11 +143,12 @@ class Client(Store):  # type: ignore[misc]  # torch's types are not followed
         limit = (self.timeout if timeout is None else _duration(timeout)).total_seconds()
         where = run.before_call(name, arguments)
         if connection.lock.locked():
-            run.note_busy(name, where)
+            why = "another thread waits on this connection. `store.clone()` opens a second one"
+            run.record("busy", f"has to put off its {name}: {why}", where, ())
         with connection.lock:
             before = dict(run.server.data) if name not in ("get", "check", "wait", "multi_get") else None
             if wait and connection.ask(*wait) is None:
-                run.after_call("blocks", name, where, arguments, changed=name == "barrier")
+                run.record("blocks", name, where, arguments, changed=name == "barrier")
                 assert run.computer.current is not None
                 connection.waiting, until = (run.computer.current, name, where, arguments), run.computer.now + limit
                 while connection.waiting and run.computer.now < until:
@@ -138,32 +156,15 @@ class Client(Store):  # type: ignore[misc]  # torch's types are not followed
                 if connection.waiting:
                     connection.waiting, run.computer.has_measured_time = None, True
                     connection.ask("cancel")
-                    run.after_call("timeout", name, where, arguments)
+                    run.record("timeout", name, where, arguments)
                     keys = ", /".join(wait[1]) if wait[0] == "wait" else wait[1]
                     raise DistStoreError(f"wait timeout after {limit * 1000:.0f}ms, keys: /{keys}")
-                if name in ("wait", "barrier"):
+                if name in _ONLY_WAIT:
                     return None
                 run.before_call(name, arguments)  # the value takes a second request, and may have changed by then
-            reply = self._perform(name, arguments)
-            run.after_call("call", name, where, arguments, reply, changed=before not in (None, run.server.data))
+            reply = None if name in _ONLY_WAIT else connection.perform(name, arguments)
+            run.record("call", name, where, arguments, reply, changed=before not in (None, run.server.data))
             return reply
-
-    def _perform(self, name: str, arguments: tuple[Any, ...]) -> Any:
-        ask = self._connection.ask
-        match name:
-            case "wait" | "barrier":
-                return None
-            case "multi_get":
-                return [ask("get", key) for key in arguments[0]]
-            case "multi_set":
-                for key, value in zip(*arguments, strict=True):
-                    ask("set", key, value)
-                return None
-            case "num_keys":
-                return len(ask("list_keys"))
-            case "list_keys":
-                return sorted(ask("list_keys"))
-        return ask(name.removesuffix("_key"), *arguments)
 
 
 def _bytes(value: str | bytes) -> bytes:
