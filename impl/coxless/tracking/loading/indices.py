@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from operator import itemgetter
 from typing import Any
 
 import numpy as np
 
+from coxless._internal.patching import pickled_as
 from coxless.tracking.loading.tape import Tape, digest
 
 _INTEGERS = {int, np.int32, np.int64}
@@ -48,7 +48,7 @@ class Indices:
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A spawned worker gets the script's sampler, if its dataset or collator refers to the loader."""
-        return itemgetter(0), ([self.source],)
+        return pickled_as(self.source)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self).get("source"), name)
