@@ -22,7 +22,7 @@ L = pytest.importorskip("lightning", reason="lightning is not installed")
 from lightning.pytorch.plugins.io import AsyncCheckpointIO  # noqa: E402
 from lightning.pytorch.strategies import FSDPStrategy  # noqa: E402
 
-from coxless.integrations.lightning import Trainer, cluster, packages, protect  # noqa: E402
+from coxless.integrations.lightning import Trainer, cluster, packages, protect, protection  # noqa: E402
 from coxless.integrations.lightning.arguments import Arguments  # noqa: E402
 from coxless.integrations.lightning.outputs import Outputs  # noqa: E402
 from coxless.savepoints.messages import ADDRESS  # noqa: E402
@@ -531,6 +531,18 @@ def has_a_callback_whose_state_is_none(kind):
     return trainer.global_step
 
 
+def gives_positional_arguments(kind):
+    class Own(kind):
+        def __init__(self, max_epochs, **named):
+            super().__init__(max_epochs, **named)  # Lightning takes the names from this signature
+
+        def _run(self, model, ckpt_path=None, weights_only=None):
+            return super()._run(model, ckpt_path, weights_only)
+
+    (trainer := Own(2, **BARE)).fit(Plain(), batch_of(1.0))
+    return trainer.global_step
+
+
 @needs_elastic
 @pytest.mark.long
 @pytest.mark.parametrize(
@@ -541,11 +553,27 @@ def has_a_callback_whose_state_is_none(kind):
         runs_the_test_loop_within_fit,
         cannot_write_to_its_root_folder,
         has_a_callback_whose_state_is_none,
+        gives_positional_arguments,
     ],
 )
 def test_a_script_that_runs_with_the_stock_trainer_runs_beside_the_patches(alone, script):
     wanted = script(L.Trainer)
     assert disturbed(lambda *_: script(Trainer), max_attempts=1) == wanted
+
+
+@needs_elastic
+@pytest.mark.long
+def test_the_protected_stock_trainer_takes_positional_arguments_and_lightnings_variables(alone, monkeypatch):
+    def script(*_):
+        return gives_positional_arguments(L.Trainer), L.Trainer("cpu", logger=False).max_steps
+
+    monkeypatch.setenv("PL_TRAINER_MAX_STEPS", "5")
+    wanted = script()
+    for name in ("__init__", "_run", "distributed_sampler_kwargs"):  # so that `protect` is undone
+        monkeypatch.setattr(L.Trainer, name, vars(L.Trainer)[name])
+    monkeypatch.setattr(protection, "_protected", set())
+    protect("lightning.pytorch")
+    assert disturbed(script, max_attempts=1) == wanted == (2, 5)
 
 
 def test_the_signature_is_lightnings():

@@ -75,6 +75,7 @@ def protect(package: str) -> None:
     construct, run, arguments = kind.__init__, kind._run, kind.distributed_sampler_kwargs.fget
 
     @functools.wraps(construct)
+    @taking_arguments_as(package)
     def __init__(trainer: Any, **given: Any) -> None:
         set_up(trainer, functools.partial(construct, trainer), given)
 
@@ -85,6 +86,11 @@ def protect(package: str) -> None:
     kind.__init__, kind._run = __init__, _run
     kind.distributed_sampler_kwargs = property(lambda trainer: cluster.sampler_arguments(trainer, arguments(trainer)))
     _protected.add(package)
+
+
+def taking_arguments_as(package: str) -> Any:
+    """Return Lightning's decorator that turns a constructor's positional arguments and `PL_TRAINER_*` into keywords."""
+    return import_module(f"{package}.utilities.argparse")._defaults_from_env_vars
 
 
 def set_up(trainer: Any, construct: Callable[..., None], given: dict[str, Any]) -> None:
@@ -142,14 +148,16 @@ def _outputs(trainer: Any, made: _Made, session: Session, *, is_next: bool) -> O
     return made.outputs
 
 
-def protected_run(trainer: Any, run: Callable[..., Any], model: Any, ckpt_path: Any = None, **named: Any) -> Any:
+def protected_run(
+    trainer: Any, run: Callable[..., Any], model: Any, ckpt_path: Any = None, *more: Any, **named: Any
+) -> Any:
     """Stands before `Trainer._run`, which `fit`, `validate`, `test` and `predict` call."""
     _adopt_copy(trainer)
     made, fits = _made.get(trainer), trainer.state.fn == "fit"
     if made is None or made.is_running:
         if made is None and fits and (trainer.is_global_zero or cluster.is_launched()):
             _claim(None)
-        return run(model, ckpt_path=ckpt_path, **named)
+        return run(model, ckpt_path, *more, **named)
     with ExitStack() as stack:
         stack.enter_context(replaced(made, "is_running", value=True))
         if (session := _claim(made) if fits else None) is not None:
@@ -165,7 +173,7 @@ def protected_run(trainer: Any, run: Callable[..., Any], model: Any, ckpt_path: 
         elif fits:
             cluster.warn_if_alone(trainer, made.asked_ranks)
         if (session := made.session()) is None:
-            return run(model, ckpt_path=ckpt_path, **named)
+            return run(model, ckpt_path, *more, **named)
         if fits:  # a survivor whose module the set-up has changed cannot begin anew without a savepoint
             session.trained.add(model)
         elif session.owner is None and model in session.trained:
@@ -174,7 +182,7 @@ def protected_run(trainer: Any, run: Callable[..., Any], model: Any, ckpt_path: 
         stack.enter_context(skipped(trainer._signal_connector, "register_signal_handlers"))
         stack.enter_context(requeueing(trainer, made.requeue_signal))
         try:
-            return run(model, ckpt_path=ckpt_path, **named)
+            return run(model, ckpt_path, *more, **named)
         except BaseException as error:
             _prepare_unwinding(trainer, session, error)
             raise

@@ -36,6 +36,7 @@ class Trainer(_Stock):  # type: ignore[misc]  # Lightning's types are not follow
     if not TYPE_CHECKING:  # type checkers, `inspect` and LightningCLI see Lightning's signature
 
         @functools.wraps(_Stock.__init__)
+        @protection.taking_arguments_as(_DEFAULT)
         def __init__(self, **arguments):
             self._construct(arguments, _package_for(arguments))
 
