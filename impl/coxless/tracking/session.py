@@ -39,6 +39,7 @@ _BY_ORDER = (
     "With --state explicit, the trainings of a script are known only by their order. Let a restart skip none of them: "
     "a finished one is restored and makes no step."
 )
+_NOT_PROTECTED = "This training is not protected, and a fault loses all of it: %s."
 _HEAVY = 1 << 30
 """Bytes of earlier trainings on a rank, from which the user is told what they cost."""
 
@@ -119,6 +120,12 @@ class Session:
                 "Each savepoint also holds the last one of each earlier training, which is more than 1 GiB by now. "
                 "To keep only their results, put each training into a function with @coxless.elastic."
             )
+
+    def leave_unprotected(self, reason: str) -> None:
+        """Warn that the present training gets no savepoints. It still counts, so that later ones find theirs."""
+        self._has_engine = True
+        if not self.client.rank:
+            self.warn(_NOT_PROTECTED, reason)
 
     def check_training(self) -> None:
         """The present training has run to its end. Raises CoxlessError if that is a failure."""
@@ -215,7 +222,7 @@ def attach(owner: str) -> Session | None:
             client = Client()
         except NotProtectedError as why:
             if variable("RANK", os.environ) in (None, "0"):
-                warn_once("This training is not protected, and a fault loses all of it: %s.", str(why))
+                warn_once(_NOT_PROTECTED, str(why))
             return None
         be_represented()
         _current.append(new := Session(client))

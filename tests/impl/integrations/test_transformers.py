@@ -6,6 +6,7 @@ import re
 import shutil
 import subprocess
 import sys
+from collections import deque
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -23,6 +24,7 @@ import transformers
 from coxless.integrations.transformers import Seq2SeqTrainer, Trainer, elastic
 from coxless.integrations.transformers.checkpoints import Rotation, last_whole
 from coxless.integrations.transformers.requirements import check
+from coxless.tracking import session
 from coxless_traces.testkit import CrewFailed, kill_at
 from tests.impl.integrations import finetuning as scripts
 from tests.impl.integrations.finetuning import BEST, BY_EPOCHS, BY_STEPS, PRELOAD
@@ -537,6 +539,45 @@ def test_a_script_that_runs_with_the_stock_trainer_runs_beside_the_patches(tmp_p
     monkeypatch.chdir(tmp_path)
     wanted = script(transformers.Trainer, calm)
     assert disturbed(lambda _, fault: script(Trainer, fault), max_attempts=2) == wanted
+
+
+class Batches:
+    """A sized iterable, and no sequence."""
+
+    def __init__(self, batches):
+        self.batches = batches
+
+    def __len__(self):
+        return len(self.batches)
+
+    def __iter__(self):
+        return iter(self.batches)
+
+
+class StatefulBatches(Batches):
+    state_dict = load_state_dict = dict
+
+
+@needs_elastic
+@long
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("container", [list, tuple, deque, Batches, StatefulBatches])
+def test_batches_that_come_from_no_dataloader_train_as_with_the_stock_trainer(tmp_path, monkeypatch, caplog, container):
+    def script(kind, fault):
+        batches = container([{"x": torch.full((1, 1), each), "labels": torch.zeros(1)} for each in (1.0, 2.0)])
+        own, weights = type("Own", (kind,), {"get_train_dataloader": lambda _: batches}), []
+        for number, each in enumerate((own, kind)):
+            trainer = plain_trainer(each, AtEachStep(lambda step, at=number: step == 2 and fault(at)))
+            trainer.train()
+            weights.append(trainer.model.weight.item())
+        return weights
+
+    monkeypatch.chdir(tmp_path)
+    session._said.clear()
+    wanted = script(transformers.Trainer, calm)
+    assert disturbed(lambda _, fault: script(Trainer, fault), max_attempts=3) == wanted
+    assert ("This training is not protected" in caplog.text) == (container is not Batches)
+    assert "begins anew" not in caplog.text, "the second training keeps its savepoints"
 
 
 @needs_elastic

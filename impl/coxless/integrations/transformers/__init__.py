@@ -5,7 +5,7 @@ The names are imported on first use: `protect` is called while transformers may 
 Patches:
     - transformers: `Trainer.train`, and during it the methods that plan, fetch batches, log, save and load. They take
       savepoints, and lead the loop back to one. A subclass with a training loop of its own is refused or warned of,
-      since no resume could find its way back into that.
+      since no resume could find its way back into that. A list as loader trains unprotected, with a warning.
     - transformers: `deepspeed_load_checkpoint`, in a resume. The savepoint replaces DeepSpeed's checkpoint.
     - transformers: the removal of an old checkpoint waits until no savepoint names it as the best.
 """

@@ -17,6 +17,7 @@ from coxless.integrations.transformers.batches import Batches, through
 from coxless.integrations.transformers.progress import Progress, callbacks_of
 from coxless.integrations.transformers.resizing import is_dealt
 from coxless.integrations.transformers.tracked import roots_of, things_of
+from coxless.tracking.loading.anatomy import is_loader
 from coxless.tracking.loops.feeds import Feed
 from coxless.tracking.marked import MarkedLoop
 from coxless.tracking.session import Session
@@ -25,6 +26,10 @@ Call = Callable[..., Any]
 _OWN_LOOP = (
     "%s has a training loop of its own, which cannot be resumed: let it call that of transformers.Trainer, or write "
     "the loop with coxless.track"
+)
+_NO_LOADER = (
+    "get_train_dataloader() returns a %s, in which no resume could find its place. Return "
+    "DataLoader(batches, batch_size=None)"
 )
 
 
@@ -36,7 +41,7 @@ class Training:
         self._installed = ExitStack()
         self._loop: MarkedLoop
         self._updates_per_epoch, self._began = 1, time.time() - progress.seconds
-        self._is_planned = False
+        self._is_planned = self._is_unprotected = False
         self._rest: Any = None
         """The loader for the rest of an epoch that began at the framework's checkpoint."""
         self._batches: Batches | None = None
@@ -68,8 +73,9 @@ class Training:
         output = stock(checkpoint)
         if hasattr(self, "_loop"):
             return self._finish(output)
-        # It has not even told its callbacks. An error now would only lose what it has trained.
-        self._session.warn(f"{_OWN_LOOP}.", type(self._trainer).__name__)
+        if not self._is_unprotected:
+            # It has not even told its callbacks. An error now would only lose what it has trained.
+            self._session.warn(f"{_OWN_LOOP}.", type(self._trainer).__name__)
         return output
 
     def _finish(self, output: Any) -> Any:
@@ -102,6 +108,10 @@ class Training:
         self._progress.length, self._updates_per_epoch = len(loader) if has_length(loader) else None, values[1]
         self._progress.follow(args, values[-1])
         self._is_planned = True
+        if not is_loader(loader):
+            self._installed.close()
+            self._is_unprotected = True
+            self._session.leave_unprotected(_NO_LOADER % type(loader).__name__)
         return values
 
     def _begin(self) -> None:
