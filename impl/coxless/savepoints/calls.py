@@ -178,6 +178,8 @@ class Written(Call[Done]):
     owed: bool = False
     """The savepoint has to go to the checkpoint folder without a rest."""
     replicas: tuple[Replica, ...] = ()
+    at_exit: bool = False
+    """The process is ending, and the copy counts only if it ends well. Python's `atexit` does not learn the code."""
 
 
 @message

@@ -38,6 +38,13 @@ def test_a_job_that_leaves_its_loop_has_the_last_weights_and_can_go_on(
 
 
 @pytest.mark.long
+def test_the_weights_of_a_script_that_exits_with_an_error_reach_no_checkpoint(tmp_path):
+    settings = {"checkpoint": tmp_path / "saved", "every": 4, "restarts": 0, "ENDING": "exit", "LIMIT": 7}
+    job = Job("endings.py", 2, tmp_path, CODE=1, **settings).run()
+    assert (job.code, newest(tmp_path)) == (1, (4, False))
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("every", [4, 50])
 def test_sharded_last_weights_are_saved_after_the_group_is_destroyed(every, tmp_path):
     job = Job("endings.py", 2, tmp_path, checkpoint=tmp_path / "saved", every=every, LIMIT=7, SHARDED=1).run()

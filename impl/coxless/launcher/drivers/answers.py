@@ -5,7 +5,7 @@ import mmap
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -90,8 +90,11 @@ class Answers:
         match call:
             case calls.Ask():
                 return self._ask(start, rank, call)
+            case calls.Written(at_exit=True):
+                start.exiting[rank] = call
             case calls.Written() | calls.NotWritten():
-                self._copied(start, rank, call)
+                self._copied(rank, call)
+                self.wait(start, lambda: rank not in driver.state.rounds.held or start.released)
             case calls.SealBase(base):
                 driver.memory.seal_base(rank, base)
             case calls.Fingerprint():
@@ -227,7 +230,21 @@ class Answers:
             return ""
         return reason
 
-    def _copied(self, start: Start, rank: int, call: calls.Written | calls.NotWritten) -> None:
+    def settle_exits(self, processes: Sequence[on.Process]) -> None:
+        """Count the last weights of the ranks that have ended well, and drop those of the others. Hold the lock."""
+        start = self._driver.start
+        for rank in list(start.exiting):
+            process = processes[rank]
+            code = process.tracked_code if rank in start.wrapped else process.code
+            if process.finished or code == 0:
+                self._copied(rank, start.exiting.pop(rank))
+            elif code is not None:
+                del start.exiting[rank]
+                self._copied(
+                    rank, calls.NotWritten(f"rank {start.ranks[rank]} has failed, so its last weights do not count")
+                )
+
+    def _copied(self, rank: int, call: calls.Written | calls.NotWritten) -> None:
         driver = self._driver
         if isinstance(call, calls.Written):
             failure = self._objection(rank, call) or driver.open_written(rank)
@@ -235,7 +252,6 @@ class Answers:
         else:
             event = on.Copied(rank, call.reason)
         driver.dispatch(event)
-        self.wait(start, lambda: rank not in driver.state.rounds.held or start.released)
 
     def _objection(self, rank: int, written: calls.Written) -> str:
         """Once all ranks have written: why a tensor that some have left to its owner is not in the savepoint."""

@@ -3,7 +3,7 @@
 import logging
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from coxless.errors import CheckpointError
@@ -88,6 +88,10 @@ class Keeper:
             if is_new:
                 self.protects = True
                 self._node.start()
+
+    def settle_exits(self, processes: Sequence[on.Process]) -> None:
+        """See `Answers.settle_exits`. Call it before the state machine sees these processes."""
+        self._answers.settle_exits(processes)
 
     # --- In the threads of the ranks
 

@@ -41,6 +41,8 @@ class Start:
     running: set[int] = field(default_factory=set)
     """Those that have resumed, or begun to train."""
     finished: set[int] = field(default_factory=set)
+    exiting: dict[int, calls.Written] = field(default_factory=dict)
+    """The copies that wait for their rank's exit code."""
     wrapped: dict[int, ExitCode] = field(default_factory=dict)
     """For each rank whose tracked process runs behind a wrapper."""
     raised: dict[int, Raised] = field(default_factory=dict)

@@ -86,6 +86,7 @@ class RankGroup:
             driver.dispatch(on.Fatal("another launcher has taken over a rank"))
         with driver.lock:
             start, processes = driver.start, tuple(map(self._process, range(len(self._ranks))))
+            self._keeper.settle_exits(processes)
             told = tuple(start.raised.items()), start.refusal, start.drilled, start.timeout, start.timeout_is_ours
             stall = driver.board.get(0, vitals.Kind.HUNG)
             stalled = stall.ranks if stall else ()

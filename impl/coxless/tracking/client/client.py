@@ -24,7 +24,19 @@ from coxless.runtime.config import Settings
 from coxless.savepoints import calls, messages, seeding, trainings, trees
 from coxless.savepoints.codec import encode
 from coxless.savepoints.frozen import Frozen, without_gradient, write_base
-from coxless.savepoints.messages import BOUNDARY, DUE, IN_LOOP, PRIVATE, READY, RELEASED, SEGMENT, STEP, TICK, Elastic
+from coxless.savepoints.messages import (
+    BOUNDARY,
+    DUE,
+    IN_CALL,
+    IN_LOOP,
+    PRIVATE,
+    READY,
+    RELEASED,
+    SEGMENT,
+    STEP,
+    TICK,
+    Elastic,
+)
 from coxless.savepoints.slots import IndexEncoder, Reader
 from coxless.savepoints.trainings import Earlier, Record, within
 from coxless.tracking.client import devices
@@ -364,10 +376,12 @@ class Client:
             if saved:  # a resume of the copy repeats the step after the original, and compares it
                 first_run = self.call(calls.GetExpected(saved.number, self.rank)).entries
                 self.call(calls.Fingerprint(self._grant.number, first_run, complete=False))
-            self._write(self._grant, layout, digests, ["end", saved and saved.number])
+            self._write(self._grant, layout, digests, ["end", saved and saved.number], at_exit=not self.row[IN_CALL])
             self._grant = None
 
-    def _write(self, grant: calls.Grant, layout: Layout, digests: Mapping[str, str], place: object) -> None:
+    def _write(
+        self, grant: calls.Grant, layout: Layout, digests: Mapping[str, str], place: object, *, at_exit: bool = False
+    ) -> None:
         assert grant.slot is not None
         with self._untimed():
             slot = self._keep_base(layout) or self._slot(grant.slot, layout.size)
@@ -381,7 +395,9 @@ class Client:
         with observing("compare the replicas of the model"):
             replicas = list(layout.replicas())
         pause = time.perf_counter() - self._began
-        self.call(calls.Written(shared, json.dumps(place), pause, size, self._plan, replicas=tuple(replicas)))
+        self.call(
+            calls.Written(shared, json.dumps(place), pause, size, self._plan, replicas=tuple(replicas), at_exit=at_exit)
+        )
         self.written = grant.number
 
     def _keep_base(self, layout: Layout) -> str:

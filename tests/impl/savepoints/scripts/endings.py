@@ -43,6 +43,6 @@ for step in track(model, optimizer).range(100):
     if step + 1 == int(os.environ["LIMIT"]):
         if os.environ.get("ENDING") == "exit":
             end()
-            sys.exit(0)
+            sys.exit(int(os.environ.get("CODE", 0)))
         break
 end()
