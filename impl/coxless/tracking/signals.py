@@ -8,7 +8,7 @@ Patches:
     - `torch.utils.data._utils.signal_handling._set_worker_signal_handlers`: a loader's forked workers ignore SIGTERM
       until the last savepoint is taken, since a scheduler sends it to all processes.
     - `torch.utils.data._utils.signal_handling._set_worker_pids`: `terminate()` of such a worker sends `SIGRTMIN+9`,
-      which ends it at once.
+      which ends it at once, without a handler that `worker_init_fn` has set.
 """
 
 import os
