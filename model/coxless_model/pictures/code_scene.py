@@ -26,13 +26,15 @@ def code_scene(trace: CodeTrace) -> Scene:
 
 def _step(lane: int, event: Event, remark: str) -> Step:
     line, is_call = event.where.partition(" in ")[0], event.kind in CALLS
-    said = printable(" ".join(filter(None, (line and f"{line}:", event.said, remark and f"({remark})"))))
+    said = printable(" ".join(filter(None, (line and f"{line}:", event.said))))
+    is_later = remark or event.kind == "timeout"  # the picture has no time axis
     return Step(
         lane,
         said.replace("(", "( ", 1) if any(len(word) > 26 for word in said.split()) else said,  # a place to wrap
         printable(event.answer),
         sent=event.kind in ("call", "blocks"),
         answered=is_call and event.kind != "blocks" and bool(event.answer),
+        news=tuple(filter(None, (f"at {event.time:.3f} s", remark))) if is_later else (),
         ends=event.kind in ("crash", "ends"),
         begins=event.kind == "restart",
         usual=event.kind == "enters",

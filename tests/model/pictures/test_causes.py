@@ -7,7 +7,7 @@ from coxless_model.cli.trace_files import opened_trace
 from coxless_model.pictures.mermaid import mermaid
 from coxless_model.pictures.scene import scene
 from coxless_model.pictures.svg import svg
-from coxless_model.spec.naive import FLAWS
+from coxless_model.spec.naive import FLAWS, NAMES
 from tests.model.pictures.test_pictures import TRACES, near, texts
 
 
@@ -59,6 +59,12 @@ def test_each_flaw_of_the_naive_protocol_has_its_faults_its_mark_and_its_section
     assert scene(trace.file).cause is not None
     page = (TRACES.parent / "docs/naive-protocol.md").read_text(encoding="utf-8")
     assert f"coxless replay {name}\n" in page and f"naive/{name}.svg" in page
+
+
+def test_the_page_of_the_naive_protocol_names_each_step():
+    page = (TRACES.parent / "docs/naive-protocol.md").read_text(encoding="utf-8")
+    phases = page.partition("## The six phases")[2].partition("\n## ")[0]
+    assert [name for name in NAMES if f"`{name}`" not in phases] == []
 
 
 def test_a_users_text_stays_text_in_mermaid():

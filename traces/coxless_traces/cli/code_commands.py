@@ -2,13 +2,14 @@
 
 import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import click
 
+from coxless_model.cli.next_commands import argument, command_line
 from coxless_model.cli.trace_files import WrongInput
-from coxless_model.runs.code_trace import CodeTrace
+from coxless_model.runs.code_trace import CALLS, FAULTS, CodeTrace
 from coxless_model.runs.files import printable
 from coxless_traces.conformance.targets import Target, Torch
 from coxless_traces.simulation.own_code.program import UncheckableCodeError
@@ -62,7 +63,7 @@ def replay(context: click.Context, trace: CodeTrace, open_store: Callable[[], Ta
     _refuse_other_options(context, "files", "code_to_run", "kind", "address", "quiet")
     from coxless_traces.simulation.own_code import replay, search
 
-    code, quiet = context.params["code_to_run"], context.params["quiet"]
+    code, quiet, saved = context.params["code_to_run"], context.params["quiet"], trace
     try:
         if code is not None:
             trace = search.under_the_faults_of(trace, code)
@@ -78,8 +79,44 @@ def replay(context: click.Context, trace: CodeTrace, open_store: Callable[[], Ta
     if trace.broken:
         click.echo("\n".join(list(trace.lines())[-1 if quiet else 0 :]).lstrip("\n"))
     else:
-        click.echo(printable(f"{code} violates no built-in property under the faults of this trace."))
+        click.echo(printable(f"{code} violates no built-in property in this one run, which does not show a repair."))
+    for line in _moved_faults(saved, trace):
+        click.echo(printable(line))
     click.echo(printable(difference or "A real TCPStore has given the same reply to each call."))
+    click.echo("The exit code is about those replies only. In CI, use `coxless hypothesis --code` or `check_code`.")
     if code is None:
         click.echo("No code was run. To run it under the same faults, add --code FILE.py:FUNCTION")
+    else:
+        click.echo(f"To search again: {_search_command(saved, code)}")
     return int(difference is not None)
+
+
+def _moved_faults(saved: CodeTrace, new: CodeTrace) -> Iterator[str]:
+    """Say where the faults have struck in both runs, if their store calls differ."""
+    calls = ([(each.rank, each.said) for each in run.events if each.kind in CALLS] for run in (saved, new))
+    if all(then == now for then, now in zip(*calls, strict=False)):
+        return
+    yield "The code has made other store calls than the trace has recorded."
+    if saved.faults:
+        yield "A fault strikes after a number of calls, so it may have missed its place:"
+        for label, run in (("in the trace", saved), ("now", new)):
+            yield f"  {label + ':':13} {'; '.join(_faults(run)) or 'no fault has struck'}"
+
+
+def _faults(run: CodeTrace) -> Iterator[str]:
+    """Each fault with its line and the rank's previous call: after an edit, the same line may be another call."""
+    previous: dict[int, str] = {}
+    for each in run.events:
+        if each.kind in CALLS:
+            previous[each.rank] = f", after {each.said}"
+        elif each.kind in FAULTS:
+            yield f"rank {each.rank} {each.what}, at {each.where}{previous.get(each.rank, '')}"
+
+
+def _search_command(trace: CodeTrace, code: str) -> str:
+    """The command that searches `code` within bounds that admit the faults of the trace."""
+    crashes = max(trace.restarts, sum(each.kind == "crash" for each in trace.faults))
+    bounds = f"--ranks {trace.ranks} --iterations {trace.iterations} --crashes {crashes} --restarts {trace.restarts}"
+    held = -(-sum(each.milliseconds for each in trace.faults if each.kind != "crash") // 1000)
+    longer = ["--max-delay", str(held)] * (held > 60)  # the default
+    return command_line(["hypothesis", "--code", argument(code), *bounds.split(), *longer])

@@ -103,7 +103,11 @@ def replay(
     `coxless.join`, and each iteration is compared with the model's. If a race would decide its result, and for any
     other trace or store, the processes take one store operation at a time.
 
-    Exit code: 0 they agree, 1 they differ, 2 wrong usage, or a trace or store that cannot be used, 130 Ctrl-C.
+    For a trace of your own code, a real TCPStore has to give the simulation's replies. The exit code says only that,
+    also with --code and a violated property. To check code in CI, use `coxless hypothesis --code` or `check_code`.
+
+    Exit code: 0 the replay agrees with the trace, 1 it differs, 2 wrong usage, or a trace or store that cannot be used,
+    130 Ctrl-C.
     """
     code = 0
     if processes and kind not in SHARED:

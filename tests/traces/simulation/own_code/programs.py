@@ -235,6 +235,10 @@ def raises(store, rank, size):
     yield {}[rank]
 
 
+def raises_in_a_helper(store, rank, size):
+    yield from raises(store, rank, size)
+
+
 def returns(store, rank, size):
     store.set("a", "1")
 

@@ -81,6 +81,23 @@ def test_a_timeout_fails_only_beyond_its_bound_and_the_failure_names_the_delay()
         check_code(programs.drops_the_slow, max_examples=30)
 
 
+def test_a_long_delay_excuses_running_ahead_unless_participants_or_a_property_forbid_it():
+    def numbers_only(store, rank, size):
+        yield from (number for number, _ in programs.drops_the_slow(store, rank, size))
+
+    def in_step(history):
+        entered = {(each.rank, each.number) for each in history.entries}
+        return all((1 - rank, number - 1) in entered for rank, number in entered if number)
+
+    def broken(train, *properties):
+        runner = search.Runner(Job(Program(train), ranks=2, restarts=0, iterations=3, properties=properties))
+        with runner.installed():
+            return runner.run([Fault(1, 0, "pause", 11_000)]).trace().broken
+
+    assert broken(numbers_only) == ""
+    assert broken(programs.drops_the_slow) == AGREEMENT and broken(numbers_only, in_step) == "in_step"
+
+
 def test_a_timeout_that_counts_polls_expires_after_the_sum_of_its_sleeps():
     trace = failure(programs.takes_over_after_200_polls, iterations=1, max_examples=200)
     [delay] = trace.faults
@@ -156,6 +173,7 @@ def test_a_mistake_in_a_property_is_raised_as_it_is():
     ("function", "message"),
     [
         ("raises", r"programs.py:\d+ in raises: rank 0 raises without any fault.*KeyError"),
+        ("raises_in_a_helper", r"^programs.py:\d+ in raises, called from programs.py:\d+ in raises_in_a_helper: rank"),
         ("returns", "is no plain generator"),
         ("yields_text", "the code yields 'one'"),
         ("ignores_the_store", "makes no call of the store"),

@@ -9,6 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from coxless.cli import main
+from coxless_model.runs.code_trace import CodeTrace, Event
 
 FLAWED = """
 from pathlib import Path
@@ -25,6 +26,17 @@ BESIDE = """
 def meet(store, number, rank, size):
     store.set(f"{number}/{rank}", "here")
     store.multi_get([f"{number}/{each}" for each in range(size)])
+"""
+RACY = """
+def train(store, rank, size):
+    pass
+    store.set(f"here {rank}", "1")
+    store.wait([f"here {each}" for each in range(size)])
+    if rank == 0:
+        store.add("begun", 1)
+        store.add("ended", 1)
+        assert store.add("begun", 0) == store.add("ended", 0)
+    yield 1
 """
 TRACE = "mine-train.trace.json"
 pytestmark = pytest.mark.slow
@@ -68,6 +80,34 @@ def test_a_replay_compares_each_reply_and_runs_only_the_code_that_it_is_given(fo
     Path("mended.py").write_text(FLAWED.replace("yield 7", "yield store.add(f'round {rank}', 0)"))
     result = coxless(f"replay {TRACE} --code mended.py:train")
     assert result.exit_code == 0 and "violates no built-in property" in result.output and Path("has run").exists()
+    assert "has made other store calls" in result.output
+    assert "The exit code is about those replies only. In CI, use `coxless hypothesis --code`" in result.output
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_a_replay_says_that_an_unrelated_call_has_moved_the_fault_and_how_to_search_again(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("racy.py").write_text(RACY)
+    Path("edited.py").write_text(RACY.replace("pass", "store.set('started', '1')"))
+    assert coxless("hypothesis --code racy.py:train --crashes 1 --restarts 1 --iterations 1 --seed 1").exit_code == 1
+    output = coxless("replay racy-train.trace.json --code edited.py:train").output
+    assert "does not show a repair" in output and "has made other store calls" in output
+    assert "in the trace: rank 0 crashes before its add, at racy.py:8 in train, after add('begun', 1)" in output
+    assert "now:          rank 0 crashes before its add, at edited.py:7 in train, after wait(" in output
+    assert coxless(output.partition("To search again: coxless")[2] + " --seed 1").exit_code == 1
+
+    result = coxless("replay racy-train.trace.json --code racy.py:train")
+    assert result.exit_code == 0 and "is violated" in result.output and "other store calls" not in result.output
+
+
+@pytest.mark.parametrize("picture", ["waits.svg", "waits.mmd"])
+def test_a_picture_keeps_the_repeats_and_the_time_of_a_timeout(picture, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    events = [Event(2.0 * n, 0, "timeout", "wait", "mine.py:3 in train", [["go"]]) for n in range(1, 150)]
+    CodeTrace("mine.py:train", 1, 0, 1, "progress", "rank 0 is stuck", [], events).write(Path(TRACE))
+    assert coxless(f"picture {TRACE} -o {picture}").exit_code == 0
+    assert all(each in Path(picture).read_text() for each in ("at 2.000 s", "at 298.000 s", "147 earlier repeats"))
 
 
 @pytest.mark.parametrize(

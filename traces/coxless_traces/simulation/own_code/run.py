@@ -159,10 +159,12 @@ class Run:
         is_main = self.computer.current is rank.process.tasks[0]
         if isinstance(error, SystemExit) and not (is_main and error.code):
             return self._ends(rank, "exits") if is_main else None
-        where = self._where(reversed(list(traceback.walk_tb(error.__traceback__))))
+        frames = list(traceback.walk_tb(error.__traceback__))[::-1]
+        places = [self._where(frames), *(self._where([each], own_only=True) for each in frames)]
+        where = ", called from ".join(dict.fromkeys(filter(None, places)))
         told = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]:.200}".removesuffix(": ")
         timed_out = any(each in f"{told} {error.__context__!r}".lower() for each in ("timeout", "timed out"))
-        self._note(rank, "ends", f"raises {told}", where)
+        self._note(rank, "ends", f"raises {told}", places[0])
         slow = self._noticed(self._lost) and (self._pending or self.computer.now - self._calm <= self._lost)
         if (slow or self.gave_up or self._is_late(rank)) and not isinstance(error, MISTAKES):
             self.gave_up = self.gave_up or f"{told}, at {where}"

@@ -199,6 +199,21 @@ def check_code(
 ) -> str:
     """Check your own code under delays, crashes and restarts, and return a sentence on what was tried.
 
+    A run fails if it violates one of these built-in properties:
+
+    - Agreement: all ranks yield the same participants for an iteration. No rank enters n+1 before each live participant
+      has entered n. Without a list, all ranks are participants.
+    - No iteration is skipped: a rank enters n+1 only if some rank has entered n.
+    - No rank repeats or goes back. After a restart, it may enter its last iteration again.
+    - Progress: after the last fault, no live rank times out, or enters no iteration for 15 minutes or 50,000 thread
+      switches for each rank.
+    - No exception. A rank may give up after a long delay or after missing the end of the job, but not with an error
+      such as `AssertionError` or `KeyError`.
+
+    Delays of 0.1 s in all can expire a timeout, if the code uses time. From then on a rank may run ahead of the others,
+    since it may have taken them for dead. Participants are still compared, so yield them for a stricter check. To
+    forbid running ahead, add a property on `History.entries`.
+
     Args:
         train: A generator `train(store, rank, world_size)`, or "FILE.py:FUNCTION". It yields each iteration that it
             enters: the number, or the number and the participants.
