@@ -11,6 +11,7 @@ Patches:
 from __future__ import annotations
 
 import builtins
+import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -42,8 +43,7 @@ def counting_from(cursor: object) -> Iterator[None]:
     Enter this before the script calls `enumerate`. The builtin is back as soon as that pass has given a batch or has
     ended, and at the latest when the block is left.
     """
-    with observing("let torch.compile trace enumerate in a resume"):
-        trace_as(_Enumerate, _in_a_graph)
+    _make_traceable()
     _awaited.append(cursor)
     if builtins.enumerate is _ENUMERATE:
         vars(builtins)["enumerate"] = _Enumerate
@@ -90,6 +90,11 @@ def _release(cursor: object) -> None:
         vars(builtins)["enumerate"] = _ENUMERATE
 
 
+def _make_traceable() -> None:
+    with observing("let torch.compile trace enumerate in a resume"):
+        trace_as(_Enumerate, _in_a_graph)
+
+
 def _in_a_graph(iterable: Iterable[Any], start: int = 0) -> Iterator[tuple[int, Any]]:
     for item in iterable:
         yield start, item
@@ -122,3 +127,7 @@ class _Enumerate(enumerate[Any], metaclass=_LikeBuiltin):
             finally:
                 _asking.objects.pop()
         return number + self.offset, item
+
+
+if "torch._dynamo" in sys.modules:  # torch rebuilds a large table for this. So a standby does it once for all restarts.
+    _make_traceable()
