@@ -26,7 +26,7 @@ from bench.goodput.launcher import RunError, launched
 from bench.goodput.machine import enter_namespaces
 from bench.goodput.plot import plot
 from bench.goodput.report import markdown
-from bench.goodput.settings import STRESS, Setting, settings, tiny
+from bench.goodput.settings import LARGE_STRESS, STRESS, Setting, settings, tiny
 from bench.goodput.systems import REFERENCE, SYSTEMS, System
 
 PEERS = {"torchft": "torchft==0.2.0 opentelemetry-sdk==1.39.1", "dlrover": "'dlrover[k8s]==0.6.1' protobuf"}
@@ -34,7 +34,8 @@ PEERS = {"torchft": "torchft==0.2.0 opentelemetry-sdk==1.39.1", "dlrover": "'dlr
 INSTALL = """{peer} is not installed for {python}, so it is left out. To measure it:
 
     python -m venv .venv-{peer}
-    .venv-{peer}/bin/pip install --constraint constraints.txt torch numpy {packages}
+    .venv-{peer}/bin/pip install --constraint constraints.txt torch numpy
+    .venv-{peer}/bin/pip install {packages}
 """
 CELLS = "goodput-cells"
 PATH = click.Path(path_type=Path)
@@ -50,6 +51,8 @@ def version_of(peer: str, python: Path) -> str | None:
 
 
 def is_usual(system: System, setting: str) -> bool:
+    if setting == LARGE_STRESS:
+        return system.standby and system.usual != "on request"
     return system.usual == "always" or (system.usual == "in the stress" and setting == STRESS)
 
 

@@ -10,6 +10,7 @@ import dataclasses
 import itertools
 import math
 import statistics
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -26,6 +27,16 @@ MOST_DRIFT = 0.03
 """And by so much, beyond their error, the plain script's steps may change from one block to the next."""
 SETTLED = 2 / 3
 """From this share of the time between two kills on, steps of all ranks count as undisturbed."""
+MILESTONES = {
+    "exited": "old ranks have ended",
+    "started": "new ones exist",
+    "imported": "have imported",
+    "built": "have built the model",
+    "stepping": "begin a step",
+    "committed": "have made it",
+    "caught up": "have caught up",
+}
+"""The points of a restart, with their titles."""
 
 
 class Commit(NamedTuple):
@@ -165,6 +176,34 @@ def recovery(record: Record, *, ranks: int) -> dict[str, float]:
     }
 
 
+def milestones(record: Record, kill: float, until: float) -> dict[str, float]:
+    """The seconds from a kill until the last of the restarted ranks has passed each point of its start.
+
+    "exited": the old processes have ended, if the launcher logs that. "caught up": all steps are made again.
+    """
+    before = [report for report in record["reports"] if report["time"] <= kill]
+    old, position = {report["pid"] for report in before}, max(report.get("position", 0) for report in before)
+    first: dict[str, dict[int, float]] = defaultdict(dict)
+    for report in record["reports"]:
+        if kill < report["time"] <= until and report["pid"] not in old:
+            first[report["what"]].setdefault(report["rank"], report["time"])
+            if report.get("process_began", 0) > kill:  # a standby of torchft is older
+                first["started"].setdefault(report["rank"], report["process_began"])
+            if report["what"] == "committed" and report["position"] >= position:
+                first["caught up"].setdefault(report["rank"], report["time"])
+    times = {name: max(by_rank.values()) for name, by_rank in first.items()}
+    if exits := [time for time in record.get("exits", ()) if kill < time <= until]:
+        times["exited"] = max(exits)
+    return {name: time - kill for name, time in times.items()}
+
+
+def restart_timeline(record: Record) -> dict[str, float]:
+    """The median of each of the `milestones` that most kills have."""
+    kills = [milestones(record, *span) for span in itertools.pairwise(marks(record))]
+    seconds = {name: [each[name] for each in kills if name in each] for name in MILESTONES}
+    return {name: statistics.median(each) for name, each in seconds.items() if 2 * len(each) > len(kills)}
+
+
 def checkpoint_cost(reports: Sequence[Report], position: int, step: float) -> tuple[float, float]:
     """The seconds of training that the last checkpoint has cost, and those until it was written.
 
@@ -233,6 +272,7 @@ def summarize(record: Record) -> dict[str, Any]:
             return cell | {"failures": [str(error)]}
         killed = measured.samples_per_second
         cell |= {"lost": dataclasses.astuple(measured.lost), "step_seconds": measured.step.value}
+        cell["timeline"] = restart_timeline(record)
     calm = (turns[0]["span"][0], turns[-1]["span"][1]) if turns else (0, 0)
     phases = [calm, (marks(record)[0], record["ended"])] if record["saves"] else []
     return cell | {

@@ -8,9 +8,10 @@ the kills for the second.
   script's turns.
 - A kill each minute: from the return after a first kill to the return after the last. The later kills are spread evenly
   between two saves. The row needs two kills or more (`--kills`), and none is published.
-- The stress: 21 kills at seeded times. *Seconds lost per failure* is the time between two kills, less what the same
-  system needs undisturbed for the samples gained. A system that is not back in time is killed right after its first
-  step. One that is late after most kills gets only the time of its restart, which depends heavily on the processor.
+- The stress: 21 kills at seeded times, or 10 with 1 GiB. *Seconds lost per failure* is the time between two kills, less
+  what the same system needs undisturbed for the samples gained. A system that is not back in time is killed right after
+  its first step. One that is late after most kills gets only the time of its restart, which depends heavily on the
+  processor.
 
 The intervals (Student's t, and Fieller's for ratios) cover the plain script's drift. A result is *disturbed* if that
 drift exceeds 3 % and its error, or if other processes took 5 % of the machine. A system has no figure unless its
@@ -52,6 +53,7 @@ def measure(
         blocks = [_steps(plain, setting.block)]
         running.job.save_at(running.position() + 1, tuned.get("every"))
         record = _follow(running, setting.schedule)
+        record["exits"] = running.times_of("rank_exited")
         running.finish()
         reports, saves = running.reports(), [] if system.saves == "nothing" else running.saves()
     blocks.append(_steps(plain, setting.block))

@@ -50,10 +50,14 @@ class Launcher:
     def saves(self) -> list[float]:
         """When the job has secured its progress so far: by a savepoint, a checkpoint, or else by each step."""
         if self.system.saves == "savepoints":
-            offset = time.monotonic() - time.time()
-            return [each["time"] + offset for each in self._events.lines() if each["event"] == "savepoint_committed"]
+            return self.times_of("savepoint_committed")
         what = "saved" if self.system.saves == "checkpoints" else "committed"
         return [report["time"] for report in self.reports(what) if report["rank"] == 0]
+
+    def times_of(self, event: str) -> list[float]:
+        """When `coxless run` has logged this event, on time.monotonic(). Other launchers log none."""
+        offset = time.monotonic() - time.time()
+        return [each["time"] + offset for each in self._events.lines() if each["event"] == event]
 
     def position(self) -> int:
         return max((int(last["position"]) for last in self._latest().values()), default=0)
@@ -85,7 +89,7 @@ class Launcher:
         """Wait until all is done that a job does only once. The standby of torchft starts with the replicas."""
         self.wait_for("the first steps", lambda: self.position() >= WARM_UP and self.is_whole())
         if self.system.launcher == "coxless" and self.system.standby:
-            self.wait_for("its standby", lambda: any(each["event"] == "standby_ready" for each in self._events.lines()))
+            self.wait_for("its standby", lambda: self.times_of("standby_ready"))
         if self.system.saves == "savepoints":
             self.wait_for("the first savepoint", self.saves)
 

@@ -4,8 +4,9 @@ import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from bench.goodput.analysis import MILESTONES
 from bench.goodput.estimates import Estimate, Interval, ratio
-from bench.goodput.settings import MINUTE, STRESS, settings
+from bench.goodput.settings import MINUTE, STRESS, STRESSES, settings
 from bench.goodput.systems import DEFAULT, SYSTEMS
 
 Cell = Mapping[str, Any]
@@ -55,7 +56,7 @@ def is_late(cell: Cell) -> bool:
 
 def has_goodput(cell: Cell) -> bool:
     """Whether the goodput with kills is reported: not for a late system, or for too few kills."""
-    return not is_late(cell) and (cell["setting"] == STRESS or cell["kills"] >= FEWEST_MINUTES)
+    return not is_late(cell) and (cell["setting"] in STRESSES or cell["kills"] >= FEWEST_MINUTES)
 
 
 def spread(interval: Interval, *, digits: int = 2, times: float = 1) -> str:
@@ -68,8 +69,8 @@ def _table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
 
 
 def _goodput(results: Mapping[str, Any]) -> list[str]:
-    """The settings but the stress, which has a table of its own."""
-    rows = list(rows_of({"cells": [cell for cell in results["cells"] if cell["setting"] != STRESS]}))
+    """The settings but the stresses, which have tables of their own."""
+    rows = list(rows_of({"cells": [cell for cell in results["cells"] if cell["setting"] not in STRESSES]}))
     keys = [key for key in SYSTEMS if any(key in row.goodput for row in rows)]
 
     def text(row: Row, key: str) -> str:
@@ -79,8 +80,17 @@ def _goodput(results: Mapping[str, Any]) -> list[str]:
     return _table(head, [[row.title, *(text(row, key) for key in keys)] for row in rows])
 
 
-def _stress(results: Mapping[str, Any]) -> list[str]:
-    if not (cells := measured(results, STRESS)):
+def _timelines(cells: Sequence[Cell]) -> list[str]:
+    rows = [
+        [SYSTEMS[cell["system"]].title, *(f"{times[name]:.2f}" if name in times else "-" for name in MILESTONES)]
+        for cell in cells
+        if (times := cell.get("timeline"))
+    ]
+    return _table(["median seconds after SIGKILL", *MILESTONES.values()], rows)
+
+
+def _stress(results: Mapping[str, Any], setting: str) -> list[str]:
+    if not (cells := measured(results, setting)):
         return []
     lost = {cell["system"]: Estimate(*cell["lost"]) for cell in cells if has_goodput(cell)}
     rows = [
@@ -104,20 +114,20 @@ def _stress(results: Mapping[str, Any]) -> list[str]:
             f' Per failure, "{SYSTEMS[DEFAULT].title}" loses {spread(times)} times as much as the best peer, '
             f'"{SYSTEMS[best].title}".'
         )
-    return [*_table([title, *head], rows), note]
+    return [*_table([title, *head], rows), note, *_timelines(cells)]
 
 
 def _saves(results: Mapping[str, Any]) -> list[str]:
     rows = [
         [
-            f"{SYSTEMS[cell['system']].title}: {cell['title']}{', stress' * (cell['setting'] == STRESS)}",
+            f"{SYSTEMS[cell['system']].title}: {cell['title']}{', stress' * (cell['setting'] in STRESSES)}",
             f"{cell['plain_step_seconds']:.2f}",
             " and ".join(map(str, cell["saves"])),
             "{seconds:.2f} s, every {every}".format(**cell["checkpoints"]) if cell["checkpoints"] else "",
             f"{cell['back_seconds']:.1f}",
         ]
         for cell in measured(results)
-        if cell["saves"] and (cell["setting"] == STRESS or has_goodput(cell))
+        if cell["saves"] and (cell["setting"] in STRESSES or has_goodput(cell))
     ]
     head = "plain step, s", "saves without and with kills", "a checkpoint's cost, and best interval in steps"
     return _table(["", *head, "rank is back after, s"], rows)
@@ -154,9 +164,10 @@ def _section(results: Mapping[str, Any]) -> list[str]:
             f" {work['ranks']} ranks, in whose steps {work['batch'] * work['sample_seconds']:g} s of sleep stand for "
             "the accelerator. Brackets hold 95 % intervals."
         )
-    if minutes := [cell["kills"] for cell in cells if cell["setting"] != STRESS and has_goodput(cell)]:
+    if minutes := [cell["kills"] for cell in cells if cell["setting"] not in STRESSES and has_goodput(cell)]:
         head += f" Kills measured for each figure with {EACH_MINUTE}: {min(minutes)} or more."
-    return [head, *_stress(results), *_goodput(results), *_saves(results), *_notes(results)]
+    stresses = (part for setting in STRESSES for part in _stress(results, setting))
+    return [head, *stresses, *_goodput(results), *_saves(results), *_notes(results)]
 
 
 def _joined(parts: Iterable[str]) -> str:
@@ -165,9 +176,9 @@ def _joined(parts: Iterable[str]) -> str:
 
 
 def markdown(results: Mapping[str, Any]) -> str:
-    """All figures, the stress first. Settings share a table only if they share their date, machine and commit."""
+    """All figures, the stresses first. Settings share a table only if they share their date, machine and commit."""
     sections: dict[frozenset[tuple[str, str]], list[Cell]] = {}
-    for setting in dict.fromkeys([STRESS, *settings()]):
+    for setting in dict.fromkeys([*STRESSES, *settings()]):
         if cells := [cell for cell in results["cells"] if cell["setting"] == setting]:
             sections.setdefault(frozenset((cell["date"], cell["machine"]) for cell in cells), []).extend(cells)
     return _joined(part for cells in sections.values() for part in _section({"cells": cells}))
@@ -180,7 +191,7 @@ def headline(results: Mapping[str, Any], page: str) -> str:
     if missing := [key for key in keys if key not in cells]:
         wanted = " ".join(f"--system {key}" for key in missing)
         raise ValueError(f"a system is missing, or has failed: run python -m bench.goodput --setting stress {wanted}")
-    shown = [cells[key] for key in (DEFAULT, "data_parallel", *PEERS) if key in cells]
+    shown = [cells[key] for key in (DEFAULT, "data_parallel", "torchft_standby", *PEERS) if key in cells]
     if (kills := min(cell["kills"] for cell in shown)) < FEWEST_KILLS:
         raise ValueError(f"the stress has {kills} kills, and its intervals need {FEWEST_KILLS}")
     first, ranks = shown[0], shown[0]["work"]["ranks"]

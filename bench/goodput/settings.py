@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from bench.goodput.job import Work
 from bench.goodput.schedule import Schedule, draw, regular
 
-STRESS = "stress"
+STRESS, LARGE_STRESS = STRESSES = "stress", "stress-1g"
 MINUTE = 60.0
 
 
@@ -25,12 +25,14 @@ def settings(*, kills: int = 1, seed: int = 0) -> dict[str, Setting]:
     small, large = Work(), Work(width=2048, depth=21)
     minutes = regular(seed, kills=kills, ranks=small.ranks, gap=MINUTE)
     stress = draw(seed, kills=21, ranks=small.ranks, gap=12, calm=8)
+    large_stress = draw(seed, kills=10, ranks=large.ranks, gap=30, calm=10)  # a restart alone takes most of 12 s
     return {
         "ddp-108m": Setting("DDP, 108 MiB", small, minutes, calm=20, block=7),
         "fsdp-108m": Setting("FSDP2, 108 MiB", replace(small, sharded=True), minutes, calm=20, block=7),
         "ddp-1g": Setting("DDP, 1 GiB", large, minutes, calm=20, block=8),
         "fsdp-1g": Setting("FSDP2, 1 GiB", replace(large, sharded=True), minutes, calm=20, block=8),
         STRESS: Setting("DDP, 108 MiB", small, stress, calm=0, block=7),
+        LARGE_STRESS: Setting("DDP, 1 GiB", large, large_stress, calm=0, block=8),
     }
 
 

@@ -1,6 +1,6 @@
 """The systems that are compared, and the command that starts each.
 
-- coxless with default flags: the kills begin once its standby is ready, which no peer has.
+- coxless with default flags: the kills begin once its standby is ready.
 - torchrun polls every 10 ms. Its checkpoints go to the page cache, at Young's interval for their measured cost and the
   row's kills. `async_save` writes from a thread, with kept buffers and plans, and under DDP each rank stages only its
   share. `torch.save` is called by rank 0.
@@ -8,6 +8,8 @@
   its master with torch 2.13, so the benchmark does.
 - torchft, tuned: heartbeats every 20 ms with a 200 ms timeout, a 10 ms quorum tick, `PGTransport`, and timeouts of 2 s
   for each 128 MiB. All torchft rows replace its DDP hook, which raises when a Gloo all-reduce fails.
+- torchft with our standby: a process that has done the imports waits for a rank's number. torchft ships none, and the
+  row compares warm restarts with warm ones.
 """
 
 import sys
@@ -96,7 +98,7 @@ SYSTEMS = {
     ),
     "dlrover": System("DLRover", "peer", "dlrover", "with_dlrover", "checkpoints", survivors=False, shards=True),
     "torchft_standby": System(
-        "torchft, tuned, our standby", "what-if", "torchft", "replicas tuned", standby=True, usual="on request"
+        "torchft, tuned, our standby", "what-if", "torchft", "replicas tuned", standby=True, usual="in the stress"
     ),
 }
 

@@ -79,6 +79,7 @@ class Workload:
 
     def backward(self, wrapped: nn.Module, position: int) -> float:
         """This rank's part of a step, up to the gradients. `wrapped` is the model as the system calls it."""
+        self.job.tell("stepping")
         loss = loss_of(wrapped, self.work.batch, seed=1 + position * self.work.ranks + self.rank)
         time.sleep(self.work.batch * self.work.sample_seconds)
         loss.backward()

@@ -4,7 +4,7 @@ import json
 import math
 
 import pytest
-from bench.goodput.analysis import checkpoint_cost, complaints, measure, recovery, summarize, timeline
+from bench.goodput.analysis import checkpoint_cost, complaints, measure, milestones, recovery, summarize, timeline
 from bench.goodput.estimates import Estimate, mean, rate, ratio, student
 from bench.goodput.report import PEERS, headline, markdown
 from bench.goodput.schedule import aim, best_interval, draw, regular
@@ -65,6 +65,18 @@ def test_steps_that_are_made_again_are_lost_beside_the_restart(undone):
     made = record(steps(1, 1, 5) + steps(10, 6 - undone, 20), kills=[5.5])
     assert losses(made) == pytest.approx([4 + undone])
     assert [commit.progress for commit in timeline(made["reports"], 10)][4:6] == [100, 120 - 20 * undone]
+
+
+def test_each_point_of_a_restart_is_that_of_its_last_new_process():
+    def start(rank, late):
+        points = [(11, {"what": "imported", "process_began": 10.5 + late}), (12, {"what": "stepping"})]
+        points += [(13 + step, {"what": "committed", "position": 4 + step}) for step in range(3)]
+        return [{"time": time + late, "rank": rank, "pid": 10 + rank, **details} for time, details in points]
+
+    survivor = [{"what": "committed", "time": time, "rank": 2, "pid": 2, "position": 5} for time in (9, 19)]
+    made = {"reports": [*survivor, *start(0, 0), *start(1, 0.25)], "exits": [3, 10.125, 10.25, 25]}
+    expected = {"exited": 0.25, "started": 0.75, "imported": 1.25, "stepping": 2.25, "committed": 3.25}
+    assert milestones(made, 10, 20) == expected | {"caught up": 4.25}
 
 
 def test_a_slow_recovery_does_not_pass_for_the_undisturbed_rate():
