@@ -121,6 +121,7 @@ bench: $(STAMP)
 	$(BIN)/python -m bench.training
 	$(BIN)/python -m bench.loading
 	$(BIN)/python -m bench.recovery.savepoints
+	$(BIN)/python -m bench.recovery.savepoints --name steps
 	$(BIN)/python -m bench.recovery.savepoints --name pauses --kills 0 $(addprefix --only ,ddp-cleared-1g fsdp-cleared-1g ddp-frozen fsdp-frozen)
 	$(BIN)/python -m bench.recovery.mirrors
 	$(BIN)/python -m bench.launches

@@ -25,7 +25,6 @@ LOSSES = {"loss-ddp": Workload("DDP", 1023, 8, 8), "loss-fsdp": Workload("FSDP2"
 """The width divides by the machines, so that their shards are equal."""
 ROWS = [*TRAININGS, *FETCHES, *LOSSES]
 
-TIME = (*TRAINING[:-1], "their pauses, %", "a launcher, % of a core")
 FETCH = (
     *("MiB", "fetch, ms", "Gloo into fresh memory, ms", "Gloo into touched memory, ms"),
     *("fetch / fresh (95 % interval)", "fetch / touched", "both into touched memory"),
@@ -56,14 +55,12 @@ def memory_row(workload: Workload, taken: Sequence[int]) -> Row:
 def main(only: Sequence[str], seconds: float | None, mib: int | None, out: Path) -> None:
     out.mkdir(parents=True, exist_ok=True)
     head = f"{provenance(command_line('bench.recovery.mirrors'))}, with one rank of one thread for each launcher.\n"
-    tables: dict[Sequence[str], list[Row]] = {TIME: [], FETCH: [], MEMORY: []}
+    tables: dict[Sequence[str], list[Row]] = {TRAINING: [], FETCH: [], MEMORY: []}
     for name in only or ROWS:
         click.echo(f"measuring {name}", err=True)
         if (training := TRAININGS.get(name)) is not None:
             times = turns(training.workload, seconds or training.seconds, tracked=True, machines=RANKS)
-            tables[TIME].append(
-                (*named(training.workload), *training_row(times), f"{100 * times.launchers / RANKS:.1f}")
-            )
+            tables[TRAINING].append((*named(training.workload), *training_row(times, machines=RANKS)))
         elif name in FETCHES:
             size, count = FETCHES[name]
             tables[FETCH].append((mib or size, *fetch_row(rounds(mib or size, count))))

@@ -10,11 +10,11 @@ from bench import command_line, provenance, result_name
 from bench.barriers.report import spread
 from bench.recovery.savepoints.figures import Costs, Turns, costs, ratio_of_totals, turns
 from bench.recovery.savepoints.frozen import LATER, BaseCosts, base_costs
-from bench.recovery.savepoints.workloads import BASES, RANKS, STATES, TRAININGS, Workload
+from bench.recovery.savepoints.workloads import BASES, RANKS, SHORT_STEPS, STATES, TRAININGS, Workload
 
 TRAINING = (
     *("script", "state, MiB", "unmodified step, ms", "times as long in all (95 % interval)"),
-    *("median block (95 % interval)", "savepoints", "their share, %"),
+    *("median block (95 % interval)", "savepoints", "their pauses, %", "a launcher, % of a core"),
 )
 PAUSES = (
     *("layout", "state, MiB", "plain copy, ms", "first pause / copy", "later pauses / copy (least to most)"),
@@ -40,7 +40,7 @@ def _middle(values: Sequence[float]) -> str:
     return f"{median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
 
 
-def training_row(taken: Turns) -> Row:
+def training_row(taken: Turns, machines: int = 1) -> Row:
     ratio, error = ratio_of_totals(taken.tracked, taken.plain)
     return (
         f"{mean(taken.plain) * 1e3:.2f}",
@@ -48,6 +48,7 @@ def training_row(taken: Turns) -> Row:
         spread([tracked / plain for tracked, plain in zip(taken.tracked, taken.plain, strict=True)]),
         taken.savepoints,
         f"{100 * taken.share:.2f}",
+        f"{100 * taken.launchers / machines:.1f}",
     )
 
 
@@ -90,7 +91,9 @@ def table(columns: Sequence[str], rows: Sequence[Row]) -> str:
 @click.option(
     "--width", type=click.IntRange(min=2), help="Give all layers this width, and shrink a base, for a smoke test."
 )
-@click.option("--name", "stem", default="savepoints", show_default=True, help="Of the result's file.")
+@click.option(
+    "--name", "stem", default="savepoints", show_default=True, help="Of the result's file. `steps` has the short steps."
+)
 @click.option("--state", type=click.Choice(["inferred", "explicit"]), default="inferred", show_default=True)
 @click.option("--out", type=click.Path(path_type=Path, file_okay=False), default=Path("out/bench"), show_default=True)
 def main(
@@ -106,7 +109,10 @@ def main(
     out.mkdir(parents=True, exist_ok=True)
     head = f"{provenance(command_line('bench.recovery.savepoints'))}, with {RANKS} ranks of one thread.\n"
     tables: dict[Sequence[str], list[Row]] = {TRAINING: [], PAUSES: [], KILLS: [], FROZEN: []}
-    for name in only or [*TRAININGS, *(each for each in STATES if not STATES[each].clears)]:
+    usual = [each for each in TRAININGS if each not in SHORT_STEPS] + [
+        each for each in STATES if not STATES[each].clears
+    ]
+    for name in only or (SHORT_STEPS if stem == "steps" else usual):
         click.echo(f"measuring {name}", err=True)
         workload = (STATES | BASES).get(name) or TRAININGS[name].workload
         workload = workload._replace(width=width or workload.width, state=state)

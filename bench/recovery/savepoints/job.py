@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import click
 
-from bench.recovery.savepoints.workloads import RANKS, Workload
+from bench.recovery.savepoints.workloads import Workload
 from bench.soak.history import Line, lines_of
 from coxless.launcher.rank_process import with_parent_death_signal
 
@@ -66,7 +66,7 @@ class Job:
         self._left_behind: list[Connection] = []
         self._tracked = tracked
         self._decorated = tracked and workload.decorated
-        self._pid, self._size = 0, RANKS if machines == 1 else machines
+        self._pid, self._size = 0, workload.ranks if machines == 1 else machines
         self._machines, self._port = machines, _free_port()
         self._arguments = [*options, "-m", "bench.recovery.savepoints.script", json.dumps(workload)]
         self._arguments += ["tracked" if tracked else "plain", str(folder / "orders")]
@@ -81,11 +81,11 @@ class Job:
     def launch(self, machine: int) -> None:
         """Start a machine's launcher."""
         place = f"--nnodes {self._machines} --node-rank {machine} --master-addr 127.0.0.1 --master-port {self._port}"
-        flags = f"--ranks {RANKS}" if self._machines == 1 else f"{place} --nproc-per-node 1 --savepoints"
+        flags = f"--ranks {self._size}" if self._machines == 1 else f"{place} --nproc-per-node 1 --savepoints"
         command = [sys.executable, "-m", "coxless", "run", "--events", str(self._folder / f"events{machine}")]
         if not self._tracked:
             command = [sys.executable, "-m", "torch.distributed.run"]
-            flags = f"--standalone --local-addr 127.0.0.1 --nproc-per-node {RANKS}"
+            flags = f"--standalone --local-addr 127.0.0.1 --nproc-per-node {self._size}"
         command = with_parent_death_signal([*command, *flags.split(), *self._arguments])
         with (self._folder / "log").open("a") as log:
             self._launchers[machine] = subprocess.Popen(command, env=self._environment, stdout=log, stderr=log)

@@ -24,6 +24,8 @@ class Workload(NamedTuple):
     frozen: int = 0
     """The MiB of further weights, which are frozen. No step reads them."""
     state: str = "inferred"
+    ranks: int = RANKS
+    """With one, a core of the two is idle, as on a GPU host."""
 
     @property
     def size(self) -> int:
@@ -41,11 +43,16 @@ class Training(NamedTuple):
     """False compares the unmodified script with itself, which shows the bias between two jobs."""
 
 
-TRAININGS = {
+SHORT_STEPS = {
     "control": Training(Workload("DDP, short steps, unmodified twice", 32, 3, 8), 60, tracked=False),
     "range": Training(Workload("DDP, short steps, `state.range`", 32, 3, 8), 60),
     "loader": Training(Workload("DDP, short steps, epochs over a DataLoader", 32, 3, 8, loader=True), 60),
     "elastic": Training(Workload("DDP, short steps, `@coxless.elastic`", 32, 3, 8, decorated=True), 60),
+    "range-alone": Training(Workload("one rank, `state.range`", 32, 3, 8, ranks=1), 60),
+    "loader-alone": Training(Workload("one rank, epochs over a DataLoader", 32, 3, 8, loader=True, ranks=1), 60),
+}
+"""The rows of `--name steps`."""
+TRAININGS = SHORT_STEPS | {
     "long": Training(Workload("DDP, 1024 rows", 512, 4, 1024), 35),
     "large": Training(Workload("DDP, large state", 2048, 21, 8), 80),
     "fsdp": Training(Workload("FSDP2, 1024 rows", 512, 4, 1024, sharded=True), 35),
