@@ -20,7 +20,7 @@ def record(commits, kills=()):
         for rank in range(size)
     ]
     end = {"digest": "a", "updates": commits[-1][1], "first_loss": 2, "last_loss": 1}
-    reports += [{"what": "finished", "rank": rank, "pid": 0, **end} for rank in range(2)]
+    reports += [{"what": "finished", "time": commits[-1][0] + 1, "rank": rank, "pid": 0, **end} for rank in range(2)]
     killed = [{"time": time, "rank": 1, "pid": 1 + number, "overdue": False} for number, time in enumerate(kills)]
     return {
         **{"setting": "stress", "system": "data_parallel", "title": "DDP, 108 MiB", "date": "2026-01-01"},
