@@ -79,9 +79,10 @@ class CodeTrace(NamedTuple):
     events: Sequence[Event]
 
     def shown(self) -> Iterator[tuple[Event, str]]:
-        """The events from two iterations before the first fault on, each with a remark.
+        """Return the events worth showing, each with a remark on those left out before it, or "".
 
-        Of a call that is repeated within an iteration, only the first and the last remain.
+        They begin two iterations before the first fault, or before the end if there is none. Of a call that is
+        repeated within an iteration, only the first and the last remain.
         """
         entered, alike = [0] * self.ranks, defaultdict(list)
         for index, each in enumerate(self.events):
@@ -107,7 +108,7 @@ class CodeTrace(NamedTuple):
         return files.printable(" ".join(told) or "It takes no fault.")
 
     def lines(self) -> Iterator[str]:
-        """The steps as a table, and the verdict."""
+        """Yield a line for each event of `shown`, and then the violated property with its explanation."""
         shown = list(self.shown())
         width = max((len(each.where) for each, _ in shown), default=0)
         for number, (each, remark) in enumerate(shown, start=1):

@@ -66,7 +66,7 @@ class Program:
 
     @contextlib.contextmanager
     def importable(self) -> Iterator[None]:
-        """Put the file's folder on the path, and hide the real process's copies of the user's modules."""
+        """Within the block, the file's folder is in `sys.path`, and the user's modules are not in `sys.modules`."""
         with patch.object(sys, "path", [*map(str, self._folders), *sys.path]):
             hidden = {name: sys.modules.pop(name) for name in [*filter(self.owns, list(sys.modules))]}
             try:

@@ -199,7 +199,7 @@ class Run:
     # --- the steps of the code
 
     def before_call(self, name: str, arguments: Sequence[Any]) -> str:
-        """Let other threads run before a store call, inject any fault that is due, and return the caller's line."""
+        """Let other threads run before a store call, and inject any due fault. Returns the call's `file:line`."""
         self.computer.block(CALL)
         rank, where = self._rank_of[self.computer.running()], self._where(traceback.walk_stack(sys._getframe()))
         call = where, name, str(arguments[:1])

@@ -133,7 +133,10 @@ class Runner:
         return run
 
     def shrunk(self, run: Run, until: float) -> Run:
-        """A run that violates the same property, with fewer, shorter and earlier faults."""
+        """Return the failing run with the fewest, shortest and earliest faults that violates the same property.
+
+        The search ends at `until`, on the real time.monotonic(). If it finds no simpler run, it returns `run`.
+        """
         assert run.violation is not None
         broken, tried = run.violation.broken, set()
         candidates = _simpler(run.struck, self.job.ranks)
@@ -302,7 +305,10 @@ def _search(runner: Runner, crashes: int, longest: int, most: int, seconds: floa
 
 
 def under_the_faults_of(trace: CodeTrace, code: str) -> CodeTrace:
-    """Run `code` under the faults of `trace`, and return the new trace. Raises UncheckableCodeError."""
+    """Run the function `code`, given as "FILE.py:NAME", under the faults of `trace`, and return the new trace.
+
+    Raises UncheckableCodeError if the function cannot be loaded, spins or is not deterministic.
+    """
     runner = Runner(Job(Program(code), trace.ranks, trace.restarts, trace.iterations))
     with runner.installed():
         return runner.confirmed(runner.run(trace.faults)).trace()
