@@ -223,6 +223,8 @@ def _in_sandbox(limits, prepare=lambda: None):
     if first := os.fork():
         os._exit(os.waitpid(first, 0)[1] != 0)
     os.setsid()
+    # Only of the new namespace. A small pid is one shared object in CPython, so `is` would pass for `==`.
+    Path("/proc/sys/kernel/ns_last_pid").write_text("1000")
     subprocess.run(["sh", "-ec", _ISOLATE], check=True)
     os.chdir(os.getcwd())  # into the writable mount
     for descriptor, path in enumerate((os.devnull, OUTPUT, OUTPUT)):
