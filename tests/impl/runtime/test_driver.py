@@ -82,6 +82,30 @@ def test_a_store_that_lost_its_data_gets_another_genesis_from_which_the_join_tim
     assert clock.now - lost == pytest.approx(10, abs=0.5)
 
 
+def test_a_restored_store_is_logged_only_by_the_attempt_that_stored_the_record(
+    clock: Clock, store: VirtualStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The first attempt fails: a process that has just started puts its genesis into the empty store."""
+    newcomer = VirtualStore(clock)
+    starting = driver_on(newcomer, rank=1, size=2)
+    with pytest.raises(IterationTimeoutError):
+        starting.run(enter(starting.state), deadline=clock.now + 1)
+    driver, compare_set = founded(store), store.compare_set
+    decided = str(register(store)._replace(attention=False))
+
+    def overtaken(key: str, expected: str, desired: str) -> bytes:
+        if desired == decided:  # a read is a compare_set too
+            store.data.setdefault(keys.REGISTER, newcomer.data[keys.REGISTER])
+        return compare_set(key, expected, desired)
+
+    monkeypatch.setattr(store, "compare_set", overtaken)
+    store.data.clear()
+    driver.connection.broken = True
+    driver.run(advance(driver.state, "o"), deadline=clock.now + 60)
+    assert register(store).iteration == 2
+    assert caplog.messages.count("the store had lost its data: restored iteration 1") == 1
+
+
 # --- deadlines
 
 

@@ -263,6 +263,19 @@ def test_a_deletion_that_the_connection_cut_short_is_not_taken_for_done(keeping:
     assert list(keeping.keeper._deletions) == ["k"], "whoever records tells that it may have been deleted"
 
 
+def test_a_connection_that_breaks_between_two_deletions_leaves_neither_in_doubt_in_the_recording(
+    keeping: Keeping, tmp_path: Path
+) -> None:
+    recorder = keeping.keeper._recorder = Recorder(tmp_path, "rank0")
+    for k in (1, 2):
+        keeping.keeper.delete([keys.count(k)])
+        keeping.keeper._connection.broken = True
+        keeping.round()
+    lines = [json.loads(line) for line in recorder.path.read_text().splitlines()]
+    told = [(line["t"], line["a"]) for line in lines if line["t"] in ("delete", "forgot")]
+    assert told == [("delete", [keys.count(1)]), ("delete", [keys.count(2)])]
+
+
 def test_a_loop_that_hangs_sends_no_heartbeats_until_it_goes_on(keeping: Keeping) -> None:
     keeping.keeper.alive()
     keeping.clock.now += 60
@@ -303,6 +316,16 @@ def test_whoever_leaves_says_so_last_and_finishes_what_it_had_to_do(keeping: Kee
     assert keeping.beat() == "left"
     assert keeping.store.data["word"] == "x"
     assert "k" not in keeping.store.data
+
+
+def test_a_slow_store_holds_whoever_leaves_no_longer_than_its_patience(
+    keeping: Keeping, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(keeping.store, "delete_key", lambda key: keeping.clock.sleep(1))
+    keeping.keeper.delete(f"k{each}" for each in range(20))
+    began = keeping.clock.now
+    keeping.keeper.leave(patience=5)
+    assert (keeping.beat(), keeping.clock.now - began) == ("left", 5)
 
 
 @pytest.mark.slow

@@ -64,6 +64,13 @@ def test_the_patience_follows_the_time_between_two_iterations_and_grows_with_the
     assert rank.waits == pytest.approx(patience)
 
 
+def test_an_epoch_begins_with_the_longest_patience_also_where_the_clock_has_just_started(clock: Clock) -> None:
+    clock.now = 0.0
+    rank = Rank(clock)
+    rank.advances(FIRST_WINDOW, 0.001)
+    assert rank.waits == rank.patience.unwoken == LONGEST
+
+
 @pytest.mark.parametrize("period", [0.001, 0.005, 0.02, 0.06, 0.12])
 def test_in_a_steady_crew_the_winner_wakes_nobody(clock: Clock, period: float) -> None:
     rank = Rank(clock)

@@ -148,6 +148,13 @@ def test_founders_go_on_without_abandoned_ranks_and_in_a_large_crew_only_monitor
     assert (f"founding without {'rank 31' if size == 32 else 'ranks 31, 32'}:" in caplog.text) == asks
 
 
+def test_in_a_small_crew_a_founder_that_is_no_monitor_asks_for_abandoned_ranks_too(store):
+    store.data[keys.abandoned(30)] = "0"
+    state = peers_of(store, 1, size=31, seen=range(30), k=0)._state
+    assert state.me in no_monitors(state.seen)
+    assert nobody_will_come(Connection(store), state)
+
+
 # --- evictions
 
 
@@ -199,6 +206,14 @@ def test_of_a_gap_between_two_looks_only_three_seconds_count(store):
     evictions.policy = EvictionPolicy(look_every=0, hung_after=6.5)
     store.data[keys.process_note(1)] = encode_note(ProcessNote(str(member(1)), quiet=900))
     assert [evictions.evicts(member(1), now) for now in (0, 100, 200, 200.5)] == [False, False, False, True]
+
+
+@pytest.mark.parametrize(("writer", "evicted"), [("1.1-a", False), ("1.2-a", True), ("1.3-a", False)])
+def test_a_member_is_not_evicted_for_the_hang_of_an_earlier_or_later_process_of_its_rank(store, writer, evicted):
+    evictions = peers_of(store).evictions
+    evictions.policy = EvictionPolicy(look_every=0, hung_after=2)
+    store.data[keys.process_note(1)] = encode_note(ProcessNote(writer, quiet=900))
+    assert [evictions.evicts(Member(1, 2, "a"), now) for now in (0, 2)] == [False, evicted]
 
 
 @pytest.mark.parametrize(

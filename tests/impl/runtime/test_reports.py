@@ -313,6 +313,18 @@ def test_before_the_first_iteration_rank_0_is_the_one_that_tells_of_a_lost_store
     assert tells == {0: True, 1: False}
 
 
+def test_the_lowest_rank_of_each_epoch_is_the_one_that_tells_of_a_lost_store(site):
+    def loop(crew):
+        for iteration in crew.iterations(until=1 if crew.rank == 0 else 4):
+            tells[crew.rank, len(iteration.participants)] = crew._outage.first
+
+    tells = {}
+    for rank in range(3):
+        site.start(rank, loop, min_ranks=2)
+    site.run(5)
+    assert tells == {(0, 3): True, (1, 3): False, (2, 3): False, (1, 2): True, (2, 2): False}
+
+
 def test_a_sign_of_life_that_is_later_than_the_heartbeat_s_time_is_no_quiet(beating):
     housekeeper, store, clock = beating
     housekeeper.alive()
