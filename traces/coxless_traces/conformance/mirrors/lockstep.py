@@ -386,6 +386,8 @@ class JobLockstep:
         if not (job.unwritten and is_written):  # after a failed write the library rescues before it asks that folder
             compare("the rescued state", _newest(leader.rescue), job.rescued)
         if leader.state.ring.phase is Phase.RETRYING:
+            if not is_written:
+                self._compare_exit(job.members[0], job)  # a model that exits with 0 now lacks the evidence
             for what in ("tries again", "has written", "finds the checkpoint"):
                 self._last_vote(job.members, what)
         if plan and (retried := rescue.with_retries(job, plan)).checkpoint != job.checkpoint:
@@ -415,7 +417,8 @@ class JobLockstep:
         state, plan = self._launchers[who].state, self._before.plan
         if plan is None or plan.saved is None:
             return
-        exits_with_0 = state.end.result is not None and state.end.result.outcome is Outcome.FINISHED
+        result = None if state.ring.phase is Phase.RETRYING else state.end.result
+        exits_with_0 = result is not None and result.outcome is Outcome.FINISHED
         # After a loss the library is stricter: it remembers a later final savepoint, or has no word of the commit.
         final = state.checkpoints.final
         if exits_with_0 or (len(plan.parts) == plan.saved.ranks and not (final and final.tick > plan.saved.tick)):
