@@ -139,7 +139,9 @@ def test_ranks_that_wait_for_each_other_go_on_when_the_store_loses_its_data():
 
 
 @pytest.mark.long
-def test_a_rank_that_was_left_behind_finds_the_state_that_the_others_have_rescued():
-    outcome = apart(Task(738100, Setup(3, loop="job"), 120.0).run)
+def test_a_restarted_rank_finds_the_state_that_another_rank_of_its_launcher_has_rescued():
+    faults = (Fault(31.0, "hang disk", -1, 100.0), Fault(99.5, "kill all", -1, 0.5))
+    outcome = apart(Task(1, Setup(3, loop="job"), 100.0, faults).run)
     assert outcome.wrong == []
-    assert any("rank0" in line and "brings the checkpoint of position 480" in line for line in outcome.log)
+    assert any("rank0" in line and re.search("position 400 is saved in .*rescue", line) for line in outcome.log)
+    assert any("rank1" in line and "brings the checkpoint of position 400" in line for line in outcome.log)
