@@ -127,6 +127,13 @@ def test_a_rank_that_gives_up_on_a_long_delay_is_no_failure_but_is_reported():
     assert "give up, as with DistStoreError" in check_code(programs.gives_up_after_five_seconds, max_examples=30)
 
 
+def test_a_timeout_within_coxless_counts_as_giving_up_too():
+    runner = search.Runner(Job(Program(f"{EXAMPLES}/with_coxless.py:train"), ranks=2, restarts=1, iterations=3))
+    with runner.installed():
+        run = runner.run([Fault(0, 0, "pause", 10_400), Fault(1, 0, "crash", 10_288)])
+    assert run.violation is None and run.gave_up.startswith("StoreUnreachableError")
+
+
 def test_a_crash_runs_no_handler_and_no_finally():
     def each_rank_ends_once(history):
         return all(history.store.get(f"ends of {rank}", b"1") == b"1" for rank in range(2))

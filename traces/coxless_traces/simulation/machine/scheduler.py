@@ -198,6 +198,11 @@ class Scheduler:
             raise Killed
         return self.current.process
 
+    def monotonic(self) -> float:
+        """Return the time, as the library reads it. Another thread may run first."""
+        self.preempt()
+        return self.now
+
     def sleep(self, seconds: float) -> None:
         """Let others run for so long."""
         process = self.running()

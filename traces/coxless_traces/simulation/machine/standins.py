@@ -48,8 +48,7 @@ class Time(Overlay):
     """`time`, on the world's clock."""
 
     def monotonic(self) -> float:
-        self._scheduler.preempt()
-        return self._scheduler.now
+        return self._scheduler.monotonic()
 
     def monotonic_ns(self) -> int:
         return round(self._scheduler.now * 1e9)

@@ -63,6 +63,10 @@ class Computer(Scheduler):
     def preempt(self) -> None:
         """Do nothing: threads switch only where they block."""
 
+    def monotonic(self) -> float:
+        self.has_measured_time = True  # by coxless, if the user's code calls it
+        return self.now
+
     def clock(self) -> float:
         """Return the simulated time. Each reading advances it, so a loop that only reads the clock ends too."""
         self.has_measured_time = True
