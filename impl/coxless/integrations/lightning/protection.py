@@ -88,9 +88,9 @@ def protect(package: str) -> None:
     _protected.add(package)
 
 
-def taking_arguments_as(package: str) -> Any:
+def taking_arguments_as(package: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return Lightning's decorator that turns a constructor's positional arguments and `PL_TRAINER_*` into keywords."""
-    return import_module(f"{package}.utilities.argparse")._defaults_from_env_vars
+    return import_module(f"{package}.utilities.argparse")._defaults_from_env_vars  # type: ignore[no-any-return]
 
 
 def set_up(trainer: Any, construct: Callable[..., None], given: dict[str, Any]) -> None:
