@@ -290,6 +290,11 @@ class Caller:
         self._clients[-1].close()
         self.silence.reconnected()
 
+    def give_up_connection(self) -> None:
+        """Mark the training thread's connection as broken, as the watchdog does. The crew must not use it again."""
+        driver_of(self.crew).connection.shut_down()
+        self._clients[-1].given_up = True
+
     def reconnect(self) -> None:
         """Make a query between two advances, so that the crew notices its broken connection."""
         self._asked(self.chance.choice((self._iteration_in_store, self._ask_in_vain)))

@@ -134,7 +134,7 @@ class CrewReplica(Replica):
             if caller.chance.random() < 0.5:
                 caller.reconnect()
             else:
-                self._driver.connection.shut_down()  # as the watchdog does
+                caller.give_up_connection()
             self._call("o")
         else:
             interrupts = self._lockstep.interrupts(caller)

@@ -58,6 +58,8 @@ class SteppedStore:
         """Make a client of `server`. Its first clones get the `later` servers, one each."""
         self._server, self._later = server, list(later)
         self.closed = False
+        self.given_up = False
+        """Whether the crew knows that this connection is broken. On a real one, a call could get an old reply."""
         self.runs_server = False
 
     def clone(self) -> "SteppedStore":
@@ -110,6 +112,7 @@ class SteppedStore:
             raise DistStoreError("wait timeout")
 
     def _ask(self, request: Request, patience: float = 0.0) -> Any:
+        assert not self.given_up, "the crew uses a connection that it has given up"
         if self.closed:
             raise DistNetworkError("the connection is closed")
         return self._server.serve(request, patience)
