@@ -74,7 +74,8 @@ def test_each_step_is_taken_on_a_real_store_too(page: Any, own: str, explorer: E
     page.wait_for_selector("#sides >> text=The model and a TCPStore at 127.0.0.1")
     page.click("text=send heartbeat")
     page.wait_for_selector("#sides >> text=Both sides are the same.")
-    assert page.locator("#sides td").all_text_contents() == ["set(heartbeat_0, beat)"] * 2 + ["beat"] * 2
+    assert page.locator("#sides td").all_text_contents() == ["set(heartbeat_0, beat)"] * 2 + ["beat"] * 4
+    assert "heartbeat_1" in page.text_content("#sides")  # all ranks are running from the start
     check(page, own)
 
 
