@@ -1,4 +1,8 @@
-"""The sampler that a DataLoader's iterator gets: the script's own, which can begin further on."""
+"""The sampler that a DataLoader's iterator gets: the script's own, which can begin further on.
+
+Patches:
+    - A tracked loader's sampler has a wrapper that counts its indices. A pickle of it is that of the script's sampler.
+"""
 
 from __future__ import annotations
 
