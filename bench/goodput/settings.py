@@ -25,7 +25,7 @@ def settings(*, kills: int = 1, seed: int = 0) -> dict[str, Setting]:
     small, large = Work(), Work(width=2048, depth=21)
     minutes = regular(seed, kills=kills, ranks=small.ranks, gap=MINUTE)
     stress = draw(seed, kills=21, ranks=small.ranks, gap=12, calm=8)
-    large_stress = draw(seed, kills=10, ranks=large.ranks, gap=30, calm=10)  # a restart alone takes most of 12 s
+    large_stress = draw(seed, kills=10, ranks=large.ranks, gap=30, calm=10)  # steps and restarts are longer
     return {
         "ddp-108m": Setting("DDP, 108 MiB", small, minutes, calm=20, block=7),
         "fsdp-108m": Setting("FSDP2, 108 MiB", replace(small, sharded=True), minutes, calm=20, block=7),
