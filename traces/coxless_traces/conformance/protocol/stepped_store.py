@@ -112,7 +112,8 @@ class SteppedStore:
             raise DistStoreError("wait timeout")
 
     def _ask(self, request: Request, patience: float = 0.0) -> Any:
-        assert not self.given_up, "the crew uses a connection that it has given up"
+        if self.given_up:
+            raise AssertionError("the crew uses a connection that it has given up")
         if self.closed:
             raise DistNetworkError("the connection is closed")
         return self._server.serve(request, patience)
