@@ -40,9 +40,9 @@ class Peers:
 
         Args:
             connection: The training thread's connection.
-            state: What this rank knows; only read here.
+            state: This rank's protocol state, with the iteration and its members. It is only read here.
             failure_detector: Says who is silent for too long.
-            join_timeout: How long (s) founding waits for ranks that were never seen.
+            join_timeout: How long (s) the job's first iteration waits for ranks that have not joined.
         """
         self._connection = connection
         self._state = state
@@ -69,8 +69,8 @@ class Peers:
     def join_timed_out(self, now: float) -> bool:
         """Return whether the first iteration has waited long enough for the ranks that have not joined.
 
-        The wait ends early when nobody else will come. It begins anew if the store loses its data. Otherwise a rank
-        could start the job alone at once, and decide again what the others decided before and are about to restore.
+        The wait ends early if no missing rank will be restarted. It begins anew if the store loses its data: the other
+        ranks need that time to write the job's iteration back, or this rank would start at 1 again.
         """
         generation, since = self._founding
         if generation != self._state.record.generation:
@@ -88,10 +88,10 @@ class Peers:
             self.absences.founding_waits(absent, seconds, self.join_timeout)
 
     def monitors(self) -> bool:
-        """Whether this rank reads the heartbeats of missing members.
+        """Return whether this rank polls the heartbeats of the members that are missing at the barrier.
 
-        In a large crew only a few ranks do. The others take everybody for alive and wait to be woken. All of the few
-        may die: so after three heartbeat timeouts everybody reads.
+        In a large job only a few ranks poll, and the others block until the iteration is decided. In case those few
+        die, every rank polls once it has waited three heartbeat timeouts for the same iteration.
         """
         state = self._state
         if len(state.listed) <= ALL_MONITOR:

@@ -62,10 +62,11 @@ class Contact(NamedTuple):
 
 
 def after(contact: Contact, end: End, lasted: float) -> Contact:
-    """Return the next retry delay, and whether the peer seems dead, after a connection to it has ended as `end`.
+    """Return the next retry delay and whether the peer seems dead, once a connection of `lasted` seconds has ended.
 
-    A member is suspected only if an established connection was closed in order, and the next one is not answered. A
-    firewall refuses, drops or resets. A proxy that closes idle connections lets the next one through.
+    The peer is suspected only if an established connection was closed gracefully (FIN), and the next one is not
+    answered. So a firewall causes no suspicion, since it sends no FIN. Nor does a proxy that closes idle connections,
+    since it lets the next one through.
     """
     if end is not End.UNANSWERED:
         return Contact(end, max(0.0, _SHORTEST_LIFE - lasted))

@@ -62,7 +62,11 @@ class Evictions:
         self._told: dict[int, tuple[str, int]] = {}
 
     def evicts(self, member: Member, now: float) -> bool:
-        """Return whether this rank drops a live member because it hangs or has withdrawn. Raises ConnectionBroken."""
+        """Evict a live member if its training loop hangs, and return whether the iteration may go on without it.
+
+        That is also so if another rank has evicted it, or if it has asked to be left out. A rank that fails `may_evict`
+        writes nothing, and gets False. Raises ConnectionBroken.
+        """
         allowed = may_evict(self._state)
         mark = self.mark_of(member, now, may_write=allowed)
         if mark is None or not allowed:
@@ -89,9 +93,9 @@ class Evictions:
             )
 
     def mark_of(self, member: Member, now: float, *, may_write: bool = False) -> Eviction | None:
-        """Return the note that evicts the member from the present iteration, or None. Raises ConnectionBroken.
+        """Read from the store the record that evicts the member from the current iteration; None if there is none.
 
-        With `may_write`, a member whose loop hangs is evicted here.
+        With `may_write`, this call writes such a record if the member's training loop hangs. Raises ConnectionBroken.
         """
         self._count(now)
         if member in self._marks or self._waited - self._looked.get(member, 0.0) < self.policy.look_every:
@@ -106,7 +110,7 @@ class Evictions:
         return mark
 
     def has_marked(self, member: Member) -> bool:
-        """Whether `mark_of` has found an eviction of this member."""
+        """Return whether this rank already knows that the member is evicted, without asking the store."""
         return member in self._marks
 
     def _count(self, now: float) -> None:

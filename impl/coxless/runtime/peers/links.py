@@ -190,7 +190,7 @@ class End(enum.Enum):
     UNANSWERED = enum.auto()
     """It was never established: refused, dropped, or accepted by somebody else."""
     CLOSED = enum.auto()
-    """It was closed in order (FIN), as the kernel does when a process ends with no unread data on the connection."""
+    """It was closed gracefully (FIN), as the kernel does when a process ends with no unread data on the connection."""
     BROKEN = enum.auto()
     """It ended by a reset or a timeout, which come from the network."""
 

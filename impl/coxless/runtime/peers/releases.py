@@ -51,7 +51,8 @@ def agree_on_release(connection: Connection) -> None:
 def heed_refusal(connection: Connection, signatures: str) -> None:
     """Raise ReleaseMismatchError if a rank with an incompatible coxless version has tried to join.
 
-    Such a rank appends a notice to the first barrier's votes, whose text is `signatures`.
+    `signatures` is the value of the store key to which each rank appends its name at the job's first barrier. An
+    incompatible rank appends a notice there instead.
     """
     if match := _refusal.search(signatures):
         raise _mismatch(connection, match[1])

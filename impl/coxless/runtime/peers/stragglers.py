@@ -68,7 +68,10 @@ class StragglerWatch:
         self._named: dict[Member, float] = {}
 
     def wants_notes(self, me: Member, members: Sequence[Member], step: Step, now: float) -> bool:
-        """Record this rank's latest step time. Returns whether to read the members' notes and call `to_name`."""
+        """Record this rank's latest step time, and return whether it has waited long enough to look for stragglers.
+
+        If so, the caller reads the step times that the members publish (their status notes), and calls `to_name`.
+        """
         much = step.waited > MUCH * step.taken
         if much:
             if now - self._waited_at > REST + step.taken:
