@@ -57,7 +57,7 @@ class Target(Protocol):
 
 
 class Memory:
-    """An in-memory store: a dict with TCPStore's semantics. It is the fastest target, and the reference for them."""
+    """An in-memory store for replays: a dict with TCPStore's semantics, and the fast reference for real stores."""
 
     name = "memory"
 
@@ -105,10 +105,10 @@ class Memory:
 
 
 class Wire:
-    """A replay's connection to a real store, which performs operations through the library's own `Connection`.
+    """A replay's connection to a real store, which performs each operation through the library's own store client.
 
-    `set` and `append` have no reply. So each is followed by a read, whose reply proves that the server has performed
-    them. Otherwise the replay, which reads the contents over another connection, could be faster.
+    `set` and `append` have no reply, so each is followed by a read that waits until the server has applied it.
+    Otherwise the replay, which inspects the store over another connection, could miss the write.
     """
 
     def __init__(self, connection: "Connection") -> None:
@@ -149,9 +149,9 @@ class Wire:
 
 
 class Torch:
-    """A replay target that wraps any `torch.distributed.Store`. With an address, other processes can use it too.
+    """Adapts a `torch.distributed.Store` for replays, which open connections to it, read all its keys, and clear it.
 
-    `store` is the replay's own client, which reads the contents.
+    `store` is the client that reads the keys. With an `address`, ranks in other OS processes can connect too.
     """
 
     def __init__(self, name: str, store: "object", address: str | None = None) -> None:
@@ -193,7 +193,7 @@ NAMES = ("tcp", "etcd", "hash", "memory")
 
 @contextlib.contextmanager
 def target(name: str, address: str | None = None) -> Iterator[Target]:
-    """Open the store on which a replay runs (its `Target`), for the time of a `with` block.
+    """Open a store of the kind `name` to replay traces on, for the duration of a `with` block.
 
     Args:
         name: "memory", "hash", "tcp" or "etcd". The last two start a server, unless there is an address.
@@ -243,7 +243,7 @@ def checked_store(given: "Store | Callable[[], Store]") -> "Store | Callable[[],
 
 @contextlib.contextmanager
 def own_target(given: "Store | Callable[[], Store]") -> Iterator[Target]:
-    """Yield a user's store, or one from a factory, as a replay's `Target`, and empty it after the `with` block.
+    """Yield a user's store, or one from a factory, wrapped for use in replays, and empty it after the `with` block.
 
     A store from a factory is also closed at the end.
 
@@ -312,7 +312,7 @@ def _etcd() -> Iterator[str]:
 
 
 def _patience_with_etcd() -> contextlib.AbstractContextManager[object]:
-    """Return a patch that lengthens the etcd client's grace period at a barrier, since the host may be busy."""
+    """Return a `mock.patch` that gives each etcd call a minute for its reply, so that a busy host fails no replay."""
     from coxless.stores.etcd import cluster
 
     return mock.patch.object(cluster, "GRACE", PATIENCE.total_seconds())

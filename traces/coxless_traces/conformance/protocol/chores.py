@@ -35,7 +35,7 @@ _BARRIER = re.compile(r"global_iteration_barrier:([0-9]+):")
 
 
 class Chores:
-    """Checks that a crew's background thread sends heartbeats, writes its status note and deletes old keys on time."""
+    """Checks that a crew's background thread sends heartbeats, publishes its status and deletes old keys on time."""
 
     def __init__(
         self,
@@ -49,12 +49,12 @@ class Chores:
         """Set up the checks for one process, with no heartbeat or deletion due yet.
 
         Args:
-            clock: Returns the time of the virtual process.
+            clock: Returns the simulated time (s) of the process.
             perform: Performs a request on the real store.
             expect: Compares two values. It takes a description, the expected value and the actual one.
-            events: Gets the events that the library has to log.
-            note: The fields of the process's note that never change.
-            stall: The process's stall timeout (s).
+            events: The list to which the events that the library must log are appended.
+            note: The constant fields of the status report that the process writes to the store.
+            stall: How long (s) the training loop may make no call to the crew before it counts as stalled.
         """
         self._clock, self._perform, self._expect, self._events, self._stall = clock, perform, expect, events, stall
         self.client: SteppedStore | None = None
@@ -94,14 +94,17 @@ class Chores:
             self._stalled, self._beat_due = False, self._clock()
 
     def thawed(self) -> None:
-        """Move the deadlines that passed while the process was frozen to the current time."""
+        """Reschedule the overdue heartbeat and key deletions to now, after the simulated process was frozen."""
         now = self._called_at = self._clock()
         self._beat_due = now
         self._doomed = [(key, max(due, now)) for key, due in self._doomed]
         self._sweep = self._sweep and (self._sweep[0], now)
 
     def decided(self, iteration: Iteration, *, failed: bool) -> None:
-        """Record a new iteration. After a membership change, expect the lowest remaining member to clean up."""
+        """Record that the crew has begun `iteration`; `failed` says that the previous training step failed unplanned.
+
+        After a membership change, the lowest rank that stays is expected to delete the store's obsolete keys.
+        """
         self._iteration, self._decided_at = iteration.number, self._clock()
         self.first, self.failed = (iteration.number, 0) if iteration.rejoined else (self.first, self.failed + failed)
         staying = [member for member in iteration.participants if member not in iteration.joined]
@@ -120,7 +123,10 @@ class Chores:
         self.leaving, self._beat_due, self._note_due = True, math.inf, {}
 
     def has_left(self) -> None:
-        """Check that a process that left has announced it and deleted its keys, unless its connection is cut."""
+        """Check that a process that left the crew has said so in the store, and has deleted its obsolete keys.
+
+        Nothing is checked if its store connection is broken.
+        """
         if self.member is None or self.cut:
             return
         held = self._perform(ListKeys())
@@ -164,7 +170,10 @@ class Chores:
         return reply
 
     def check(self) -> None:
-        """Check that no heartbeat, status note or deletion is overdue. Call it only after the thread could run."""
+        """Check that the background thread is not late with a heartbeat, a status report or the deletion of a key.
+
+        Call this only after the simulated scheduler has let the thread run.
+        """
         self._notice_stall()
         now = self._clock()
         if self.member is None or self.leaving:
@@ -244,9 +253,9 @@ class Chores:
             self.recorded.append(("delete", key))
 
     def _listed(self, held: list[str]) -> None:
-        """Update the expected deletions after the thread has listed the store's keys.
+        """Update which keys the background thread must delete, after it has listed the keys in the store (`held`).
 
-        It lists them to find old keys to delete, or to skip the deletion of keys that do not exist.
+        The thread lists them to find obsolete keys, or to skip the deletion of keys that do not exist.
         """
         if self._sweep is None:
             absent = [each for each in self._doomed if each[1] == math.inf and each[0] not in held]

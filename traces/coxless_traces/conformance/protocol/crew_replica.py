@@ -49,7 +49,7 @@ _SHORTEST_WAIT, _SHORT_WAIT, _PER_RANK = 0.005, 0.025, 0.001
 
 
 class CrewReplica(Replica):
-    """A process of the model, played by a real `Crew` in a virtual process."""
+    """Runs a real `Crew`, with a simulated clock and threads, as the counterpart of one process of the model."""
 
     def __init__(self, state: RankState, lockstep: "CrewLockstep") -> None:
         super().__init__(state, lockstep.target.open())
@@ -162,7 +162,7 @@ class CrewReplica(Replica):
         return view._replace(full=True) if self.in_fast_path and view.at == "propose_same_epoch" else view
 
     def beat(self) -> None:
-        """Let this process send a heartbeat, if it trains or waits for the others."""
+        """Make this rank's process send a heartbeat, if it is training or waiting for the other ranks."""
         if self.operation is None and not self.caller.chores.leaving:
             self.caller.process.do(self.caller.beat)
             self.caller.elapse(0.0)
@@ -172,11 +172,10 @@ class CrewReplica(Replica):
     # --- steps in which time passes
 
     def _propose(self, operation: Operation, reply: object) -> None:
-        """Give the crew the reply to its fast-path compare-and-swap, and check whether it then wakes the other ranks.
+        """Give the crew the reply to the compare-and-swap with which it tries to decide a fault-free iteration.
 
-        The winner must wake them only if they may be waiting.
-
-        The crew decides that by its own clock, and the model in a later step. The store gets what the model does.
+        If it wins, check that it wakes the other ranks only if enough time has passed that they may be waiting. The
+        real store gets the wake-up write only if the trace has it, whatever the crew does.
         """
         caller, k = self.caller, self.state.record.iteration
         wakes = caller.process.now - self._entered >= PATIENCE
@@ -188,7 +187,10 @@ class CrewReplica(Replica):
                 self.generator, self.operation = RUNNING, Set("wake", keys.full(k), "1")
 
     def _hear(self, member: Member, *, suspected: bool) -> None:
-        """Answer a read of `member`'s heartbeat so that the crew takes it for dead exactly if `suspected`."""
+        """Answer the crew's read of `member`'s heartbeat, so that the member seems dead if `suspected`, else alive.
+
+        To make it seem dead, simulated time passes until the heartbeat times out.
+        """
         silence = self.caller.silence
 
         def is_silent() -> bool:
@@ -220,7 +222,10 @@ class CrewReplica(Replica):
         return None if deserted else text
 
     def _time_out(self) -> None:
-        """Let the join timeout pass in two halves, to check that a starting rank still waits after the first half."""
+        """Let the simulated time run out for which a starting rank waits for the others to join.
+
+        The time passes in two halves, to check that the rank still waits after the first half.
+        """
         if isinstance(self.operation, Wait) and self._timed_out != self.state.record.generation:
             self._timed_out = self.state.record.generation
             for seconds in (JOIN_TIMEOUT / 2, JOIN_TIMEOUT / 2 + 1):
@@ -229,7 +234,10 @@ class CrewReplica(Replica):
                 self._poll(0.0)
 
     def _poll(self, lateness: float) -> None:
-        """Run one more polling round at the barrier, with unchanged replies. The wait returns `lateness` s late."""
+        """Let a crew that waits at the barrier poll the store once more, and find nothing changed.
+
+        Its wait for the other ranks times out `lateness` seconds later than it asked for.
+        """
         record = self.state.record
         self._patience += lateness
         for operation, reply in (
@@ -282,7 +290,10 @@ class CrewReplica(Replica):
         self._stopped()
 
     def _stopped(self) -> None:
-        """Update this replica after the crew has paused or returned, and queue the keys that it wants deleted."""
+        """Record where the crew's training thread has stopped: at its next store operation, or at the end of its call.
+
+        Store keys that the crew newly wants deleted are queued until the trace deletes them.
+        """
         caller = self.caller
         caller.elapse(0.0)
         self.generator = None if self.operation is None else RUNNING
@@ -300,7 +311,10 @@ class CrewReplica(Replica):
     # --- the crew's side
 
     def _serve(self, request: Request, patience: float) -> Any:
-        """Answer a store request of the training thread. A protocol operation blocks until the trace takes its step."""
+        """Answer a store request of the crew's training thread, whose timeout is `patience` seconds.
+
+        A request that is a step of the protocol blocks until the replayed trace reaches that step.
+        """
         caller = self.caller
         operation = self._step_of(request)
         caller.check_watchdog(is_step=operation is not None, in_fast_path=self.in_fast_path)
@@ -320,7 +334,10 @@ class CrewReplica(Replica):
         return self._reply
 
     def _step_of(self, request: Request) -> Operation | None:
-        """Return the protocol operation that a store request belongs to, or None if it is outside the protocol."""
+        """Return the store request labelled with the name of its protocol step, or None if it is no such step.
+
+        Also sets `in_fast_path`: whether the request comes from the library's shortcut for fault-free iterations.
+        """
         if isinstance(request, ListKeys | ReadHeartbeat) or request.step == LOOK:
             return None
         advance = self._driver.in_progress if self._driver else None
@@ -336,7 +353,10 @@ class CrewReplica(Replica):
         return request._replace(step=asked.step if asked else _OF_THE_FAST_PATH.get(type(request), ""))
 
     def _check_patience(self, operation: Operation, seconds: float) -> None:
-        """Check that the crew's timeout for a wait, `seconds`, is in the expected range, and short after a failure."""
+        """Check that `seconds`, the timeout that the crew chose for a blocking store operation, is in the right range.
+
+        The range depends on the crew's state: for example, the timeout must be short after a failed training step.
+        """
         state, caller = self.state, self.caller
         left = math.inf if self.in_fast_path else max(caller.deadline - caller.process.now, _SHORTEST_WAIT)
         soon = max(_SHORT_WAIT, len(state.members or ()) * _PER_RANK)
@@ -369,14 +389,16 @@ class CrewLockstep(Lockstep):
         *,
         interrupting: bool | None = None,
     ) -> None:
-        """Start in the model's initial state.
+        """Start a real crew for each rank, in the model's initial state.
 
         Args:
             system: The model.
             target: The store.
-            actions: The whole trace, if it is known. The fast path then leaves out a wake just where the trace does.
-            interrupting: Whether an exception from a signal handler takes the place of each broken connection, and
-                strikes before each return of an advance. The caller then repeats the call. None: now and then.
+            actions: The whole trace, if it is known. A rank that decides an iteration then skips waking the others
+                exactly where the trace does.
+            interrupting: Whether to simulate exceptions from a signal handler: one in place of each broken connection,
+                and one just before each `Crew.advance` returns. The interrupted call is then made again. None injects
+                them at random.
         """
         self.losses = 0
         """How often the store has lost its data."""
@@ -398,10 +420,10 @@ class CrewLockstep(Lockstep):
             raise
 
     def hurries(self, rank: int, k: int, caller: Caller) -> bool:
-        """Whether `rank` should spend no simulated time on the training step of iteration `k`.
+        """Whether `rank` should finish the training step of iteration `k` in zero simulated time.
 
-        After so short a step nobody can be waiting, so the rank that decides the iteration does not wake the others.
-        That is how the replay makes the crew follow a trace in which the model leaves out the `wake` operation.
+        After so short a step the library skips waking the other ranks, so this reproduces traces that skip the wake-up.
+        If the trace is not known in advance, `caller`, the rank's simulated training loop, draws the answer at random.
         """
         if self._spared is not None:
             return (rank, k) in self._spared
@@ -442,7 +464,10 @@ class CrewLockstep(Lockstep):
         return [*differences, *(each for replica in self._crews for each in replica.caller.check())]
 
     def _acting(self, before: State, action: Action, after: State) -> CrewReplica | None:
-        """Return the library's process that takes `action`, and tell it the model's state; None if no process acts."""
+        """Return the library's process that must take the model's `action`, or None if no running process takes it.
+
+        That process is also given the model's states `before` and `after` the action, to check its results against.
+        """
         if action.rank == ENVIRONMENT or action.name in ("go_stale", "mark_dead", "restart", "second_process"):
             return None
         index, replicas = int("second process" in action.note), self.ranks[action.rank]

@@ -12,7 +12,7 @@ DECIDED_TWICE = ("S1", "S2")
 
 
 class Decisions:
-    """Collects the decisions that the store and the ranks hold in a replay, to find iterations decided twice."""
+    """Detects split brain in a replay: two different decisions (members and outcome) for the same iteration."""
 
     def __init__(self, lockstep: Lockstep) -> None:
         self._lockstep = lockstep
@@ -22,7 +22,7 @@ class Decisions:
         """For each decision, the members that took part in its iteration, each with the member list that it used."""
 
     def look(self) -> None:
-        """Collect the decisions that the store and the ranks hold now. Called after each step of the replay."""
+        """Record the decision (iteration, members, outcome) that the store and each rank hold after a replayed step."""
         text = self._lockstep.target.contents().get(keys.REGISTER)
         if text is not None and (record := _settled(parse_record(text))) not in self._registers:
             self._registers.append(record)
@@ -32,7 +32,7 @@ class Decisions:
                     self._held.setdefault(_settled(state.record), {})[state.me] = state.members
 
     def twice(self) -> list[str]:
-        """Return a message for each iteration that was decided more than once."""
+        """Return a message for each iteration for which the store has held two or more different decisions."""
         return [
             f"iteration {iteration} was decided {len(records)} times: {'; and '.join(map(self._told, records))}"
             for iteration in sorted({record.iteration for record in self._registers if record.iteration > 0})

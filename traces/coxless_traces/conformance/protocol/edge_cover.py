@@ -64,7 +64,7 @@ class Graph(NamedTuple):
             yield from edges
 
     def path(self, state: int) -> Run:
-        """A shortest path from the initial state."""
+        """Return the edges of a shortest path from the initial state to `state`."""
         path: Run = []
         while state != self.initial:
             edge = self.arrival[state]
@@ -96,14 +96,14 @@ Wanted = Callable[[Edge], bool]
 
 
 def state_graph(system: System, on_progress: Callable[[int], None] | None = None) -> Graph:
-    """Return the graph of the model's reachable states, with each transition that the library can take too.
+    """Return the graph of the model's reachable states, without the transitions that the library never takes.
 
     Args:
         system: The model.
         on_progress: Called from time to time with the number of states found so far.
 
     Raises:
-        TooMany: The bounds are too large for the model's integers.
+        TooMany: The model has too many different states to encode each as an integer.
     """
     packed = Packed(system)
     successors = _Successors(packed)
@@ -129,9 +129,9 @@ def state_graph(system: System, on_progress: Callable[[int], None] | None = None
 
 
 class _Successors:
-    """Lists the successors of a packed state, like `Packed.successors` but with a cache.
+    """Lists the transitions out of a model state that is encoded as an integer, with a cache.
 
-    It asks the model for a rank's steps once for each combination of the values that the steps depend on.
+    A rank's steps are computed only once for each combination of the state's values that they read.
     """
 
     def __init__(self, packed: Packed) -> None:
@@ -170,11 +170,10 @@ def cover(graph: Graph, wanted: Wanted | None = None) -> list[Run]:
 
 
 def one_of_each_orbit(graph: Graph) -> Wanted:
-    """Return an edge filter that keeps one state's transitions among states that differ only by renaming ranks.
+    """Return an edge filter for symmetry reduction: of states that differ only in rank numbers, only one keeps edges.
 
-    The transitions of the other states are the same with the ranks renamed. The chosen state is the first that was
-    found, not the canonical form of symmetry.py: the implementation reads heartbeats in the order of the members list,
-    so it may never reach the canonical form.
+    It keeps the state that was found first. A canonical representative would not do: the library reads heartbeats in
+    rank order, so it may never reach that state.
     """
     canonical = Symmetry(graph.packed).canonical
     first: dict[int, int] = {}
@@ -188,9 +187,10 @@ def one_of_each_orbit(graph: Graph) -> Wanted:
 
 
 def exact_cover(graph: Graph) -> list[Run]:
-    """Return the cheapest set of runs that together take every edge.
+    """Return runs from the initial state that together take every edge of the graph, at the lowest replay cost.
 
-    All edges, plus a minimum cost flow that balances them, form one closed tour. It is cut into runs at the resets.
+    This is the Chinese postman problem, solved as a minimum-cost flow. Each step costs 1, and starting a new run costs
+    `RESET_COST`.
     """
     arriving = Counter(edge.target for edge in graph.all_edges())
     flow_graph = nx.DiGraph()
@@ -267,9 +267,10 @@ def _take(left: dict[int, list[Edge]], edge: Edge) -> None:
 
 
 def _nearest(graph: Graph, left: dict[int, list[Edge]], start: int, depth: dict[int, int]) -> Run | None:
-    """The path to the nearest state that has edges left.
+    """Return the path from `start` to the nearest state that still has uncovered edges, which `left` lists by state.
 
-    None if there is none nearby, or if a restart from the initial state is cheaper.
+    Returns None if there is none nearby, or if a new run gets there more cheaply. `depth` is each state's distance from
+    the initial state.
     """
     back: dict[int, Edge | None] = {start: None}
     distance = {start: 0}
@@ -304,7 +305,7 @@ def replay_cover(
     on_run: Callable[[int], None] | None = None,
     wanted: Wanted | None = None,
 ) -> Coverage:
-    """Replay the runs and count the transitions that they take.
+    """Replay runs of the model on the library, and count the transitions of the state graph that they cover.
 
     Ctrl-C ends the replay; the result then covers the runs that were completed.
 

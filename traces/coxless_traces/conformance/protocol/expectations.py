@@ -24,7 +24,10 @@ JOIN_TIMEOUT = 86_400.0
 
 
 class Silence:
-    """A reference failure detector, which suspects a member that is marked dead, has left, or has a stale heartbeat."""
+    """A reference failure detector, against which the library's is checked.
+
+    It takes a member for dead if its heartbeat has stopped changing, or has been set to "dead" or "left".
+    """
 
     LONGEST_GAP = 2 * PATIENCE + 1.0
     """The most time (s) between two reads that counts as silence."""
@@ -34,7 +37,10 @@ class Silence:
         """The value, when it was read (None: on an earlier connection), and for how long it was the same by then."""
 
     def seconds(self, member: Member, value: str | None, now: float) -> float:
-        """Return how long the member has been silent if `value` is read at `now`; infinite if dead or left."""
+        """Return for how long (s) the member's heartbeat has not changed, given that it reads `value` at time `now`.
+
+        The result is infinite if the value says that the member is dead or has left.
+        """
         if value in (DEAD, LEFT):
             return float("inf")
         before, at, silent = self._last.get(member, ("", None, 0.0))
@@ -61,7 +67,10 @@ class Silence:
 
 
 def iteration_of(process: Process, previous: Iteration | None) -> Iteration | None:
-    """Return the `Iteration` that the library must give for this model process; None if it is no participant."""
+    """Return what `Crew.advance` must return to a process that is in the model's state `process`.
+
+    `previous` is the result of its last call. None means that the process takes no part in the iteration.
+    """
     if not process.member or process.me is None or process.record is None or process.members is None:
         return None
     record, me = translation.record(process.record), translation.member(process.me)
@@ -82,7 +91,11 @@ def iteration_of(process: Process, previous: Iteration | None) -> Iteration | No
 
 
 def cannot_complete(shared: Shared, process: Process, signatures: Iterable[Any]) -> bool:
-    """Whether the store shows that the iteration of the model's process is over, or has failed."""
+    """Whether the model's store shows that the current iteration of `process` is already over, or is bound to fail.
+
+    `signatures` are the (member, vote) pairs at the iteration's barrier. The iteration is bound to fail if a
+    participant has not voted "ok" or has restarted, and the store flags that.
+    """
     assert process.record is not None and process.members is not None
     record = shared.store.get(REGISTER)
     if record is None:
@@ -105,7 +118,11 @@ TOLD = (
 
 
 def events_of(iteration: Iteration, previous: Iteration | None, *, planned: bool, seconds: float) -> Iterator[Event]:
-    """Yield the events that an advance of `seconds` must log. `planned`: the caller expected no update."""
+    """Yield the log events expected of a `Crew.advance` call that took `seconds` and returned `iteration`.
+
+    `previous` is the result of the call before. `planned` says that the training loop skipped its optimizer update on
+    purpose, so that no failed update is logged.
+    """
     number = iteration.number
     if not (iteration.committed or iteration.rejoined or planned):
         yield "update_failed", {"iteration": number - 1}
@@ -125,13 +142,16 @@ Entry = tuple[object, ...]
 
 
 def entry_of(operation: Operation, *reply: object) -> Entry:
-    """Return the expected recording entry of an operation. No `reply` means that the connection broke."""
+    """Return the entry that the library must write to its trace for a store operation and its reply.
+
+    Without a `reply`, the entry says that the connection broke.
+    """
     step, *arguments = operation
     return "op" if reply else "broken", step, *map(str, arguments), *reply
 
 
 class Recording(Recorder):
-    """A `Recorder` for replays, which collects the library's recording in lists instead of writing a file."""
+    """A stand-in for the library's trace recorder, which keeps the entries in lists for a replay to check."""
 
     def __init__(self, booted: float) -> None:
         self.without_update = None

@@ -30,10 +30,12 @@ _LEAVES_AT, _LONG = 16, 36
 
 
 def follow_explicit_examples(target: Target, folder: Folder, watch: Watch) -> int:
-    """Run each example in lockstep with the library until the time limit, and return the number of runs.
+    """Replay a fixed set of rare runs on both model and library, and return how many were replayed.
+
+    `watch` holds the time limit. If time is left, malformed inputs and unusual store replies are tested too.
 
     Raises:
-        CounterexampleError: The library differs from the model. The run is shrunk and saved.
+        CounterexampleError: The library differs from the model. The run is shrunk and saved in `folder`.
     """
     runs = 0
     for name, system, take_steps in _examples():
@@ -53,7 +55,10 @@ def follow_explicit_examples(target: Target, folder: Folder, watch: Watch) -> in
 
 
 def compare_inputs_and_replies(target: Target) -> None:
-    """Raise CounterexampleError at the first input or reply that the library treats differently from its reference."""
+    """Test the library on malformed inputs and random store replies, against reference parsers and the model.
+
+    Raises CounterexampleError at the first difference.
+    """
     first = next(chain(differences_in_inputs(target), differences_in_replies()), None)
     if first is not None:
         what, wanted, found = first
@@ -73,9 +78,10 @@ def _examples() -> Iterator[tuple[str, Hardened, Callable[[Run], None]]]:
 
 
 def _follow(actions: Sequence[Mapping[str, Any]], run: Run) -> None:
-    """Take `actions` for as long as the correct protocol allows them, and then some fault-free steps.
+    """Extend `run` by a saved trace's `actions`, up to the first impossible one, and then by some fault-free steps.
 
-    Those prefer the rank that acted last.
+    The trace may come from a flawed protocol, while `run` uses the correct one. The added steps are those of the rank
+    that acted last, where possible.
     """
     rank = 0
     for action in actions:

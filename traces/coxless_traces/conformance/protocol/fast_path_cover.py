@@ -46,7 +46,10 @@ class FastPathCoverage(NamedTuple):
 
 
 def fast_path_runs(graph: Graph, wanted: Wanted | None = None) -> FastPathRuns:
-    """Return runs that cover each transition of the library's fault-free fast path, or each that `wanted` accepts."""
+    """Return runs that cover each model transition that the library handles in its shortcut for fault-free iterations.
+
+    With the filter `wanted`, only the transitions that it accepts are covered.
+    """
     nodes: list[tuple[int, History]] = [(graph.initial, ())]
     numbers = {nodes[0]: 0}
     edges: dict[int, list[Edge]] = {}
@@ -76,9 +79,10 @@ def fast_path_runs(graph: Graph, wanted: Wanted | None = None) -> FastPathRuns:
 
 
 def can_take(history: Mapping[Member, int], before: State, action: Action) -> bool:
-    """Whether the library handles this step on its fault-free fast path, and not in its general code.
+    """Whether the library must handle `action` on its fast path, the shortcut for an iteration without faults.
 
-    A crash counts if it happens while the fast path waits for a reply.
+    `history` says how many iterations in a row each process has decided that way. A crash counts if it happens while
+    the fast path waits for a reply.
     """
     if action.rank == ENVIRONMENT or action.name not in (
         "arrive",
@@ -104,7 +108,11 @@ def _acting(state: State, action: Action) -> Process:
 
 
 def _followed(history: Mapping[Member, int], before: State, action: Action, after: State) -> History:
-    """Return `history` updated for `action`: how many iterations in a row each process decided on the fast path."""
+    """Return the counts in `history`, updated for the model's step `action`.
+
+    Each count is how many iterations in a row (at most 2) a process has decided on the fast path, the library's
+    shortcut for an iteration without faults.
+    """
     if action.rank == ENVIRONMENT or (not history and action.name != "propose_same_epoch"):
         return tuple(history.items())
     following = dict(history)
@@ -133,21 +141,20 @@ def replay_fast_path(
     *,
     interrupting: bool = False,
 ) -> FastPathCoverage:
-    """Replay runs on real `Crew` objects, and count the transitions that the library's fault-free fast path took.
+    """Replay model runs on real `Crew` objects, and count the transitions that the library's fast path handled.
 
-    Ctrl-C ends the replay.
+    The fast path is the shortcut for an iteration without faults. Ctrl-C ends the replay.
 
     Args:
         system: The model.
         target: The store.
-        cover: The cover that the runs belong to.
+        cover: The state graph, the transitions in it that the fast path must handle, and runs that cover them.
         runs: Some of `cover.runs`, or any other runs of its graph.
         on_run: Called with the number of each run when it is done.
-        interrupting: See `CrewLockstep`.
+        interrupting: Whether to inject exceptions into `Crew.advance` as a signal handler would, and call it again.
 
     Raises:
-        Mismatch: Model and implementation differ. Or the fast path left a step to the driver that it can take, or took
-            one that it must not take.
+        Mismatch: Model and library differ, or the fast path handled a step that it must not, or missed one.
     """
     wanted = set(map(id, cover.transitions))
     taken: dict[int, Edge] = {}

@@ -50,7 +50,10 @@ _NOTES: dict[Any, dict[str, object]] = {
 
 
 def differences_in_inputs(target: Target) -> Iterator[Difference]:
-    """Yield each input that the library treats differently from its reference. Raises StoreUnreachableError."""
+    """Feed the library valid and malformed store values and settings, and yield each result that is not as expected.
+
+    Raises StoreUnreachableError if the store `target` does not answer.
+    """
     # The tuple runs all cases, so that no crew is left open when the caller stops at a difference.
     for what, wanted, found in (*_of_the_store(), *_of_notes(), *_of_users(), *_of_a_crew(target)):
         if wanted != found:
@@ -58,7 +61,7 @@ def differences_in_inputs(target: Target) -> Iterator[Difference]:
 
 
 def _outcome(call: Callable[..., object], *arguments: object) -> object:
-    """The result of a call, or its error with the message."""
+    """Return `call(*arguments)`, or the text "ErrorType: message" if it raises."""
     try:
         return call(*arguments)
     except Exception as error:  # noqa: BLE001  (it is compared)
@@ -66,7 +69,11 @@ def _outcome(call: Callable[..., object], *arguments: object) -> object:
 
 
 def _refusal(what: str, found: object, error: type[Exception], *says: str) -> Difference:
-    """Compare an outcome with an error whose message has these parts."""
+    """Return the expected and the actual result of the test case `what`, a call that must raise `error`.
+
+    `found` is the call's result, or its exception as text. The two are returned as equal if that exception is an
+    `error` whose message contains each of `says`.
+    """
     wanted = "...".join((f"{error.__name__}: ", *says))
     fits = str(found).startswith(f"{error.__name__}: ") and all(each in str(found) for each in says)
     return Difference(what, wanted, wanted if fits else found)
@@ -75,7 +82,10 @@ def _refusal(what: str, found: object, error: type[Exception], *says: str) -> Di
 def _compared(
     what: str, reader: _Read, parser: _Read, texts: Iterable[str], error: type[Exception] = CorruptStoreError
 ) -> Iterator[Difference]:
-    """Pair the parser's outcome for each text with that of the reference reader."""
+    """Yield, for each text, the results of the reference `reader` and of the library's `parser`, for comparison.
+
+    Where `reader` rejects a text, `parser` must raise `error`. `what` names the kind of text in the report.
+    """
     for each in texts:
         try:
             wanted = reader(each)
@@ -86,7 +96,7 @@ def _compared(
 
 
 def _typos(*valid: str) -> list[str]:
-    """These texts, and each with one character dropped, doubled or replaced."""
+    """Return the `valid` texts, and their variants with one character dropped, doubled or replaced."""
     places = ((each[:at], each[at], each[at + 1 :]) for each in valid for at in range(len(each)))
     typos = (head + new + tail for head, old, tail in places for new in ("", old * 2, *"02fG "))
     return [*dict.fromkeys((*valid, *typos))]
@@ -97,7 +107,10 @@ def _typos(*valid: str) -> list[str]:
 
 @contextmanager
 def _joined(target: Target, held: Mapping[str, str], **environment: str) -> Iterator[Callable[[Any], object]]:
-    """Let rank 0 join on a store that holds `held`. Yields a function that runs `call(crew)`, for its outcome."""
+    """Fill the store with the keys and values `held`, and join it as rank 0 with these environment variables.
+
+    Yields a function that calls its argument with the crew, and returns the result, or the exception as text.
+    """
 
     def perform(request: Request) -> Any:
         return sorted(target.contents()) if isinstance(request, ListKeys) else line.perform(request)

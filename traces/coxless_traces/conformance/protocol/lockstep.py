@@ -89,9 +89,10 @@ def told(action: Action) -> str:
 
 @dataclass(slots=True)
 class Replica:
-    """The implementation's side of one model process: its state, running generator and store connection.
+    """The library's counterpart of one process of the model, with its protocol state and its store connection.
 
-    It lives until the trace ends it.
+    The protocol code runs as a Python generator, which the replay advances one store operation at a time. Only the
+    trace ends the process.
     """
 
     state: RankState
@@ -131,7 +132,7 @@ class Replica:
 
     @property
     def deletions(self) -> list[str]:
-        """The keys that the process has named for deletion, and that the trace has not deleted yet."""
+        """The store keys that this process wants deleted, and whose deletion the replay has not reached yet."""
         return self.state.deletions
 
     def kill(self) -> None:
@@ -150,7 +151,10 @@ class Replica:
             self.stopped = True
 
     def _settle(self, generator: Generator[Operation, object, Decision], operation: Operation) -> None:
-        """Run the protocol `generator` to its next store operation, answering its queries about the join timeout."""
+        """Advance the protocol code, a generator that has just yielded `operation`, to its next store operation.
+
+        On the way it may ask whether the join timeout has passed, and is answered from `join_timeout`.
+        """
         while isinstance(operation, JoinTimedOut):
             operation = generator.send(self.join_timeout)
         self.operation = operation
@@ -202,9 +206,9 @@ def in_this_process(state: RankState, target: Target) -> Replica:
 
 
 def reads_early(process: Process, action: Action) -> bool:
-    """Whether the step reads a heartbeat that the implementation would read later.
+    """Whether the model's `action` reads a member's heartbeat out of the order in which the library reads them.
 
-    The model reads the heartbeats of the missing members in any order, the implementation in that of the members list.
+    The model checks the members that are missing at a barrier in any order, and the library in rank order.
     """
     return action.name == "read_heartbeat" and action.op is not None and action.op[1][1] != process.unheard[0]
 
@@ -290,10 +294,10 @@ class Lockstep:
         return differences
 
     def _compare_end(self, action: Action, shared: Shared, process: Process, replica: Replica) -> list[Difference]:
-        """Return the differences between model and library for a process that this step has ended.
+        """Compare the final states, in model and library, of a process that `action` has ended, and return differences.
 
-        The state after the step no longer holds the process. So the model takes the step once more, to tell how the
-        process ended.
+        The model's next state omits an ended process. So its final state is recomputed from `process` and `shared`, the
+        process and the store before the action.
         """
         if action.name == "leave":
             return []
@@ -344,9 +348,9 @@ class Lockstep:
         return []
 
     def _answer_early_reads(self, replica: Replica) -> list[Difference]:
-        """Give the library the heartbeats that the model read earlier than it, as it asks for them.
+        """Feed the library's process the saved replies to heartbeat reads that the model made in a different order.
 
-        Returns a difference if it goes on without asking for each of them.
+        Returns a difference if the process stops reading heartbeats before it has asked for all of them.
         """
         replies = replica.early
         while replies and replica.operation in replies:
@@ -400,7 +404,10 @@ class Lockstep:
         return replica
 
     def _draw(self, replica: Replica, following: Process) -> None:
-        """Give the library's process the ids (nonce and generation) that the model chose in place of random ones."""
+        """Copy the ids that the model chose for a process (its state is `following`) into the library's process.
+
+        In real use these ids are random: the nonce identifies a process, and the generation one start of the job.
+        """
         if following.me is not None:
             replica.state.nonce = translation.number_text(following.me.nonce)
         replica.state.generation = translation.number_text(following.conn)
@@ -430,10 +437,10 @@ class Lockstep:
 
 
 def compare_eviction(shared: Shared, process: Process, action: Action, replica: Replica) -> list[Difference]:
-    """Return a difference if library and model disagree on whether this rank may drop an unhealthy member.
+    """Return a difference if library and model disagree on whether this rank may evict a member that is still alive.
 
-    This applies to a step that reads the heartbeat of a member that hangs, or has withdrawn because of a broken link.
-    The trace says which members do. The library decides with `may_evict`.
+    Only a step that reads the heartbeat of a member that hangs, or has withdrawn because of a broken network link, is
+    checked. For any other step the list is empty.
     """
     notes = variants(action.note) - {"second process"}
     if action.name != "read_heartbeat" or action.op is None or not notes <= {EVICTED}:

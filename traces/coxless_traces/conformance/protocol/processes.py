@@ -38,7 +38,7 @@ class RankProcessError(CoxlessError):
 def _start_fork_server() -> None:
     """Start the fork server with SIGINT blocked.
 
-    Ctrl-C sends SIGINT to all processes of a terminal, but only the scheduler may react to it. The fork server and its
+    Ctrl-C sends SIGINT to all processes of a terminal, but only the parent may react to it. The fork server and its
     children start with the signal blocked, so it cannot reach them before they have a handler.
     """
     resource_tracker.ensure_running()  # its start unblocks the signal, so it has to start first
@@ -50,7 +50,7 @@ def _start_fork_server() -> None:
 
 
 class _Here:
-    """The store as a rank's process sees it: a `Target` that can only open connections to the store's address."""
+    """Opens connections to the replay's store from a rank's child process, which may not list or clear that store."""
 
     name = "tcp"
 
@@ -99,7 +99,10 @@ def serve(pipe: Pipe, address: str, rank: int, world_size: int, min_ranks: int) 
 
 
 def _obey(replica: Replica, here: _Here, what: str, argument: Any) -> object:
-    """Carry out one command of the replay. Returns the store's reply if the command was a store operation."""
+    """Carry out the parent's command `what` on `replica`, the protocol code of the rank in this child process.
+
+    Returns the store's reply if the command is a store operation, else None. `here` opens new store connections.
+    """
     match what:
         case "perform":
             return replica.line.perform(argument)
@@ -189,7 +192,7 @@ class _RemoteLine:
 
 
 def in_processes(address: str) -> NewReplica:
-    """Return a factory with which `Lockstep` runs each rank as an OS process, connected to the store at `address`."""
+    """Return a factory that starts each rank of a replay as an OS process, connected to the store at `address`."""
     return lambda state, target: RemoteReplica(state, address)
 
 

@@ -74,7 +74,10 @@ def heartbeat(text: str) -> object:
 
 
 def note(defaults: Mapping[str, object], text: str | None) -> tuple[object, ...] | None:
-    """Read the fields of a note. An invalid one gives None."""
+    """Parse a JSON status report from the store into a tuple of its field values; None if it is missing or invalid.
+
+    `defaults` gives the fields' names, order and types, and the values of those that `text` lacks.
+    """
     try:
         _require(text is not None and len(text) <= LONGEST)
         found: dict[str, Any] = {**defaults, **json.loads(text or "")}
@@ -87,7 +90,7 @@ def note(defaults: Mapping[str, object], text: str | None) -> tuple[object, ...]
 
 
 def size(text: str) -> int:
-    """Read a number of bytes, with an optional unit."""
+    """Parse a size such as "10" or "64 MiB" into a number of bytes. Raises ValueError if it is invalid."""
     amount = text.strip().lower().rstrip("kmgtib")
     unit = text.strip().lower().removeprefix(amount)
     units = {"": 0, "b": 0} | {a + b: power for power, a in enumerate("kmgt", 1) for b in ("", "b", "i", "ib")}
@@ -100,7 +103,7 @@ def size(text: str) -> int:
 
 
 def printable(text: str, lines: bool) -> str:
-    """Spell out what a terminal would obey, or cannot show. `lines`: except line feeds."""
+    """Return `text` with control characters backslash-escaped, safe for a terminal. With `lines`, line feeds stay."""
 
     def is_control(each: str) -> bool:
         return unicodedata.category(each) in ("Cc", "Cs", "Zl", "Zp") or unicodedata.bidirectional(each) in _DIRECTIONS

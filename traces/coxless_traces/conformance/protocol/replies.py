@@ -28,7 +28,10 @@ _CORRUPT = Process("a CorruptStoreError", 0)
 
 
 def differences_in_replies() -> Iterator[Difference]:
-    """Yield the differences of each walk's first wrong step. The walks are the same in every run."""
+    """Give model and library the same random store replies, and yield the differences in how they react.
+
+    Each of the random walks stops at its first step that differs. Their seeds are fixed.
+    """
     for seed in range(_WALKS):
         steps: list[Action] = []
         try:
@@ -40,7 +43,10 @@ def differences_in_replies() -> Iterator[Difference]:
 
 
 def _walk(chance: Random, steps: list[Action]) -> list[Difference]:
-    """Take random steps, which are added to `steps`, until the library differs or the process has ended."""
+    """Give one process of the model and one of the library the same random store replies, and return any differences.
+
+    Each step is appended to `steps`. The walk ends at a difference, at the step limit, or when the process ends.
+    """
     size, least = chance.choice((2, 3)), chance.choice((1, 2))
     setting, store, zero = Setting(size, least, 10_000), Memory(), translation.number_text(0)
     p, replica = start(0), Replica(RankState(_RANK, size, least, nonce=zero, generation=zero), store)
@@ -83,7 +89,10 @@ def _as_the_library_gets_it(step: Action) -> object:
 
 
 def _after(setting: Setting, p: Process, move: Move, reply: Any) -> Process:
-    """The process after a reply. The special cases are replies that the model's store never gives."""
+    """Return the next state of the model's process `p`, after the store operation of `move` has returned `reply`.
+
+    This extends the model to replies that its own store never gives, such as an iteration number that went back.
+    """
     if move.op[0] == "barrier" and reply != THERE:
         return next(moves(setting, _RANK, move.then(reply))).then(reply)  # the model takes two steps to time out
     after = move.then(reply)
@@ -105,7 +114,10 @@ def _after(setting: Setting, p: Process, move: Move, reply: Any) -> Process:
 
 
 def _reply(chance: Random, p: Process, move: Move, signed: list[Signature]) -> Any:
-    """Draw a well-formed reply. `signed` holds the signatures that were read last, which mostly grow."""
+    """Return a random, well-formed reply to the store operation of `move`, the next step of the model's process `p`.
+
+    `signed` holds the votes that the last read of a barrier returned. It is updated in place, mostly by appending.
+    """
     name, key, *arguments = move.op
     if name in REPLYLESS:
         return None
@@ -131,7 +143,10 @@ def _reply(chance: Random, p: Process, move: Move, signed: list[Signature]) -> A
 
 
 def _record(chance: Random, p: Process) -> Record:
-    """Draw a decision near the one that the process knows. Its epoch is a known one, or begins with it."""
+    """Return a random decision (iteration, members, outcome) for an iteration near that of the model's process `p`.
+
+    Its member list is either one that the process knows, or a new one that starts at that iteration.
+    """
     k = chance.choice(_FIRST_ITERATIONS if p.record is None else [p.k + each for each in (-1, 0, 1, 1, 1, 2, 3)])
     if k <= 0:
         return genesis(0)
@@ -142,7 +157,7 @@ def _record(chance: Random, p: Process) -> Record:
 
 
 def _members(chance: Random, p: Process) -> list[Member]:
-    """Draw one to three members of different ranks. Mostly the process itself is among them."""
+    """Return one to three random crew members of different ranks, which usually include the model's process `p`."""
     assert p.me is not None
     drawn = [Member(rank, chance.choice((1, 2, 2, 3)), 0) for rank in range(3)]
     drawn[_RANK] = p.me if chance.random() < 0.9 else drawn[_RANK]

@@ -42,11 +42,18 @@ class Layer:
         return value
 
     def once(self, operation: Operation, wanted: object) -> object:
-        """Answer one stale read: return `wanted` if the store could have given it at any earlier time, else NEVER."""
+        """Simulate a stale read: return the reply `wanted` if an earlier value of the operation's key would give it.
+
+        Otherwise returns `NEVER`, a text that matches no real reply, so that the replay reports a mismatch.
+        """
         return _one_of(operation, self._held.get(_key(operation), [None])[:-1], wanted)
 
     def behind(self, who: object, operation: Operation, wanted: object) -> object:
-        """Answer a lagging read of `who`: return `wanted` if it fits a value that `fall_behind` kept, else NEVER."""
+        """Simulate a read from a lagging store: return the reply `wanted` if process `who` may still see that value.
+
+        It may see the values that the key had whenever the process fell behind. For any other reply the result is
+        `NEVER`, a text that makes the replay report a mismatch.
+        """
         kept = [value for each, key, value in self._kept if each is who and key == _key(operation)]
         return _one_of(operation, kept, wanted)
 
@@ -71,7 +78,11 @@ def _reply(operation: Operation, value: Value) -> object:
 
 
 def damage(promise: str, contents: dict[str, str], ranks: list[list[Any]]) -> list[str]:
-    """Return messages on how the violation of property `promise` shows in the store and in the ranks' states."""
+    """Return messages that describe the evidence of a violated protocol property in a replay's store and ranks.
+
+    `promise` is the property's id, such as "S6", `contents` is the store's data, and `ranks` lists each rank's
+    processes. The result is empty for a property that has no such check.
+    """
     return list(_SEEN[promise](contents, ranks)) if promise in _SEEN else []
 
 

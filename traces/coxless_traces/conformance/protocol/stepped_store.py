@@ -27,7 +27,10 @@ _incarnation = re.compile(keys.incarnation(0).replace("0", "[0-9]+"))
 
 @lru_cache(maxsize=1 << 12)
 def is_of_the_protocol(key: str) -> bool:
-    """Whether the model has this store key: the decision, a member list, a barrier or a rank's counter."""
+    """Whether the protocol's model includes this store key, which it does not for a heartbeat, for example.
+
+    It includes the current decision, the member lists, the barriers, and each rank's count of process starts.
+    """
     return (
         key == keys.REGISTER
         or key.startswith(keys.members(""))
@@ -44,7 +47,7 @@ Request = Operation | ListKeys
 
 
 class Server(NamedTuple):
-    """The replay's callbacks that serve one of a crew's store connections, and its reconnections."""
+    """The two callbacks behind a fake store client: one is told of each new connection, and one answers requests."""
 
     connect: Callable[["SteppedStore"], object]
     serve: Callable[[Request, float], Any]
@@ -52,10 +55,13 @@ class Server(NamedTuple):
 
 
 class SteppedStore:
-    """A stand-in for `torch.distributed.Store`, with the methods that a crew uses. Each call goes to a `Server`."""
+    """A fake `torch.distributed.Store` that hands each call to the replay, which decides when and how to answer it."""
 
     def __init__(self, server: Server, *later: Server) -> None:
-        """Make a client of `server`. Its first clones get the `later` servers, one each."""
+        """Make a fake store client whose requests are answered by the callbacks in `server`.
+
+        Each `clone()` uses the next callbacks in `later`, and those of `server` when none are left.
+        """
         self._server, self._later = server, list(later)
         self.closed = False
         self.given_up = False
@@ -124,7 +130,7 @@ def _stored(key: str) -> str:
 
 
 class SteppedStoreKind(StoreKind):
-    """Tells the library that a `SteppedStore` has a native barrier, so that a barrier is one step, as in the model."""
+    """Tells the library that the replay's fake store has a native barrier: one operation, as in the model."""
 
     native_barrier = True
 

@@ -25,9 +25,9 @@ _DIGEST = re.compile(r"[0-9a-f]{16}")
 
 
 def digest(packed: Packed) -> Callable[[Edge], str]:
-    """Returns a function that gives the digest of a transition: 16 hexadecimal digits.
+    """Return a function that hashes a transition of the model to 16 hexadecimal digits, the same in every process.
 
-    The function remembers the digests of values that several states share.
+    `packed` decodes the transition's states, which are stored as integers. Hashes of their parts are cached.
     """
 
     @cache
@@ -57,13 +57,16 @@ def _digest(*parts: bytes) -> bytes:
 
 
 def save(path: Path, digests: Iterable[str]) -> None:
-    """Write the digests of replayed transitions to a gzip file, reproducibly. Raises OSError."""
+    """Write the hashes of replayed transitions to a gzip file, so that a later replay can skip them.
+
+    The same hashes always give the same bytes. Raises OSError if the file cannot be written.
+    """
     text = "\n".join((TITLE, *sorted(set(digests)))) + "\n"
     path.write_bytes(gzip.compress(text.encode(), mtime=0))
 
 
 def read(path: Path) -> frozenset[str]:
-    """Return the digests of replayed transitions in a file. Raises ValueError if `save` has not written the file."""
+    """Return the transition hashes that `cover --save` wrote to a file. Raises ValueError for any other file."""
     try:
         with gzip.GzipFile(fileobj=io.BytesIO(files.read_bytes(path))) as file:
             data = file.read(MOST_BYTES + 1)

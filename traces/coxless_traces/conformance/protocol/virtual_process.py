@@ -45,7 +45,7 @@ _running = _Running()
 class _Either:
     """A proxy for an object such as `time`: the simulated one inside a virtual process, and the real one outside.
 
-    The connections to the real store use the same modules, between the steps and in threads of their own.
+    The library's modules need both, because the replay's connections to the real store run the same code.
     """
 
     def __init__(self, real: object) -> None:
@@ -103,13 +103,14 @@ def inside(process: "VirtualProcess | None") -> Iterator[None]:
 
 
 class VirtualProcess(Scheduler):
-    """A deterministic scheduler with one process, whose main thread runs the jobs given to `do`, one at a time."""
+    """A simulated process that runs library code deterministically, with simulated threads and a virtual clock."""
 
     def __init__(self, instead: Iterable[tuple[object, object]], urandom: Callable[[int], bytes]) -> None:
-        """Start the process.
+        """Start the simulated process, and patch the library's modules to use its clock and threads.
 
         Args:
-            instead: Pairs of a real object and its stand-in. All processes must replace the same objects.
+            instead: More objects to patch, as pairs of the real one and its stand-in. All simulated processes must
+                replace the same objects.
             urandom: Takes the place of `os.urandom`.
         """
         super().__init__(0)
@@ -141,7 +142,7 @@ class VirtualProcess(Scheduler):
         self.proceed()
 
     def proceed(self) -> None:
-        """Let the main thread go on from its `pause`."""
+        """Resume the paused main thread of the simulated process, and run it until it pauses again or its job ends."""
         self._waits, limit = False, self.now + LONGEST_CALL
         self.wake(self._process.tasks[0])
         self.elapse(0.0)
@@ -161,7 +162,7 @@ class VirtualProcess(Scheduler):
             raise StuckError(f"a thread has ended with {self._process.error.splitlines()[-1]}")
 
     def skip(self, seconds: float) -> None:
-        """Advance the clock by `seconds` with the process frozen. Its threads catch up at the next `elapse`."""
+        """Advance the virtual clock by `seconds` without running any thread, as if the process were frozen."""
         self.freeze(self._process)
         self.run(self.now + seconds)
         self.thaw(self._process)
@@ -180,14 +181,14 @@ class VirtualProcess(Scheduler):
     # --- for its threads
 
     def pause(self) -> None:
-        """Block the main thread, which calls this, until the replay calls `proceed`."""
+        """Suspend the simulated main thread, which is the caller, until the replay resumes it."""
         self._waits = True
         self.block()
 
     def abort(self, error: BaseException) -> None:
-        """Freeze the whole process from one of its threads, and make `elapse` raise `error` in the replay.
+        """Stop the simulated process from one of its own threads, and raise `error` in the replay that drives it.
 
-        Unlike a `raise` here, the library cannot catch it.
+        Unlike a plain `raise`, this cannot be caught by the library code that the thread is running.
         """
         self._error = error
         self.freeze(self._process)

@@ -25,17 +25,20 @@ ONE_OF_EACH = {name: 1 for name in Budgets._fields if name not in ("clock_skews"
 
 
 def replayable(before: State, action: Action) -> bool:
-    """Whether the library can take `action` in state `before`: it reads heartbeats in one order, the model in any."""
+    """Whether the library can take the model's `action` in state `before`.
+
+    It cannot if the action reads heartbeats out of rank order, which only the model allows.
+    """
     if action.name != "read_heartbeat":
         return True
     return not reads_early(before.ranks[action.rank].processes[1 if "second process" in action.note else 0], action)
 
 
 def walk(system: Hardened, seed: int, length: int, start: State | None = None) -> Iterator[Step]:
-    """Yield the steps of a random run of the model from `start`, or from the initial state.
+    """Yield up to `length` steps of a random run of the model from `start`, or from the initial state.
 
-    First the next rank is drawn, then its step. So a rank with many choices does not get more turns than the others.
-    The frequency of faults is drawn once for the whole run. So the budgets are not always used up in the first steps.
+    Each step draws a rank and then one of its actions, so a rank with many choices gets no extra turns. The fault
+    probability is drawn once per run, so that the allowed faults do not always come in the first steps.
     """
     chance = random.Random(seed)
     fault = chance.choice((0.02, 0.1, 0.5))
@@ -56,7 +59,10 @@ def walk(system: Hardened, seed: int, length: int, start: State | None = None) -
 
 
 def replay_walk(system: Hardened, target: Target, seed: int, length: int) -> int:
-    """Replay a random walk. Returns the number of steps. Raises Mismatch."""
+    """Replay a random run of the model, of at most `length` steps, on the library, and return its number of steps.
+
+    Raises Mismatch if model and library differ.
+    """
     lockstep = Lockstep(system, target)
     try:
         for before, action, after in walk(system, seed, length):
@@ -82,13 +88,16 @@ AFTERWARDS = 25
 
 
 def standing_before(system: Hardened, state: State, rank: int, index: int) -> set[str]:
-    """Return the names of the protocol steps that the rank's process number `index` may take next."""
+    """Return the names of the protocol steps that a process of `rank` may take next in the model's `state`.
+
+    `index` selects the process, since an old and a restarted one of the same rank can run at once.
+    """
     process = state.ranks[rank].processes[index]
     return {move.name for move in moves(system.setting, rank, process)}
 
 
 def shown(system: Hardened, before: State, action: Action) -> set[str]:
-    """Return the coverage goals that this step meets: its action's name, its fault notes, and where it crashes."""
+    """Return the coverage labels of a model step, such as "arrive", "[reply lost]" or "crash before wake"."""
     found = {action.name, *(f"[{note}]" for note in variants(action.note))}
     if action.name == "crash":
         index = 1 if "second process" in action.note else 0
@@ -119,9 +128,9 @@ def crash_before(system: Hardened, name: str, seed: int, length: int) -> Iterato
 def chosen(
     system: Hardened, wanted: frozenset[str] = EVERYTHING, length: int = 40, tries: int = 3000
 ) -> list[tuple[Step, ...]]:
-    """Return walks that together meet every coverage goal in `wanted`, as far as `tries` seeds find them.
+    """Return random runs of the model that together cover the actions, faults and crash points named in `wanted`.
 
-    The result is the same in every run.
+    Each search gives up after `tries` seeds, so some may stay uncovered. The result is deterministic.
     """
     missing, walks = set(wanted), []
     for name in STEP_NAMES:

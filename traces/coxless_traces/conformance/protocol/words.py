@@ -47,9 +47,9 @@ def differences_in_words(mismatch: Mismatch, before: State, after: State) -> Ite
 
 
 def _difference(difference: Difference, action: Action) -> tuple[str, str, str]:
-    """Return a difference in plain words: what differs, the model's value, and the implementation's.
+    """Describe a difference for a reader, as three texts: what differs, the model's value, and the library's.
 
-    Plain words omit digests and random ids. Where only those differ, or a value is invalid, the text is raw.
+    The descriptions omit hashes and random ids. If only those differ, or a value is malformed, raw values are returned.
     """
     what, ours, theirs = difference
     texts = _Replayed()
@@ -70,9 +70,9 @@ def _difference(difference: Difference, action: Action) -> tuple[str, str, str]:
 
 
 class _Replayed(Words):
-    """Parses the keys and values that the library writes in a replay, to describe them in plain words.
+    """Parses the store keys and values that the library writes in a replay, so that a report can describe them.
 
-    Unlike in a real run, their random ids come from the model, and they may name unknown lists of members.
+    Unlike the parser for real jobs, it decodes ids that the model chose, and accepts member lists that it has not seen.
     """
 
     def number(self, text: str) -> int:
@@ -92,7 +92,10 @@ class _Replayed(Words):
             yield model.Signature(self.member_of(member), flag)
 
     def in_words(self, given: Any, key: tuple[Any, ...] | None, what: str) -> str:
-        """Return the value `given` of the field `what` in plain words. For a text from the store, `key` is its key."""
+        """Format `given`, a value that a replay has compared, as readable text for a mismatch report.
+
+        `what` is the label of the comparison, such as "the reply". `key` is the store key that held the value, if any.
+        """
         match given:
             case bool():
                 return "yes" if given else "no"

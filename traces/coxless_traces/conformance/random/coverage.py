@@ -19,7 +19,10 @@ Pair = tuple[str, str, str]
 
 
 class Coverage:
-    """Counts what random runs have covered: the model's actions, its coverage goals, and pairs of concurrent steps."""
+    """Counts what random runs of a model have covered: actions, coverage goals, and pairs of concurrent steps.
+
+    A pair is one process's step together with the step that another process is about to take.
+    """
 
     def __init__(self, system: System) -> None:
         self.actions = dict.fromkeys(expected_actions(system), 0)
@@ -43,7 +46,10 @@ class Coverage:
             del self.missing[situation.name]
 
     def lately(self) -> int:
-        """Return how many new pairs of concurrent steps were covered in the last `LATELY` seconds."""
+        """Return how many pairs of concurrent steps were covered for the first time in the last 10 s (`LATELY`).
+
+        A low number means that more random runs are unlikely to find anything new.
+        """
         since = time.monotonic() - LATELY
         while self._new and self._new[0] < since:
             self._new.popleft()

@@ -16,9 +16,9 @@ class Search:
 
     Attributes:
         runs: How many runs have begun.
-        steps: How many steps they took together, without those of `shorten`.
+        steps: How many steps they took together, not counting the shrinking of a failure.
         failure: The shortest run that failed.
-        system: The model that `failure` is a run of. `shorten` may find a smaller one.
+        system: The model that `failure` is a run of. Shrinking may replace it with that of a smaller job.
     """
 
     def __init__(
@@ -30,12 +30,12 @@ class Search:
         length: int,
         on_step: Callable[["Search"], None] = lambda search: None,
     ) -> None:
-        """Prepare the search; `look` starts it.
+        """Prepare a random search for a failing run of the model, without starting it.
 
         Args:
             system: The model, with its bounds.
             new_run: Begins a run with the library in lockstep. None: only the model runs.
-            seed: The same one makes the same runs.
+            seed: The random seed.
             length: The most steps of a run.
             on_step: Is called after each step.
         """

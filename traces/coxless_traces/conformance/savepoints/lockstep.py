@@ -30,9 +30,9 @@ class Mismatch(Exception):
 
 
 class Voter:
-    """A real crew of one member, which decides the launcher's votes on savepoints in a replay.
+    """A real crew of one member, through which a replayed launcher votes on whether to commit each savepoint.
 
-    It is reused for many runs, since joining takes as long as many steps.
+    It is reused for many runs, because joining a crew is slow.
     """
 
     def __init__(self, target: Torch) -> None:
@@ -40,13 +40,13 @@ class Voter:
         self._join()
 
     def advance(self, ok: bool) -> bool:
-        """Vote, and return whether the iteration is committed."""
+        """Vote for (`ok`) or against committing a savepoint, and return whether the crew commits it."""
         return self._crew.advance(ok, holds=True).committed
 
     def lose_vote(self) -> bool:
-        """Simulate a lost vote by rejoining on an emptied store, and return whether the new member sees a commit.
+        """Simulate that the store loses a vote on a savepoint: leave the crew, empty the store, and join again.
 
-        The member has to be replaced, since a living one would restore the store's data.
+        Returns whether the new member is told of a commit. The old member must leave, or it would restore the data.
         """
         self.__exit__()
         return self._join()
@@ -71,9 +71,10 @@ class Lockstep:
     """
 
     def __init__(self, ranks: int, voter: Voter, rules: ModuleType = machine) -> None:
-        """Create the memory files (slots) for the savepoints of `ranks` ranks.
+        """Start a replay for `ranks` ranks, and create the in-memory files that hold their savepoints.
 
-        `rules` is the module of the savepoint state machine, or a mutant of it.
+        `voter` is a real crew that decides whether a savepoint is committed. `rules` is the module of the savepoint
+        state machine, or a mutant of it.
         """
         self._voter, self._machine = voter, rules
         self._ledger = rules.Ledger(ranks)
@@ -172,9 +173,9 @@ class Lockstep:
         return start is not None
 
     def _index(self, rank: int) -> slots.Index:
-        """Return the index of the test tensors in a rank's savepoint: one of its own, and a replicated one per rank.
+        """Return the layout (names, shapes and offsets) of the small test tensors in the savepoint of `rank`.
 
-        Each tensor holds a `Copy` and the rank that stores it.
+        One tensor is private to the rank. The others are replicated, and each rank stores one of them for all.
         """
 
         def stored(name: str, owner: int, offset: int) -> slots.Stored:
@@ -185,9 +186,10 @@ class Lockstep:
         return slots.Index("", {each.name: each for each in (stored(OWN, rank, slots.DATA), *replicated)}, {})
 
     def _write(self, rank: int, tick: int, *, seal: bool) -> None:
-        """Write the first half of a rank's savepoint, or with `seal` the second half and the header that validates it.
+        """Write the first half of a rank's savepoint of training step `tick`, or with `seal` the second half.
 
-        Each half copies a tensor, so that a crash between them leaves a half-written savepoint.
+        The first half erases the header that marks the savepoint as valid, and the second writes a new one. Each copies
+        a tensor, so that a crash between them leaves a half-written savepoint.
         """
         savepoint, index = self._writes[rank], self._index(rank)
         memory = mmap.mmap(self._files[rank][savepoint.slot], SLOT_BYTES)
@@ -199,7 +201,10 @@ class Lockstep:
             slots.seal(memory, savepoint.number, slots.DATA + 2 * slots.ALIGNMENT, index.encoded())
 
     def _number_in(self, rank: int, slot: int) -> int | None:
-        """Return the number of the intact savepoint in the rank's memory file number `slot`, or None."""
+        """Return the sequence number of the savepoint in one of the rank's in-memory files; None if none is intact.
+
+        `slot` is the index of that file.
+        """
         for number in range(self._ledger.rounds, 0, -1):
             try:
                 MappedImage.of_file(os.dup(self._files[rank][slot]), number)
@@ -213,9 +218,9 @@ class Lockstep:
         self._reads[reader] = savepoint, [MappedImage.of_file(each, savepoint.number) for each in files]
 
     def _end_read(self, reader: int) -> None:
-        """Finish reading a savepoint, and check its tensors.
+        """Finish the savepoint read that `reader` (a rank, or the checkpoint writer) began, and check the tensors.
 
-        They are read only now, so that any write by another rank since `_begin_read` shows.
+        Their values are read only now, to detect whether a rank has overwritten them since the read began.
         """
         savepoint, sealed = self._reads.pop(reader)
         for own in sealed if reader == ENVIRONMENT else (sealed[reader],):
@@ -230,7 +235,10 @@ def compare(what: str, library: object, expected: object) -> None:
 
 
 def _in_library_terms(ledger: Any) -> machine.Ledger:
-    """Return the savepoint bookkeeping `ledger` with the library's own `Phase` enum in place of a mutant's copy."""
+    """Convert the savepoint bookkeeping `ledger`, which a mutant may have made, to the library's own types.
+
+    A mutant is a modified copy of the library's module, so its enum members do not equal the library's.
+    """
     now = ledger.round
     same: machine.Ledger = replace(ledger, round=now and replace(now, phase=machine.Phase[now.phase.name]))
     return same

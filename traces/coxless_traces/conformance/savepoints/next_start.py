@@ -16,9 +16,10 @@ _MOST_TASKS = 20
 
 @lru_cache(maxsize=1024)
 def next_start(ledger: machine.Ledger) -> do.BeginStart | None:
-    """Return the order to restart the ranks that a launcher gives after they have ended, or None if it gives none yet.
+    """Ask the launcher's state machine how it would restart its ranks after they have ended, and return its command.
 
-    `ledger` is the launcher's bookkeeping of savepoints. It must first commit or abort a savepoint that is in progress.
+    `ledger` is the launcher's bookkeeping of savepoints. Returns None if the launcher must first commit or abort a
+    savepoint that is in progress.
     """
     first = _first_start(ledger.ranks)
     state = first.with_rounds(ledger=ledger).with_group(phase=GroupPhase.DOWN).with_training(halt=Halt())
@@ -38,9 +39,9 @@ def _first_start(ranks: int) -> Launcher:
 
 
 def _run(state: Launcher) -> tuple[Launcher, do.BeginStart | do.Committed | do.NotCommitted | None]:
-    """Do the launcher's tasks until it starts the ranks, commits or aborts a savepoint, or waits.
+    """Step the launcher's state machine until it starts the ranks, commits or aborts a savepoint, or only waits.
 
-    Returns its new state and that effect; None as the effect if it waits.
+    Returns the new state and the effect that says which of these it did; the effect is None if it only waits.
     """
     for _ in range(_MOST_TASKS):
         state, effects = transition(state, on.CrewIdle())
@@ -54,7 +55,7 @@ def _run(state: Launcher) -> tuple[Launcher, do.BeginStart | do.Committed | do.N
 
 
 def _result(state: Launcher, task: do.CrewTask) -> on.TaskResult:
-    """Return the result that `task` has in a job of one machine, without faults."""
+    """Return a simulated result for a launcher's `task`, such as a join or a vote, in a fault-free one-machine job."""
     view = on.View(Machine("only", 0, len(state.ranks)), ("only",))
     match task:
         case do.Join():
