@@ -4,5 +4,8 @@ from coxless_model.spec.naive import Naive, naive
 
 
 def drawn(ranks: int, iterations: int, **budgets: int) -> Naive:
-    """Build the model of the naive protocol as releases up to 0.6.0 did: no rank has sent a heartbeat yet."""
+    """Build the model of the naive protocol, starting from a state in which no rank has sent a heartbeat yet.
+
+    `budgets` limits the faults of each kind. This name is kept for programs written for releases up to 0.6.0.
+    """
     return naive(ranks, iterations, **budgets)._replace(cold_start=True)

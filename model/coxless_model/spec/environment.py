@@ -108,7 +108,7 @@ GRAY = ("hangs", "link_faults", "wrong_blames")
 
 
 class Shared(NamedTuple):
-    """The global part of a model state: the store, the heartbeats, the remaining faults and the run's history."""
+    """The part of a model state that belongs to no rank: store, heartbeats, remaining faults and the run's history."""
 
     store: Store
     pulse: tuple[tuple[Member, str], ...]
@@ -121,7 +121,7 @@ class Shared(NamedTuple):
 
 
 class Rank(NamedTuple):
-    """The part of the model's state that belongs to one rank: its processes, and history for the properties."""
+    """One rank's part of the model state: its processes, and the facts about its past that the invariants check."""
 
     processes: tuple[Process, ...]
     """Empty while the rank is down; two while an old process and its replacement both run."""
@@ -136,15 +136,15 @@ class Rank(NamedTuple):
 
 
 def room(key: Key) -> int:
-    """Return how many bits the checker's compressed state reserves for the value of this store key.
+    """Return how many bits the model checker's compressed state reserves for the value of this store key.
 
-    A membership list's key needs few: its name determines its contents.
+    A membership list needs few bits, because the key's name already determines the list.
     """
     return {"register": 20, "arrived": 14, "members": 5}.get(key[0], 6)
 
 
 def spend(shared: Shared, name: str) -> Shared | None:
-    """Return the shared state with one fault of kind `name` deducted from its limit, or None if none is left."""
+    """Return the global model state with one fewer fault of kind `name` allowed, or None if none was left."""
     if not name:
         return shared
     left: int = getattr(shared.budgets, name)
@@ -154,17 +154,24 @@ def spend(shared: Shared, name: str) -> Shared | None:
 
 
 def leaking(shared: Shared, keys: tuple[Key, ...]) -> Shared:
-    """Return the shared state with `keys` marked as leaked by a fault, so that the check for old keys ignores them."""
+    """Return the global model state with `keys` recorded as left in the store because of a fault.
+
+    The invariant that old keys get deleted ignores such keys.
+    """
     return shared if not keys else shared._replace(leaked=tuple(sorted({*shared.leaked, *keys})))
 
 
 def pulse(shared: Shared, member: Member) -> str:
-    """Return a member's heartbeat status: alive, fading (crashed, but still fresh), dead, left or silent (stale)."""
+    """Return a member's heartbeat status: "alive", "fading", "dead", "left" or "silent".
+
+    "fading" means crashed with a heartbeat that is still fresh, "dead" that a supervisor has reported the crash, "left"
+    that it quit on purpose, and "silent" that its heartbeat is stale or missing.
+    """
     return next((status for other, status in shared.pulse if other == member), "silent")
 
 
 def with_pulse(shared: Shared, member: Member | None, status: str) -> Shared:
-    """Return the shared state with a member's heartbeat set to `status`."""
+    """Return the global model state with a member's heartbeat set to `status`, or unchanged if `member` is None."""
     if member is None:
         return shared
     others = [entry for entry in shared.pulse if entry[0] != member]
@@ -172,7 +179,7 @@ def with_pulse(shared: Shared, member: Member | None, status: str) -> Shared:
 
 
 class Hardened(NamedTuple):
-    """The library's protocol, or a mutant of it, together with its faults: a system that the checker can search."""
+    """The model checker's input: the library's protocol, or a mutant of it, with the faults that may happen."""
 
     setting: Setting
     budgets: Budgets
@@ -184,7 +191,7 @@ class Hardened(NamedTuple):
 
     @property
     def gray(self) -> bool:
-        """Whether gray failures may happen: hung ranks, cut links, and ranks that blame themselves wrongly."""
+        """Whether this model allows gray failures: hung ranks, cut links, or healthy ranks that evict themselves."""
         return bool(self.budgets.hangs or self.budgets.link_faults or self.budgets.wrong_blames)
 
     @property
@@ -205,9 +212,9 @@ class Hardened(NamedTuple):
 
     @property
     def layout(self) -> Layout:
-        """How the checker splits the shared state for compression: by store key, kind of fault and history field.
+        """The components into which the model checker splits the global state, to compress each one separately.
 
-        Few steps read more than two of these components.
+        There is one for each store key, kind of fault and field of the run's history. Few steps read more than two.
         """
         numbers = (self.setting.iterations + 2).bit_length()
         budgets = (
@@ -264,9 +271,10 @@ class Hardened(NamedTuple):
                     yield Step(action._replace(note=note), *self.followed(after, local, i, q, action, truth))
 
     def _moves(self, rank: int, shared: Shared, p: Process) -> Iterator[tuple[Move, Shared]]:
-        """Yield the store operations that a process can make despite hangs and cut links, each with a shared state.
+        """Yield the store operations that a process can make next, given the current hangs and cut network links.
 
-        That state is the one in which the operation is made. It records any step that a cut link has made fail.
+        Each comes with the global model state to apply it to. That is `shared`, updated if the operation reports a
+        training step that a cut link has made fail.
         """
         for move in moves(self.setting, rank, p):
             if not self.gray or move.name == "clean_up" or not sick.is_training(p):
@@ -281,7 +289,10 @@ class Hardened(NamedTuple):
                 yield move._replace(note=joined(move.note, sick.LINK_DOWN)), given
 
     def _sick_events(self, rank: int, shared: Shared, local: Rank) -> Iterator[Step]:
-        """Yield the steps in which a member of this rank hangs, evicts itself, recovers or is restarted for a hang."""
+        """Yield the steps in which a process of this rank hangs, takes itself out of the job, or recovers.
+
+        They include the step in which its supervisor restarts it because of a hang.
+        """
         if shared.ghost.void and not self.beyond:
             return
         for i, p in enumerate(local.processes):
@@ -302,7 +313,7 @@ class Hardened(NamedTuple):
                 yield Step(Action(rank, "restart_hung", None, None), ended, replaced)
 
     def _events(self, rank: int, shared: Shared, local: Rank) -> Iterator[Step]:
-        """Yield the steps that the environment imposes on a rank, such as a crash, a leave or a start."""
+        """Yield the model steps that happen to a rank from outside the protocol, such as a crash or a restart."""
         if shared.ghost.void and not self.beyond:
             return
         for i, p in enumerate(local.processes):
@@ -315,9 +326,9 @@ class Hardened(NamedTuple):
         yield from self._starts(rank, shared, local)
 
     def _ends(self, rank: int, shared: Shared, p: Process, note: str) -> Iterator[Step]:
-        """Yield the events of one process: a crash, a leave, a join timeout, or the start of stale reads.
+        """Yield the outside events that can hit process `p`: a crash, a leave, a join timeout, or a stale read's start.
 
-        In each step, `local` is the process afterwards, or None if it has crashed.
+        Each step's `local` field is the process afterwards, or None after a crash. `note` is a remark for the trace.
         """
         if p.at in RUN_OVER:
             return
@@ -337,9 +348,10 @@ class Hardened(NamedTuple):
         yield from self._falls_behind(rank, shared, p, note)
 
     def _falls_behind(self, rank: int, shared: Shared, p: Process, note: str) -> Iterator[Step]:
-        """Yield the steps that begin a stale read: each keeps a key's present value, for the process to read later.
+        """Yield the steps that prepare a stale read: each saves one key's current value for process `p`.
 
-        The process may read that value until its next fresh reply.
+        A later read by `p` may return the saved value, until `p` gets an up-to-date reply. `note` is a remark for the
+        trace.
         """
         behind = spend(shared, "monotonic_stale_reads")
         if behind is None:
@@ -352,7 +364,7 @@ class Hardened(NamedTuple):
                 yield Step(said, behind, p._replace(kept=(*p.kept, kept)))
 
     def _ended(self, shared: Shared, p: Process, status: str) -> Shared:
-        """Return the shared state after a process has ended. `status` is the state of its heartbeat from now on."""
+        """Return the global model state after process `p` has ended, with its heartbeat set to `status`."""
         shared = leaking(with_pulse(shared, p.me, status), leak(p, shared.store))
         if self.gray:
             shared = shared._replace(sickness=shared.sickness.without(p.me))
@@ -361,10 +373,10 @@ class Hardened(NamedTuple):
     def followed(
         self, shared: Shared, local: Rank, i: int, after: Process, action: Action, truth: GroundTruth
     ) -> tuple[Shared, Rank]:
-        """Return the shared state and the rank's state after the step `action` has taken process `i` to `after`.
+        """Return the global state and the rank's state after `action` has put its `i`-th process in state `after`.
 
-        This updates the process's heartbeat, the run's history and the leaked keys. `truth` already includes the vote
-        that the step casts.
+        This updates the heartbeat, the run's history and the list of store keys that nobody will delete. `truth` is the
+        model's own account of the process, and must already say whether its training step worked.
         """
         before = local.processes[i]
         told = answered(action, shared.store)
@@ -489,7 +501,7 @@ def with_another(local: Rank, new: Process) -> Rank:
 def with_process(local: Rank, place: int, after: Process | None, truth: GroundTruth) -> Rank:
     """Return the rank's state with its process at index `place` replaced by `after`, or removed if that is None.
 
-    Of two processes, one that has ended is forgotten.
+    `truth` replaces the model's own account of that process. If the rank has two processes, one that ends is removed.
     """
     old = local.processes[place]
     took_part = after.k if after is not None and after.member else 0
@@ -542,9 +554,10 @@ SPARED = "spared"
 def outcomes(
     setting: Setting, rank: int, shared: Shared, p: Process, move: Move, truth: GroundTruth
 ) -> Iterator[Outcome]:
-    """Yield each outcome of a store operation (reply, stale reply or broken connection) as (action, shared, process).
+    """Yield each possible outcome of the store operation `move`: a reply, a stale reply or a broken connection.
 
-    The last two are the states after it. `truth` already includes the vote that the move casts (`voted`).
+    Each is (action for the trace, next global state, next state of process `p`). `truth` is the model's own account of
+    `p`, and must already say whether its training step worked.
     """
     paid = shared if sick.LINK_DOWN in move.note else spend(shared, move.cost)
     if paid is None:
@@ -584,9 +597,9 @@ def outcomes(
 
 
 def keeping(p: Process, after: Process, op: Operation, reply: Any) -> Process:
-    """Return the process state `after`, with the values kept for its stale reads dropped if `reply` was fresh.
+    """Return `after`, the next state of process `p`, with the old store values that its stale reads may still return.
 
-    So the process never reads anything older than that reply.
+    If `reply` to `op` was up to date, no old values remain, so that the process never reads anything older than that.
     """
     kept = p.kept if shows_nothing(op, reply) else ()
     return after if after.kept == kept else after._replace(kept=kept)
@@ -599,7 +612,11 @@ def joined(*notes: str) -> str:
 def replies(
     setting: Setting, shared: Shared, p: Process, truth: GroundTruth, op: tuple[Any, ...]
 ) -> Iterator[tuple[Any, Shared, str]]:
-    """Yield the possible replies on a working connection, each as (reply, shared state after it, note)."""
+    """Yield each reply that the store operation `op` of process `p` may get on a working connection.
+
+    Each is (reply, next global state, remark for the trace). `truth` is the model's own account of `p`, which goes into
+    the run's history.
+    """
     if op[0] in BLOCKING:
         _, there = execute(shared.store, op)
         yield there, shared, "" if there == THERE else "patience ran out"
@@ -623,21 +640,21 @@ def replies(
 
 
 def beat(status: str) -> str:
-    """Return what a rank reads from a heartbeat with this status: "beating" while it is fresh, else the status."""
+    """Return what a read of a heartbeat with this status answers: "beating" if it is still fresh, else the status."""
     return "beating" if status in ("alive", "fading") else status
 
 
 def held(shared: Shared, key: Key) -> Any:
-    """Return a key's present value, or None if it is missing. For a heartbeat, return what a read would answer."""
+    """Return a store key's current value, or None if it is missing; for a heartbeat key, a status such as "beating"."""
     return beat(pulse(shared, key[1])) if key[0] == "heartbeat" else shared.store.get(key)
 
 
 def stale(
     setting: Setting, shared: Shared, p: Process, op: Operation
 ) -> Iterator[tuple[Any, Shared, tuple[Kept, ...], str]]:
-    """Yield each outdated reply that a read or wait may get, as (reply, shared state after it, kept values, note).
+    """Yield each outdated reply that the read or wait `op` of process `p` may get from the store.
 
-    The kept values are the outdated ones that the process may still read afterwards.
+    Each is (reply, next global state, old values that `p` may still read afterwards, remark for the trace).
     """
     key = op[1]
     offered = {told(op, held(shared, key))}
@@ -663,14 +680,20 @@ def impatient(op: Operation, reply: Any) -> str:
 
 
 def looked(setting: Setting, shared: Shared, p: Process, op: Operation, reply: Any) -> Shared:
-    """Return the shared state with `reply` added to the run's history, if `op` reads a heartbeat or the votes."""
+    """Return the global model state with a read's `reply` recorded in the run's history, for the invariants.
+
+    Only reads of a heartbeat or of who has arrived at the barrier are recorded. Others leave the state unchanged.
+    """
     if op[0] != "read" or (op[1][0] != "heartbeat" and p.at != "read_arrived"):
         return shared
     return shared._replace(ghost=heard(setting, shared.ghost, p, op, reply))
 
 
 def seen(setting: Setting, shared: Shared, p: Process, truth: GroundTruth, op: tuple[Any, ...]) -> Shared:
-    """Return the shared state after the store has applied `op`, with the operation added to the run's history."""
+    """Return the global model state after the store has applied operation `op` of process `p`.
+
+    The operation is also recorded in the run's history, together with `truth`, the model's own account of `p`.
+    """
     if op[0] in SILENT_WHEN_LOST:
         return shared
     store, _ = execute(shared.store, op)
@@ -690,8 +713,8 @@ def hardened(
 ) -> Hardened:
     """Build the model of the library's protocol for a job of this size, with at most `budgets` faults of each kind.
 
-    `missing` names the safety measures to switch off. Raises ValueError for min_ranks above ranks, with which nothing
-    could ever be decided.
+    `missing` names the safety measures to switch off. `lag` is how many key deletions a process may put off. Raises
+    ValueError if `min_ranks`, the fewest ranks that may train, is above `ranks`.
     """
     if min_ranks > ranks:
         raise ValueError(f"min_ranks ({min_ranks}) must be at most the number of ranks ({ranks})")

@@ -51,9 +51,9 @@ class Violation(NamedTuple):
 
 
 class GroundTruth(NamedTuple):
-    """The real state of one process as the model tracks it: its step's result, and whether it has the model state.
+    """The model's own account of one process: whether its training step worked, and whether it has the model state.
 
-    The properties compare it with what the process believes, which a buggy protocol may get wrong.
+    The invariants compare this with what the process believes, which a buggy protocol may get wrong.
     """
 
     went: str = ""
@@ -75,9 +75,9 @@ class GroundTruth(NamedTuple):
 
 
 def voted(truth: GroundTruth, p: Process, move: Move) -> GroundTruth:
-    """Return `truth` updated with whether the process's training step worked, if `move` ends that step.
+    """Return `truth`, the model's own account of process `p`, updated with whether its training step worked.
 
-    A step that has failed stays failed.
+    It changes only if the store operation `move` ends the training step. A step that has failed stays failed.
     """
     failed = move.cost == "failed_votes"
     if not failed and (p.at != "arrive" or move.name == "clean_up"):
@@ -96,10 +96,10 @@ def broke(action: Action) -> bool:
 
 
 def answered(action: Action, store: Store) -> Record | None:
-    """Return the iteration decision (`Record`) that the process got from the store in this action, or None.
+    """Return the iteration decision that the store sent to the process in this action, or None if it sent none.
 
-    A `set` has no reply, so it gives the value that was set; only mutants do that. `store` is the store after the
-    operation.
+    `store` is the store after the action. Some mutants write a decision with `set`, which has no reply. The written
+    value then counts as the reply.
     """
     if action.op is None or action.op[1] != REGISTER:
         return None
@@ -110,17 +110,17 @@ def answered(action: Action, store: Store) -> Record | None:
 
 
 def accepts_other_record(before: Process, after: Process) -> bool:
-    """Return whether the process accepts another decision between the states `before` and `after`."""
+    """Return whether a process adopts a different iteration decision in its step from state `before` to `after`."""
     return after.record is not None and (before.record is None or not after.record.same(before.record))
 
 
 def truth_after(
     truth: GroundTruth, before: Process, after: Process, action: Action, told: Record | None
 ) -> GroundTruth:
-    """Return `truth`, the model's own account of a process, updated for one store operation of that process.
+    """Return `truth`, the model's own account of a process, updated for the store operation `action`.
 
-    The account has the result of its training step, whether it has the model state, and what the store last sent it.
-    `before` and `after` are the process around that step. `told` is the decision in the store's reply, if any.
+    The account says whether its training step worked, whether it has the model state, and what the store last sent it.
+    `before` and `after` are the process's states, and `told` is the iteration decision in the store's reply, if any.
     """
     if after.record is None:
         return GroundTruth()
@@ -139,7 +139,8 @@ def contradictions(
 ) -> Iterator[Violation]:
     """Yield the property violations in one step of a process, such as accepting a decision that the store never sent.
 
-    `truth` is its real state before the step, `told` the decision in the reply, and `last` the run's last iteration.
+    `before` and `after` are the process's states, and `truth` is the model's own account of it before the step. `told`
+    is the iteration decision in the store's reply, if any, and `last` is the number of the run's last iteration.
     """
     latest = told or truth.told
     if accepts_other_record(before, after) and (latest is None or not latest.same(after.record)):  # type: ignore[arg-type]
@@ -155,14 +156,14 @@ def contradictions(
 
 
 class Silence(NamedTuple):
-    """A history entry: member `by`, in its present attempt to decide, has found no live heartbeat of member `of`."""
+    """A record that member `by`, while trying to decide the next iteration, found no fresh heartbeat of member `of`."""
 
     by: Member
     of: Member
 
 
 class Ghost(NamedTuple):
-    """The history of a run that the properties need. No process can read or change it."""
+    """Ghost state: the facts about a run's past that the invariants check, which no process can read or change."""
 
     decided: int = 0
     """The highest iteration decided. A decision that the store lost before anyone learned it does not count."""
@@ -204,9 +205,9 @@ def observe(
     stores: tuple[Store, Store],
     alive: Callable[[Member], bool],
 ) -> Ghost:
-    """Return the run's history updated for the store operation `op` of process `p`, whether or not the reply arrives.
+    """Return the run's history, `ghost`, updated for store operation `op` of process `p`, even if the reply is lost.
 
-    `stores` holds the store before and after the operation.
+    `truth` is the model's own account of `p`, and `stores` holds the store before and after the operation.
     """
     match op:  # only a user's variant counts with `add`, or signs with `set`
         case ("barrier" | "add", ("count", _), _) if all(one.member != p.me for one in ghost.arrivals):
@@ -223,7 +224,10 @@ def observe(
 
 
 def arriving(ghost: Ghost, p: Process, truth: GroundTruth) -> Ghost:
-    """Return the run's history with the process's arrival at the barrier added, unless it is still training."""
+    """Return the run's history, `ghost`, with the arrival of process `p` at the current barrier added.
+
+    Nothing is added if `p` is at another barrier, or is still training according to `truth`, the model's account of it.
+    """
     training = p.member and not truth.went
     if p.me is None or p.k != ghost.decided or training:
         return ghost
@@ -239,9 +243,10 @@ def set_to(
     now: Record,
     alive: Callable[[Member], bool],
 ) -> Ghost:
-    """Return the run's history after the decision in the store has changed from `was` to `now`, with any violations.
+    """Return the run's history, `ghost`, after process `p` has changed the store's latest decision from `was` to `now`.
 
-    The two values tell whether that is a request to join, a restore or a new decision, whichever step made it.
+    The change is classified as a request to join, a restore of lost data or a new decision, and any property that it
+    violates is recorded. `was` is None if the key was missing. `truth` is the model's own account of `p`.
     """
     if was is not None and now.same(was):
         if now.attention and not p.member and p.me is not None:
@@ -271,9 +276,10 @@ def set_to(
 
 
 def heard(setting: Setting, ghost: Ghost, p: Process, op: Operation, answer: Any) -> Ghost:
-    """Return the run's history after `p` has read a heartbeat or the votes, noting which members it found silent.
+    """Return the run's history, `ghost`, updated with which members process `p` has found to have no fresh heartbeat.
 
-    A read of the votes begins a new attempt to decide, so it clears the earlier notes of `p`.
+    `answer` is the reply to the read `op`. If `op` reads the barrier's arrivals, `p` is beginning a new attempt to
+    decide the next iteration, so its earlier findings are cleared.
     """
     assert p.me is not None
     if op[1] == arrived_key(setting, p.k):
@@ -288,7 +294,7 @@ def heard(setting: Setting, ghost: Ghost, p: Process, op: Operation, answer: Any
 
 
 def evicted(ghost: Ghost, p: Process, member: Member) -> Ghost:
-    """Return the run's history with a note that `p` has evicted `member`: it treats that live member as dead."""
+    """Return the run's history, `ghost`, recording that process `p` treats the live `member` as dead (evicts it)."""
     assert p.me is not None
     return ghost._replace(evicted=tuple(sorted({*ghost.evicted, Silence(p.me, member)})))
 
@@ -302,7 +308,10 @@ def decision(
     now: Record,
     alive: Callable[[Member], bool],
 ) -> Ghost:
-    """Return the history after `now` has replaced `was` as the latest decision, with the violations that it causes."""
+    """Return the run's history, `ghost`, after process `p` has decided a new iteration, with any violations recorded.
+
+    `was` and `now` are the store's previous and new decision. `truth` is the model's own account of `p`.
+    """
     wrong = {*ghost.wrong, *_violations(setting, ghost, p, truth, was, now)}
     decided = max(ghost.decided, now.iteration)
     ghost = ghost._replace(decided=decided, arrivals=(), promised=(), silent=(), evicted=(), wrong=tuple(sorted(wrong)))
@@ -362,9 +371,10 @@ def _violations(
 
 
 def entered(ghost: Ghost, before: Process, after: Process, floor: int) -> Ghost:
-    """Return the history after a step in which a process may have entered an iteration, or asked to join.
+    """Return the run's history, `ghost`, recording whether a process has just entered an iteration or asked to join.
 
-    `floor` is the highest iteration in which the process, or an earlier process of its rank, took part.
+    `before` and `after` are the process's states. `floor` is the highest iteration in which it, or an earlier process
+    of its rank, took part. Entering an iteration that is not above `floor` is recorded as a violation.
     """
     assert after.record is not None
     assert before.record is not None
@@ -400,9 +410,9 @@ def with_violations(ghost: Ghost, *wrong: Violation) -> Ghost:
 
 
 def forgotten(ghost: Ghost) -> Ghost:
-    """Return the run's history after the store has lost its data.
+    """Return the run's history, `ghost`, after the store has lost its data.
 
-    A decision that nobody had learned did not happen, and everyone must arrive again.
+    A decided iteration that no rank had entered yet counts as undecided, and all arrivals at the barrier are cleared.
     """
     ghost = ghost._replace(
         decided=ghost.learned, arrivals=(), promised=(), silent=(), evicted=(), adrift=ghost.learned > 0
@@ -411,9 +421,9 @@ def forgotten(ghost: Ghost) -> Ghost:
 
 
 def given_up(ghost: Ghost, member: Member | None) -> Ghost:
-    """Return the run's history with `member` removed from those that could restore a lost store.
+    """Return the run's history, `ghost`, with `member` no longer counted on to restore the store after a data loss.
 
-    That happens when it crashes, leaves or is replaced, and during a restore also when it is suspected.
+    That happens when the member crashes, leaves or is replaced, or is suspected to be dead before a restore is done.
     """
     if member in ghost.astray:
         ghost = ghost._replace(astray=tuple(other for other in ghost.astray if other != member))
@@ -423,9 +433,10 @@ def given_up(ghost: Ghost, member: Member | None) -> Ghost:
 
 
 def replacing(ghost: Ghost, p: Process) -> Ghost:
-    """Return the run's history after `p` has voted: older processes of its rank can no longer restore a lost store.
+    """Return the run's history, `ghost`, after process `p` has announced itself and so replaced others of its rank.
 
-    This applies only while a restore is outstanding.
+    If the store has lost its data and is not yet restored, the replaced processes are no longer counted on to restore
+    it. Otherwise nothing changes.
     """
     if ghost.adrift and p.me is not None:
         for member in ghost.knowers:
@@ -435,7 +446,11 @@ def replacing(ghost: Ghost, p: Process) -> Ghost:
 
 
 def founded_early(ghost: Ghost) -> Ghost:
-    """Return the run's history after a join timeout, which voids all guarantees if a lost store is not yet restored."""
+    """Return the run's history, `ghost`, after a process has timed out waiting for all ranks at the job's start.
+
+    If the store has lost its data and is not yet restored, the job may now start over from iteration 0. The history
+    then records that the protocol's guarantees no longer apply.
+    """
     return ghost._replace(void=True) if ghost.adrift else ghost
 
 

@@ -12,7 +12,7 @@ from coxless_model.spec.environment import Hardened, hardened
 
 
 class Mutant(NamedTuple):
-    """The protocol without the safety measure `guard`, with the property that then fails and a job size to show it."""
+    """The protocol with the safety measure `guard` removed, the property that then fails, and a job that shows it."""
 
     guard: str
     removed: str

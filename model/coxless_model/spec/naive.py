@@ -63,7 +63,7 @@ class Budgets(NamedTuple):
 
 
 class Ghost(NamedTuple):
-    """The history of a run that the properties need. No rank can read or change it."""
+    """Ghost state: the facts about a run's past that the invariants check, which no rank can read or change."""
 
     decided: int = 0
     arrivals: tuple[tuple[int, int], ...] = ()
@@ -76,7 +76,7 @@ class Ghost(NamedTuple):
 
 
 class Shared(NamedTuple):
-    """The global part of a model state: the store, the heartbeats, the remaining faults and the run's history."""
+    """The part of a model state that belongs to no rank: store, heartbeats, remaining faults and the run's history."""
 
     store: Store
     pulse: tuple[str, ...]
@@ -178,7 +178,7 @@ def steps(ranks: int, bound: int, rank: int, p: Process) -> Iterator[Move]:
 
 
 def begin(bound: int, iteration: int) -> Process:
-    """Return a rank's state at the start of `iteration`: training, or done if that is the model's last one, `bound`."""
+    """Return a rank's state at the start of `iteration`: training, or done if it has reached the run's end, `bound`."""
     return Process("train" if iteration < bound else "done", iteration)
 
 
@@ -187,7 +187,7 @@ WINNING = ("increment", "record", "clear_ready", "signal_ready", "clean_arrived"
 
 
 class Naive(NamedTuple):
-    """The naive protocol together with its faults: a system that the checker can search."""
+    """The model checker's input for the naive protocol, in which a winner increments a counter, with its faults."""
 
     ranks: int
     iterations: int
@@ -277,7 +277,10 @@ class Naive(NamedTuple):
 
 
 def replies(shared: Shared, op: Operation) -> Iterator[tuple[Any, str, Shared]]:
-    """Yield the possible replies to a store operation, each as (reply, note, shared state with any fault counted)."""
+    """Yield each possible reply to a store operation, as (reply, remark for the trace, global model state).
+
+    That state is `shared`, with one fewer clock skew allowed if a skew has caused the reply.
+    """
     if op[0] == "read" and op[1][0] == HEARTBEAT:
         status = shared.pulse[op[1][1]]
         yield {"never": PROBE, "beating": "fresh", "fading": "fresh", "stale": "stale"}[status], "", shared
@@ -310,9 +313,10 @@ def renamed_value(key: Key, value: Any, perm: Perm) -> Any:
 
 
 def observe(shared: Shared, store: Store, rank: int, before: Process, after: Process, move: Move) -> Ghost:
-    """Return the run's history after a step, with the properties that the step violates. `store` is the new store.
+    """Return the run's history, updated for one store operation, `move`, and any property that it violates.
 
-    It judges what the step does and not the reply, which a variant may read in another way.
+    `before` and `after` are the rank's states, and `store` is the store afterwards. The checks use the operation's
+    effect and not its reply, since a user's variant of the protocol may interpret the reply differently.
     """
     ghost, k = shared.ghost, before.iteration
     if move.name == "signal_arrival":
@@ -353,7 +357,7 @@ MISSED = {
 
 
 def broken(ghost: Ghost, name: str, what: str) -> Ghost:
-    """Return the history with a violation of property `name` added. `what` is its message."""
+    """Return the run's history, `ghost`, with a violation of property `name` added. `what` is its message."""
     return ghost._replace(wrong=tuple(sorted({*ghost.wrong, (name, what)})))
 
 
@@ -415,9 +419,10 @@ def _wrong(name: str, words: str) -> Callable[[State], bool]:
 
 
 def _alone(name: str, words: str, *died_at: str) -> Callable[[State], bool]:
-    """Return a predicate for states whose only violation is of property `name`, with `words` in its message.
+    """Return a predicate for states with exactly one violation: of property `name`, with `words` in its message.
 
-    So the trace shows a single flaw. With `died_at`, a winner must also have died before one of those steps.
+    This finds traces that show a single flaw. If `died_at` names protocol steps, the rank that won the race to advance
+    the iteration must also have crashed just before one of them.
     """
 
     def shows(state: State) -> bool:
@@ -429,7 +434,10 @@ def _alone(name: str, words: str, *died_at: str) -> Callable[[State], bool]:
 
 
 def _counted_for_dead(state: State) -> bool:
-    """Return whether the winner has counted the arrival of a rank that has since crashed and restarted."""
+    """Return whether the rank about to advance the iteration has counted the arrival of a process that has died.
+
+    The dead process's rank has restarted since, and has not arrived again.
+    """
     back = {rank for rank, status in enumerate(state.shared.pulse) if status == "fading" and state.ranks[rank] != DOWN}
     counted = any(p.at == "increment" and back.intersection(p.arrived) for p in state.ranks)
     return counted and _alone("S3", "just been restarted")(state)

@@ -8,7 +8,7 @@ from coxless_model.spec.values import Epoch, Member, Members, Record, Signatures
 
 
 class Setting(NamedTuple):
-    """The configuration of the modelled protocol: the job's size and length, and any changes to its steps."""
+    """The configuration of the protocol's model: the job's size and length, and any changes to protocol steps."""
 
     ranks: int
     min_ranks: int
@@ -75,7 +75,7 @@ class Process(NamedTuple):
 
     @property
     def k(self) -> int:
-        """The number of the latest iteration whose decision the process has accepted."""
+        """The number of the latest iteration that the process has accepted as decided."""
         assert self.record is not None
         return self.record.iteration
 
@@ -99,12 +99,15 @@ Moves = Iterator[Move]
 
 
 def constantly(after: Process) -> Callable[[Any], Process]:
-    """Return a reply handler for `Move.then` that ignores the store's reply and always returns the state `after`."""
+    """Return a callback that ignores the store's reply and always gives `after` as the process's next state."""
     return lambda _: after
 
 
 def start(conn: int) -> Process:
-    """Return the initial state of a process that is connected to the store's server number `conn`."""
+    """Return the initial state of a newly started process.
+
+    `conn` identifies the store server that it connects to, by the number of times that the server has restarted.
+    """
     return Process("take_incarnation", conn)
 
 
@@ -130,7 +133,10 @@ def barrier_keys(setting: Setting, k: int) -> tuple[Key, ...]:
 
 
 def at_barrier(p: Process, at: str, **changes: Any) -> Process:
-    """Return `p` with `at` as its next step and `changes` applied, and what it had read for its last proposal reset."""
+    """Return process `p` with `at` as its next step, its scratch fields reset, and the field values in `changes` set.
+
+    The scratch fields belong to one attempt to decide the next iteration, such as the votes read and the proposal.
+    """
     forgotten: dict[str, Any] = {
         "mode": "",
         "pending": None,
@@ -143,24 +149,25 @@ def at_barrier(p: Process, at: str, **changes: Any) -> Process:
 
 
 def newest_of_my_rank(p: Process, others: Iterable[Member]) -> Member | None:
-    """Return the newest of `others` that is a newer process of `p`'s rank, or None."""
+    """Return the newest process in `others` that has the same rank as `p` and is newer than `p`, or None if none is."""
     assert p.me is not None
     me = p.me
     return max((member for member in others if newer(member, me)), default=None)
 
 
 def predecessor(p: Process, me: Member) -> Member:
-    """Return the entry of `p`'s membership list that has the same rank as `me`, or `me` if there is none.
+    """Return the member of `p`'s membership list that has the same rank as the identity `me`, or `me` if none has.
 
-    Only the mutant without the guard `own_name` votes under that identity.
+    Only a mutant uses this: without the safety measure `own_name`, a restarted process votes as its predecessor.
     """
     return next((member for member in names(p.members or ()) if member.rank == me.rank), me)
 
 
 def votes(p: Process) -> Iterator[tuple[str, str, str]]:
-    """Yield each vote that a process may cast on its training step, as (vote, note for the trace, kind of fault).
+    """Yield each vote that a process may cast on its training step, as (vote, remark for the trace, kind of fault).
 
-    A process that has voted already keeps its vote.
+    The vote is "o" (the step worked), "f" (it failed) or "j" (the process lacks the model state). The other two are
+    empty unless the step fails now. A process that has voted already keeps its vote.
     """
     if p.flag:
         yield p.flag, "", ""
@@ -171,15 +178,18 @@ def votes(p: Process) -> Iterator[tuple[str, str, str]]:
 
 
 def vote(p: Process, flag: str) -> Process:
-    """Return the process's state with `flag` as its vote. With the vote "o" (ok) it also holds the model state."""
+    """Return the process's state with `flag` as its vote on the training step.
+
+    The vote "o" (the step worked) also records that the process holds the model state.
+    """
     return p._replace(flag=flag, holds=p.holds or flag == "o")
 
 
 def nonces(setting: Setting, p: Process) -> Iterator[tuple[int, str]]:
-    """Yield the possible nonces (random parts) of a new process's identity, each with a note for the trace.
+    """Yield each nonce (random tie-breaker) that a new process's identity may get, with a remark for the trace.
 
-    A nonce never repeats, and does not show age. Incarnation numbers repeat only after a store loss, so only there
-    does the nonce matter: it may be higher or lower than the one before.
+    The nonce matters only after the store has lost its data, when two processes of a rank can get the same incarnation
+    number. The model then tries both a higher and a lower nonce than any before. Otherwise it yields 0.
     """
     if p.conn == 0 or not setting.guards("nonce"):
         yield 0, ""

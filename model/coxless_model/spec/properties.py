@@ -19,14 +19,14 @@ from coxless_model.spec.values import Epoch, listed_as
 
 
 def processes(state: State) -> Iterator[tuple[int, Process]]:
-    """Yield each process of a state with its rank."""
+    """Yield (rank, process) for every process in a model state."""
     for rank, local in enumerate(state.ranks):
         for process in local.processes:
             yield rank, process
 
 
 def trains(p: Process) -> bool:
-    """Return whether a process takes part in an iteration, by its own claim or because it is training."""
+    """Return whether a process takes part in an iteration: it believes that it is a member, or trains anyway."""
     return (p.member or p.at == "arrive") and p.record is not None
 
 
@@ -36,7 +36,7 @@ def taking_part(state: State) -> Iterator[tuple[int, Process]]:
 
 
 def ghost_violation(state: State, name: str) -> str | None:
-    """Return the message of a violation of property `name` in the run's history, or None."""
+    """Return the message of a violation of property `name` recorded in the run so far, or None if there is none."""
     for wrong in state.shared.ghost.wrong:
         if wrong.property == name:
             return str(wrong.what.format(wrong.member and member_text(wrong.member)))
@@ -202,9 +202,9 @@ FOR_GOOD = ("register", "incarnation")
 
 
 def garbage_keys(shared: Any) -> tuple[int, tuple[Key, ...]] | None:
-    """Return the latest decided iteration and the store keys left from earlier ones, or None if there are no such keys.
+    """Return (latest decided iteration, store keys left over from earlier iterations), or None if none is left over.
 
-    They should be deleted, unless a process still needs them.
+    The invariant that the store does not fill up checks that each such key is still needed or is about to be deleted.
     """
     register = shared.store.get(REGISTER)
     k = register.iteration if register is not None else 0
@@ -239,8 +239,8 @@ def cleaners(local: Any) -> tuple[Cleaner, ...]:
 def leak(p: Process, store: Store) -> tuple[Key, ...]:
     """Return the keys that may stay in the store for good if this process crashes.
 
-    These are: the keys that it had yet to delete, those that it may have written after the others had cleaned up, and
-    the list that it replaced if it has decided without learning it.
+    These are the keys that it had yet to delete, those that it may have written after the others had cleaned up, and
+    its old membership list if a newer iteration has been decided without its knowing.
     """
     register = store.get(REGISTER)
     late = () if p.record is None else tuple((kind, k) for k in (p.k - 1, p.k) for kind in ("count", "full", "arrived"))
@@ -253,18 +253,22 @@ def leak(p: Process, store: Store) -> tuple[Key, ...]:
 def present(store: Store, wanted: Iterable[Key]) -> tuple[Key, ...]:
     """Return those keys of `wanted` that exist in the store.
 
-    They are read one by one, so that the step depends on no other key.
+    Each is looked up separately, so that the model checker does not see a dependency on the store's other keys.
     """
     return tuple(key for key in wanted if store.get(key) is not None)
 
 
 def register_and_violations(shared: Any) -> Hashable:
-    """Return what the safety properties read of the shared state: the latest decision, and the violations so far."""
+    """Return the part of the global state that the invariants read: the latest decision and the recorded violations."""
     return shared.store.get(REGISTER), shared.ghost.wrong
 
 
 def parts_taken(local: Any) -> Hashable:
-    """Return what the safety properties read of a rank: its processes that take part, and what they know."""
+    """Return the part of a rank's state, `local`, that the invariants read.
+
+    For each process that takes part in an iteration, that is its identity, the decision and members that it knows,
+    whether it really has the model state, and whether it is training.
+    """
     return tuple(
         (p.me, p.record and p.record.lowered(), p.members, truth.holds, p.at in TRAINING)
         for p, truth in zip(local.processes, local.truths, strict=True)
@@ -294,7 +298,7 @@ OF_EVICTIONS = (Invariant("S9", last_holder, TAKING_PART), Invariant("L4", one_f
 
 
 def out_of_action(state: State, rank: int, p: Process) -> bool:
-    """Return whether a process hangs or is kept out by a cut link, so that liveness does not expect it to advance."""
+    """Return whether a process hangs or is excluded for a cut network link, so that liveness checks ignore it."""
     sickness = state.shared.sickness
     left_behind = p.me in sickness.aside and state.shared.ghost.decided > p.k
     return p.me in sickness.hung or (left_behind and sickness.blames(rank))
@@ -305,7 +309,10 @@ def in_action(state: State) -> Iterator[tuple[int, Process]]:
 
 
 def nobody_may_evict(state: State) -> bool:
-    """Return whether a member hangs while all others lack the model state. They then have to wait for it (S9)."""
+    """Return whether a member hangs and all the others lack the model state.
+
+    They must then wait for it, since evicting it would lose the last copy of that state (property S9).
+    """
     hung = state.shared.sickness.hung
     current = [p for _, p in taking_part(state) if p.k == state.shared.ghost.decided]
     return any(p.me in hung for p in current) and not any(may_evict(p) for p in current if p.me not in hung)
@@ -341,7 +348,10 @@ def goals(min_ranks: int) -> tuple[Goal, ...]:
 
 
 def situations(setting: Setting, budgets: Any) -> tuple[Situation, ...]:
-    """Return the coverage targets of a search of this model: events that it has to reach, such as a rejoin."""
+    """Return the events that a search of this model has to reach, such as a rejoin, so that it is not vacuous.
+
+    They depend on the job's size and on `budgets`, the number of faults allowed of each kind.
+    """
     return tuple(_wanted(setting, budgets))
 
 
@@ -389,7 +399,8 @@ def _wanted(setting: Setting, budgets: Any) -> Iterator[Situation]:
 def expected(setting: Setting, budgets: Any) -> tuple[str, ...]:
     """Return the names of the actions that a search of this model should take at least once, for its coverage report.
 
-    An action that is never taken is no error. It shows that the job or the fault limits are too small for it.
+    `budgets` is the number of faults allowed of each kind. An action that is never taken is no error: it shows that the
+    job or those numbers are too small for it.
     """
     several, longer, losing = setting.ranks > 1, setting.iterations > 1, budgets.store_losses > 0
     again = bool(budgets.crashes and budgets.restarts)
@@ -440,7 +451,10 @@ def worked(action: Action) -> bool:
 
 
 def won(step: str, iteration: int) -> Callable[[State, Action, State], bool]:
-    """Return a predicate for actions in which the step named `step` decides `iteration` or a later one."""
+    """Return a predicate for actions in which the protocol step `step` wins the race to decide an iteration.
+
+    Only iterations numbered `iteration` or higher count.
+    """
     return lambda _, action, __: (
         action.name == step and worked(action) and action.op is not None and action.op[3].iteration >= iteration
     )
@@ -460,22 +474,22 @@ def failed_vote(before: State, action: Action, after: State) -> bool:
 
 
 def attention_close(before: State, action: Action, after: State) -> bool:
-    """Return whether the action decides an iteration after the first while a failed or joining rank asks to be seen.
+    """Return whether the action decides an iteration, other than the first, after a rank has failed or asked to join.
 
-    That is, the attention bit is set in the decision that it replaces.
+    Such a rank has set the `attention` bit in the previous decision, which is what this tests.
     """
     return won("propose_new_epoch", 2)(before, action, after) and action.op is not None and bool(action.op[2].attention)
 
 
 def slow_close(before: State, action: Action, after: State) -> bool:
-    """Return whether the action decides an iteration after the first from the votes, with a new membership list."""
+    """Return whether the action decides an iteration, other than the first, with a newly written membership list."""
     return won("propose_new_epoch", 2)(before, action, after) and any(
         p.at == "wake" for p in after.ranks[action.rank].processes
     )
 
 
 def commit_in_spite_of_a_cut(before: State, action: Action, after: State) -> bool:
-    """Return whether the action commits an update while the rank that is blamed for a cut link is kept out."""
+    """Return whether the action commits a training update while a rank is excluded for a cut network link."""
     decides = action.name.startswith("propose_") and worked(action) and action.op is not None
     if not decides or action.op is None or not action.op[3].committed:
         return False

@@ -11,9 +11,10 @@ from coxless_model.spec.values import Record
 
 
 def reconnected(setting: Setting, p: Process, instance: int) -> Process:
-    """Return the process's next state after it has reconnected to the store's server number `instance`.
+    """Return the process's next state after it has reconnected to the store.
 
-    It does not know whether its interrupted operation was applied.
+    `instance` is how often the store's server has restarted. The process does not know whether the store applied the
+    operation that was in flight when the connection broke.
     """
     q = p._replace(conn=instance, queue=())
     if p.at in ("arrive", "count_in", "await_barrier") and not setting.guards("add_once"):
@@ -24,7 +25,11 @@ def reconnected(setting: Setting, p: Process, instance: int) -> Process:
 
 
 def disconnected(setting: Setting, p: Process, move: Move, instance: int) -> Process:
-    """Return the process's next state after its connection broke during `move`. A vote cast with that move is kept."""
+    """Return the process's next state after its connection broke during the store operation `move`.
+
+    If that operation reported a successful training step, the process remembers the success. It reconnects to the
+    server `instance`, which is the number of the store's restarts so far.
+    """
     if move.name == "clean_up":
         return p._replace(queue=())
     voted = p._replace(flag="o", holds=True) if p.at == "arrive" and move.name == "arrive" else p
@@ -32,25 +37,25 @@ def disconnected(setting: Setting, p: Process, move: Move, instance: int) -> Pro
 
 
 def look_at_count(setting: Setting, rank: int, p: Process) -> Moves:
-    """Read the barrier's count with compare_set, which wrongly releases the waiters: a deliberate bug (step 22).
+    """Read the barrier's count with compare_set after a reconnection, which wrongly releases the waiting ranks.
 
-    Only the mutant without the guard `peek` takes this step.
-
-    After a closed connection the library checks whether the count is no number, but in a way that changes nothing.
+    This is a deliberate bug in protocol step 22, for the mutant without the safety measure `peek`. The library also
+    inspects the count after a closed connection, to see whether it is a number, but without any side effect.
     """
     looking = ("compare_set", count_key(setting, p.k), PROBE, PROBE)
     yield Move("look_at_count", looking, constantly(recover(setting, p)))
 
 
 def look_at_register(setting: Setting, rank: int, p: Process) -> Moves:
-    """Read the latest decision after a reconnection, to find out whether the store has lost its data (step 22)."""
+    """Read the job's latest decision after a reconnection, to see if the store has lost its data (protocol step 22)."""
     yield Move("read_register", ("read", REGISTER), lambda v: found(setting, p, None if v == PROBE else v))
 
 
 def found(setting: Setting, p: Process, v: Record | None) -> Process:
-    """Return a reconnected process's next state, given the store's latest decision `v`, or None if that is missing.
+    """Return a reconnected process's next state, given the latest decision `v` that it has read from the store.
 
-    It writes its own decision back if the store has none or an older one. Otherwise it continues from `v` (step 22).
+    If `v` is None (missing) or older than the decision that the process knows, the store has lost data, and the process
+    writes its decision back. Otherwise it continues from `v` (protocol step 22).
     """
     assert p.record is not None
     if v is None or v.iteration < p.k:
@@ -74,17 +79,17 @@ def found(setting: Setting, p: Process, v: Record | None) -> Process:
 
 
 def finished(setting: Setting, rank: int, p: Process) -> Moves:
-    """Let a process that has reached the model's last iteration arrive once more, so that it notices a store loss.
+    """Let a process that has finished the modelled run call the barrier again, so that it notices a store restart.
 
-    It then restores what it knows. This is no step of the protocol, and the environment allows it only after such a
-    loss.
+    It then writes the lost data back, as it would in a longer job. This step exists only in the model, and is enabled
+    only after the store has lost its data.
     """
     if p.record is not None:
         yield Move("arrive", ("barrier", count_key(setting, p.k), len(p.members or ())), constantly(p))
 
 
 def restore_members(setting: Setting, rank: int, p: Process) -> Moves:
-    """Write the membership list back into a store that has lost its data (step 22)."""
+    """Write the membership list back into a store that has lost its data (protocol step 22)."""
     assert p.record is not None
     wrote = tuple(dict.fromkeys((*p.wrote, p.record.epoch))) if setting.guards("clean_up_restored") else p.wrote
     restored = p._replace(at="restore_register", wrote=wrote)
@@ -92,7 +97,10 @@ def restore_members(setting: Setting, rank: int, p: Process) -> Moves:
 
 
 def restore_register(setting: Setting, rank: int, p: Process) -> Moves:
-    """Write the last decision back into a store that has lost its data, after its membership list (step 22)."""
+    """Write the latest iteration's decision back into a store that has lost its data (protocol step 22).
+
+    The membership list that the decision refers to has been written back in the step before.
+    """
     assert p.record is not None
     mine = p.record.lowered()
     if not setting.guards("restore_as_decided"):

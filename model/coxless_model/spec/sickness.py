@@ -31,7 +31,7 @@ EARLY = "early"
 
 
 class Cut(NamedTuple):
-    """A broken link between two ranks. The ranks' health reports blame the first one, `culprit`."""
+    """A broken network link between two ranks. `culprit` is the end that gets the blame and has to leave the job."""
 
     culprit: int
     other: int
@@ -45,7 +45,7 @@ class At(NamedTuple):
 
 
 class Sickness(NamedTuple):
-    """The gray failures of a state: hung members, cut links, and the evictions that they have caused."""
+    """The gray failures in a model state: hung members, cut network links, and the evictions that they have caused."""
 
     hung: tuple[Member, ...] = ()
     cuts: tuple[Cut, ...] = ()
@@ -61,15 +61,15 @@ class Sickness(NamedTuple):
     """For each member blamed for a cut link, the first iteration that the link made fail. Only L4 reads it."""
 
     def idle(self, member: Member | None) -> bool:
-        """Return whether the member's training loop stands still, because it hangs or has evicted itself."""
+        """Return whether the member's training loop stands still, because it hangs or has asked to be left out."""
         return member in self.hung or member in self.aside
 
     def blames(self, rank: int) -> bool:
-        """Return whether the rank is blamed for a cut link."""
+        """Return whether the rank is the end of a cut network link that is held to be at fault."""
         return any(cut.culprit == rank for cut in self.cuts)
 
     def without(self, member: Member | None) -> "Sickness":
-        """Return this state without the entries about a member whose process has ended."""
+        """Return a copy without the hangs, evictions and other entries of `member`, whose process has ended."""
         return Sickness(
             _minus(self.hung, member),
             self.cuts,
@@ -90,7 +90,7 @@ HEALTHY = Sickness()
 
 
 class Event(NamedTuple):
-    """A change in the health of a member or a link, such as a hang. It uses no key of the protocol."""
+    """A change in the health of a member or a network link, such as a hang, with the health state `after` it."""
 
     name: str
     after: Sickness
@@ -112,7 +112,7 @@ def _not_of(entries: tuple[At, ...], member: Member | None) -> tuple[At, ...]:
 
 
 def _setting(entries: tuple[At, ...], entry: At) -> tuple[At, ...]:
-    """Return `entries` with `entry` in place of its member's earlier entry, since each rank has one eviction key."""
+    """Return the (member, iteration) pairs in `entries` with `entry` added, replacing any pair of the same member."""
     return tuple(sorted((*_not_of(entries, entry.member), entry)))
 
 
@@ -123,7 +123,7 @@ def is_training(p: Process) -> bool:
 def known_holders(p: Process) -> tuple[Member, ...]:
     """Return the members that hold the model state, according to the latest decision that the process knows.
 
-    If the membership list is older than this iteration, all members do (property S7).
+    If the membership list is unchanged from an earlier iteration, every member has trained since, so all hold it.
     """
     assert p.record is not None
     return tuple(member for member, holds in p.members or () if holds or p.record.epoch.since < p.k)
@@ -133,12 +133,18 @@ def known_holders(p: Process) -> tuple[Member, ...]:
 
 
 def may_evict(p: Process) -> bool:
-    """Return whether a process may evict others: it is a member that holds the model state, or no member does."""
+    """Return whether process `p` may evict hung or unreachable members without risking the last copy of the model.
+
+    It may if it is a member, and either holds the model state itself or knows of no member that does.
+    """
     return p.member and (p.flag != "j" or not known_holders(p))
 
 
 def evicting(setting: Setting, sickness: Sickness, p: Process, member: Member) -> Sickness | None:
-    """Return the state after waiting process `p` evicts the absent but live `member`, or None if it does not."""
+    """Return the health state, `sickness`, after process `p` evicts `member`, or None if `p` may not evict it.
+
+    `member` is alive but missing at the barrier. It can be evicted if it hangs or has asked to be left out.
+    """
     if not may_evict(p) and setting.guards("holder_evicts"):
         return None
     if member in sickness.hung and setting.guards("evict_hung"):
@@ -152,13 +158,19 @@ def evicting(setting: Setting, sickness: Sickness, p: Process, member: Member) -
 
 
 def cuts_within(sickness: Sickness, p: Process) -> tuple[Cut, ...]:
-    """Return the cut links among the members of the process's iteration. Any of them fails the step on every rank."""
+    """Return the cut network links between members of the process's current iteration.
+
+    Any such link makes the training step fail on every rank.
+    """
     ranks = {member.rank for member in names(p.members or ())}
     return tuple(cut for cut in sickness.cuts if cut.culprit in ranks and cut.other in ranks)
 
 
 def must_fail(sickness: Sickness, p: Process) -> bool:
-    """Return whether the process's training step has to fail: a link is cut, or the process had evicted itself."""
+    """Return whether the process's training step has to fail.
+
+    It has to if a network link between two members is cut, or if the process is back from asking to be left out.
+    """
     return is_training(p) and (p.me in sickness.back or bool(cuts_within(sickness, p)))
 
 
@@ -168,7 +180,10 @@ def _is_culprit(sickness: Sickness, p: Process) -> bool:
 
 
 def abstains(setting: Setting, sickness: Sickness, p: Process) -> bool:
-    """Return whether a training process withholds its vote: it hangs, has evicted itself, or is about to."""
+    """Return whether a training process does not report to the barrier for now.
+
+    That is so if it hangs, has asked to be left out of the job, or is about to ask because its network link is cut.
+    """
     return is_training(p) and (sickness.idle(p.me) or (_is_culprit(sickness, p) and setting.guards("step_aside")))
 
 
@@ -180,12 +195,16 @@ def _blaming(sickness: Sickness, p: Process) -> Sickness:
 
 
 def failed(sickness: Sickness, p: Process) -> Sickness:
-    """Return `sickness` updated after `p` has voted that its step failed, because of a cut link or its own eviction."""
+    """Return the health state, `sickness`, after process `p` has reported a training step that was bound to fail.
+
+    If `p` is blamed for a cut network link, the first iteration that failed is recorded. If `p` was back from asking to
+    be left out, that entry is cleared.
+    """
     return _blaming(sickness, p)._replace(back=_minus(sickness.back, p.me))
 
 
 def entering(setting: Setting, sickness: Sickness, p: Process) -> Sickness:
-    """Return `sickness` without the earlier evictions of `p`, which expire when it enters a new iteration."""
+    """Return the health state, `sickness`, as process `p` enters a new iteration: its earlier evictions expire."""
     reported = _not_of(sickness.reported, p.me) if setting.guards("void_eviction") else sickness.reported
     return sickness._replace(reported=reported, declared=_not_of(sickness.declared, p.me))
 
@@ -193,7 +212,10 @@ def entering(setting: Setting, sickness: Sickness, p: Process) -> Sickness:
 def member_events(
     setting: Setting, sickness: Sickness, ghost: Ghost, p: Process, alive: Callable[[Member], bool]
 ) -> Iterator[Event]:
-    """Yield the health events that can happen to a training member: a hang, a self-eviction, or the end of either."""
+    """Yield the health events that can happen to training process `p`: it hangs, asks to be left out, or resumes.
+
+    `sickness` is the current health of all members and links, and `ghost` is the run's history.
+    """
     assert p.me is not None
     if p.me in sickness.hung:
         yield Event("wake_up", sickness._replace(hung=_minus(sickness.hung, p.me)))
@@ -246,7 +268,7 @@ def may_be_killed(setting: Setting, sickness: Sickness, p: Process) -> bool:
 
 
 def link_events(setting: Setting, sickness: Sickness) -> Iterator[tuple[Cut, Event]]:
-    """Yield each link that can be cut or healed now, with that event."""
+    """Yield (link, event) for each network link between two ranks that can be cut or healed now."""
     for culprit in range(setting.ranks):
         for other in range(setting.ranks):
             cut = Cut(culprit, other)
@@ -265,7 +287,10 @@ def link_events(setting: Setting, sickness: Sickness) -> Iterator[tuple[Cut, Eve
 
 
 def failing_again(sickness: Sickness, p: Process) -> Iterator[Violation]:
-    """Yield a violation if a cut link fails this process's step after it has failed an earlier one (property L4)."""
+    """Yield a violation of property L4 if a cut network link that failed an earlier iteration now fails that of `p`.
+
+    The rank at fault should have been excluded after the first failure.
+    """
     culprits = {cut.culprit for cut in cuts_within(sickness, p)}
     for member, iteration in sickness.blamed:
         if member.rank in culprits and iteration < p.k and member in names(p.members or ()):
@@ -273,7 +298,10 @@ def failing_again(sickness: Sickness, p: Process) -> Iterator[Violation]:
 
 
 def killing(ghost: Ghost, p: Process) -> Iterator[Violation]:
-    """Yield a violation if killing this process may destroy the last copy of the model state (property S9)."""
+    """Yield a violation of property S9 if killing process `p` may destroy the last copy of the model state.
+
+    `ghost`, the run's history, tells whether another process with a copy has arrived at the barrier.
+    """
     assert p.me is not None
     another = any(each.member != p.me and each.flag != "j" for each in ghost.arrivals)
     if p.k == ghost.decided and p.me in known_holders(p) and not another:

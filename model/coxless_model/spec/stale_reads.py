@@ -38,9 +38,9 @@ from coxless_model.spec.values import Perm, rename, rename_key
 
 
 def remembering(before: Store, after: Store, key: Key) -> Store:
-    """Return the store `after`, with the value that `key` had in `before` added to the key's earlier values.
+    """Return the store `after` with the value that `key` had in `before` added to its history, for later stale reads.
 
-    Each value is listed once, in the order in which they were replaced.
+    The history lists each old value once, oldest first. Nothing is added if the key has not changed.
     """
     was = before.get(key)
     if was == after.get(key):
@@ -66,15 +66,18 @@ def told(operation: Operation, value: Value) -> Value:
 
 
 def shows_nothing(operation: Operation, reply: Value) -> bool:
-    """Return whether this reply tells the process nothing about how current the store's data is."""
+    """Return whether this reply gives no proof that the process has seen the store's current data.
+
+    That holds for a wait that timed out, a barrier that is not yet complete, and a deletion.
+    """
     return (reply is None and operation[0] not in REPLYLESS) or operation[0] == "delete_key"
 
 
 @lru_cache(maxsize=1 << 16)
 def yet_to_read(setting: Setting, rank: int, p: Process, instance: int, losing: bool) -> tuple[Key, ...]:
-    """Return the keys that a process may read before its next up-to-date reply, so that a stale read could hit them.
+    """Return the keys that process `p` may read before its next up-to-date reply, so that those reads may be stale.
 
-    `losing` says whether replies may be lost.
+    `instance` is how often the store's server has restarted, and `losing` says whether replies may be lost.
     """
     found: dict[Key, None] = {}
     known, waiting = {p}, [p]
@@ -92,7 +95,11 @@ def yet_to_read(setting: Setting, rank: int, p: Process, instance: int, losing: 
 def _going_on(
     setting: Setting, rank: int, p: Process, instance: int, losing: bool
 ) -> Iterator[tuple[Key | None, Process | None]]:
-    """Yield what a process can do without an up-to-date reply: (key, None) to read a key, (None, state) to move on."""
+    """Yield what process `p` can do next without getting an up-to-date reply from the store.
+
+    That is (key, None) for a key that it may read, and (None, state) for a state that it may reach. `instance` is how
+    often the store's server has restarted, and `losing` says whether replies may be lost.
+    """
     for move in moves(setting, rank, p):
         name, key = move.op[0], move.op[1]
         if name in SILENT_WHEN_LOST:

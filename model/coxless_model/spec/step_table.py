@@ -57,7 +57,10 @@ NAMES = (*(name for name in STEPS if name not in ("count_in", "look_at_count", "
 
 
 def moves(setting: Setting, rank: int, p: Process) -> Moves:
-    """Yield each store operation (`Move`) that the process can make next, with the user's changes to steps applied."""
+    """Yield each store operation that process `p` can make next, with a callback from the reply to its next state.
+
+    Where `setting` has a user's replacement for a protocol step, the replacement is applied.
+    """
     usual = _usual_moves(setting, rank, p)
     if not setting.variants:
         return usual

@@ -52,7 +52,7 @@ class Kept(NamedTuple):
 
 
 class Store(NamedTuple):
-    """The immutable contents of the modelled TCPStore."""
+    """An immutable snapshot of the keys and values in the modelled TCPStore."""
 
     instance: int
     """How often the server has restarted. A client of an earlier instance finds its connection broken."""
@@ -90,7 +90,7 @@ def lost(store: Store) -> Store:
 
 
 def execute(store: Store, operation: Operation) -> tuple[Store, Value]:
-    """Apply an operation, and return the new store and the reply."""
+    """Apply an operation, given as (name, key, *arguments), and return the new store and the reply."""
     name, key, *arguments = operation
     return OPERATIONS[name](store, key, *arguments)
 
@@ -178,20 +178,20 @@ TEXTS: dict[str, Callable[..., str]] = {
 
 
 def key_text(key: Key) -> str:
-    """Return a model key as the string that the real store and the docs use."""
+    """Convert a store key from the model's tuple form to the string that the real store and the docs use."""
     return TEXTS[key[0]](*key[1:])
 
 
 def member_text(member: tuple[int, int, int]) -> str:
-    """Format a member as `rank.number-nonce`."""
+    """Format a process's identity, (rank, incarnation number, random nonce), as `rank.number-nonce`."""
     rank, number, nonce = member
     return f"{rank}.{number}-{nonce}"
 
 
 def epoch_text(epoch: tuple[Any, ...]) -> str:
-    """Format a membership list (epoch) as its first iteration and its members, for use in the name of a key.
+    """Format a membership list (`epoch`) as its first iteration and its members, for use in a store key's name.
 
-    The real store has a digest in place of the members. `*` marks members without the model state.
+    `*` follows each member that lacks the model state. The library's real keys have a hash in place of the members.
     """
     since, *listed = epoch
     if not listed:

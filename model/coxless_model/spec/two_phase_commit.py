@@ -33,7 +33,7 @@ class Manager(NamedTuple):
 
 
 class TwoPhaseCommit(NamedTuple):
-    """Two-phase commit with this many resource managers: a system that the checker can search."""
+    """A model of two-phase commit among `managers` resource managers, used to test the model checker."""
 
     managers: int
     flaw: Flaw | None = None
@@ -109,12 +109,12 @@ def _consistent(state: State) -> str | None:
 
 
 def _nothing(shared: Manager) -> Hashable:
-    """Return what the invariant reads of the shared state: nothing."""
+    """Return an empty tuple as the consistency invariant's view of the transaction manager, which it never reads."""
     return ()
 
 
 def _outcome(local: str) -> Hashable:
-    """Return what the invariant reads of a resource manager: whether it has committed or aborted."""
+    """Return a resource manager's state if it has committed or aborted, else None: all that the invariant reads."""
     return local if local in (COMMITTED, ABORTED) else None
 
 

@@ -14,7 +14,7 @@ Perm = tuple[int, ...]
 
 
 class Member(NamedTuple):
-    """The identity of one process of a rank: the rank, its incarnation number and a random nonce."""
+    """The identity of one process of a rank: the rank, a number that grows with each restart, and a random nonce."""
 
     rank: int
     number: int
@@ -39,9 +39,9 @@ class Epoch(NamedTuple):
 
 
 class Record(NamedTuple):
-    """The agreed decision of one iteration: its number, its members, and whether the last update counts.
+    """The ranks' agreed decision to start an iteration: its number, its members, and whether the last update counts.
 
-    The latest one is the value of a single store key, the register.
+    The store holds the latest decision under a single key, which the protocol calls the register.
     """
 
     generation: int
@@ -54,15 +54,24 @@ class Record(NamedTuple):
     winner: Member | None
 
     def raised(self) -> "Record":
-        """Return a copy with the `attention` bit set, which makes the ranks read all votes before they decide."""
+        """Return a copy of this decision with the `attention` bit set, as a failed or joining rank requests.
+
+        The bit makes the ranks read each member's vote on the training step before they decide the next iteration.
+        """
         return self._replace(attention=True)
 
     def lowered(self) -> "Record":
-        """Return a copy with the `attention` bit cleared, so that the ranks may decide without reading the votes."""
+        """Return a copy of this decision with the `attention` bit cleared.
+
+        Without the bit, the ranks may decide the next iteration without reading who has failed or wants to join.
+        """
         return self._replace(attention=False)
 
     def same(self, other: "Record") -> bool:
-        """Return whether both records are the same decision: equal in every field but `attention`."""
+        """Return whether both records are the same decision: equal in every field but `attention`.
+
+        That bit is ignored because a failed or joining rank sets it later, to make the others read its vote.
+        """
         return self.lowered() == other.lowered()
 
 
@@ -78,9 +87,10 @@ Signatures = tuple[Signature, ...]
 
 
 def worst(signatures: Signatures) -> dict[Member, str]:
-    """Return each member's vote, or the worse one if it voted twice.
+    """Return each member's vote on the training step, or the worse one if it voted twice.
 
-    From best to worst: o (the step worked), f (it failed), j (the member lacks the model state).
+    `signatures` are the (member, vote) pairs written at a barrier. From best to worst, the votes are "o" (the step
+    worked), "f" (it failed) and "j" (the member lacks the model state).
     """
     said = frozenset(signatures)
     signers = dict.fromkeys(signature.member for signature in signatures)
@@ -88,7 +98,10 @@ def worst(signatures: Signatures) -> dict[Member, str]:
 
 
 def genesis(generation: int) -> Record:
-    """Return the placeholder decision with which a job starts: iteration 0, without members."""
+    """Return the placeholder decision with which a job starts: iteration 0, without members.
+
+    `generation` tells this start from others, since a job may start anew after the store has lost its data.
+    """
     return Record(generation, 0, Epoch(0, ()), committed=False, attention=True, winner=None)
 
 
@@ -98,7 +111,7 @@ def newer(one: Member, other: Member) -> bool:
 
 
 def names(members: Members) -> tuple[Member, ...]:
-    """Return the members of a membership list, without the marks of who holds the model state."""
+    """Return only the members of a membership list, whose entries are (member, holds the model state) pairs."""
     return tuple(listed.member for listed in members)
 
 
@@ -118,7 +131,10 @@ def newest(members: Iterable[Member]) -> tuple[Member, ...]:
 
 
 class Indexed(tuple[Member, ...]):
-    """A tuple for which `in` takes constant time. The proof takes it for a tuple, and checks this text."""
+    """A tuple of members with a constant-time `in` test.
+
+    The safety proof treats it as a plain tuple, and fails if this code differs from its copy in proof/ties/source.py.
+    """
 
     @cached_property
     def _set(self) -> frozenset[Member]:
@@ -131,7 +147,7 @@ class Indexed(tuple[Member, ...]):
 def rename(thing: Any, perm: Perm) -> Any:
     """Return a copy of a model value with each rank r in it replaced by `perm[r]`, for symmetry reduction.
 
-    Tuples that stand for sets are sorted again.
+    The model stores sets as sorted tuples, so those are sorted again after the renaming.
     """
     if isinstance(thing, Member):
         return Member(perm[thing.rank], thing.number, thing.nonce)
