@@ -16,7 +16,10 @@ NewRun = Callable[[], Run]
 
 
 class Driver(NamedTuple):
-    """Creates runs of one model that also step the library, and fail where it differs from the model."""
+    """Describes how to run the library in lockstep with one model: a factory of such runs, and what they need.
+
+    In such a run the library takes each step of the model too, and the run fails where the two differ.
+    """
 
     runs: Callable[[Any, Any], AbstractContextManager[NewRun]]
     """Takes a system and an open store, and returns a context manager that yields a factory of runs."""

@@ -30,12 +30,19 @@ def covering_runs(system: Savepoints | Mirrors | Failover) -> Iterator[list[Step
 
 
 def first_mismatch(ranks: int, run: Iterable[Step], voter: Voter, rules: ModuleType = machine) -> str:
-    """Replay a run of the savepoints model, and describe the first step in which the library differs; empty if none."""
+    """Replay a run of the savepoints model on the library, and describe the first difference; empty if there is none.
+
+    `voter` is a real crew of one member, which commits the savepoints. `rules` is the module with the savepoint state
+    machine under test: the library's, or a mutant.
+    """
     return replayed(Lockstep(ranks, voter, rules), run)
 
 
 def replayed(lockstep: AnyLockstep, run: Iterable[Step]) -> str:
-    """Replay `run` on `lockstep` and close it. Return a description of the first difference; empty if there is none."""
+    """Replay the model steps `run` on the library, and describe the first difference; empty if there is none.
+
+    `lockstep` makes the library take each step and compares the result. It is closed at the end.
+    """
     with closing(lockstep):
         for number, step in enumerate(run, start=1):
             if wrong := _difference(lockstep, step):
@@ -44,12 +51,16 @@ def replayed(lockstep: AnyLockstep, run: Iterable[Step]) -> str:
 
 
 class LockstepRun(Run):
-    """A run for Hypothesis that also fails where the library differs from the model."""
+    """A run of a savepoint or store failover model that repeats each step on the library, and fails if they differ."""
 
     def __init__(
         self, system: Savepoints | Mirrors | Failover, store: Voter | Torch, rules: ModuleType = machine
     ) -> None:
-        """Begin a run. `store` is a `Voter` (a crew of one) for the savepoints model, else a `Torch` replay target."""
+        """Start the model `system` and the library side by side, each in its initial state.
+
+        For the savepoints model of one machine, `store` is a real crew of one member, and `rules` is the module with
+        the state machine under test. For the other models, `store` wraps a `torch.distributed.Store`.
+        """
         super().__init__(system)
         self._lockstep: AnyLockstep
         if isinstance(store, Voter):

@@ -112,13 +112,14 @@ class Library:
     def run_hypothesis(
         self, model: Model, *, max_examples: int = 25, seed: int | None = None, output: Folder = "."
     ) -> Reach:
-        """Run `Model.run_hypothesis` with the library in lockstep, and return the coverage statistics of its runs.
+        """Let Hypothesis generate runs of `model`, compare the library with each step, and return coverage statistics.
 
-        The model may be a `JobModel`.
+        `model` is a model of the protocol, or a `JobModel`, which covers `coxless run` on several machines.
 
         Raises:
-            CounterexampleError: The library differs, or a property is violated. The run is shrunk and saved.
-            ValueError: The model has variants of the library's protocol.
+            CounterexampleError: The library differs, or a property is violated. The run is shrunk, and saved in the
+                folder `output`.
+            ValueError: The model changes steps of the library's protocol, which the library cannot follow.
             StoreUnreachableError: The store does not answer.
         """
         if not isinstance(model, Model):

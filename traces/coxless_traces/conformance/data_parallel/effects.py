@@ -13,32 +13,41 @@ Outcome = tuple[str, World]
 
 
 class Effects:
-    """Applies the steps of single processes to a modelled job (`World`). The methods return the new `World`."""
+    """Models what a single rank does in a training job, such as a training step, a save or an exit.
+
+    The state of the whole job is an immutable `World`, so the methods take one and return the next.
+    """
 
     def __init__(self, machine: Machine, iterations: int) -> None:
         self.machine, self.iterations = machine, iterations
 
     def feed(self, world: World, rank: int, event: Event) -> World:
-        """Pass an event to the rank's state machine, and return the new state. An exception counts as a violation."""
+        """Pass `event` to the rank's training state machine, and return the job's new state.
+
+        If the state machine raises, the returned state records a property violation.
+        """
         try:
             return world.but(rank, machine=self.machine.transition(world.of(rank).machine, event))
         except Exception as error:  # noqa: BLE001  (a mutant may raise anything)
             return world.require(False, "T1", f"the machine of rank {rank} raises {error!r}")
 
     def load(self, world: World, rank: int, copy: Copy) -> World:
-        """Overwrite the rank's model replica with `copy`, and tell its state machine."""
+        """Return the job's state after the rank has loaded `copy` as its model and optimizer state."""
         world = self.feed(world, rank, events.Loading()).but(rank, copy=copy, untorn=None)
         return self.feed(world, rank, events.Loaded(copy.updates))
 
     def state_of(self, process: Process) -> Copy:
-        """Return the model state that `state_dict` would give: the snapshot, if an uncommitted step has changed it."""
+        """Return the model state that the process would save or send, which leaves out any uncommitted training step.
+
+        During such a step, this is the snapshot from before the step. Otherwise it is the current state.
+        """
         return process.snapshot if process.machine.dirty and process.snapshot else process.copy
 
     def checked(self, world: World, rank: int, copy: Copy, what: str) -> World:
         """Return `world`, with a violation recorded if the model state `copy` lacks an update or has one twice.
 
-        This is property T1: the state must be intact, and have each update and its forward pass exactly once, plus the
-        pass before a `break`. `what` says in the message how the rank uses the state.
+        `copy` must not be half overwritten, and must have seen one forward pass per update, plus one if the script left
+        its loop by `break`. This is property T1. `what` is the verb for the message, such as "saves" or "sends".
         """
         process = world.of(rank)
         assert world.script is not None
@@ -50,14 +59,20 @@ class Effects:
     # -- the end of a process
 
     def ends(self, world: World, rank: int, code: int) -> World:
-        """End the rank's process with exit `code`. After a failure it is restarted, if the budget allows."""
+        """Return the job's state after the rank's process has exited with `code`.
+
+        If `code` is not 0 and the job has restarts left, a new process takes its place.
+        """
         assert world.script is not None
         again = code and world.budgets.restarts
         world = self._note_losses(world.put(rank, Process(State(rank, world.script.waiting)) if again else code))
         return world.spend("restarts") if again else world.note(excused=world.ghost.excused or bool(code))
 
     def _note_losses(self, world: World) -> World:
-        """Record whether the training state is lost, after a process has ended or left the crew."""
+        """Return `world`, flagged as having lost its training state if no crew member has an up-to-date model left.
+
+        Called after a process has exited or left the crew. With this flag, the properties allow the job to fail.
+        """
         held = any(each.machine.holds and each.member for each in world.living().values())
         knows = any(each.veteran or each.journal for each in world.living().values())
         if world.script and world.script.breaks == "variable" and world.reached and not knows:
@@ -69,7 +84,10 @@ class Effects:
         return world
 
     def save(self, world: World, rank: int) -> World:
-        """Write a checkpoint if the job has a folder and it is this rank's task to save, and return the new state."""
+        """Return the job's state after the rank has written a checkpoint.
+
+        Nothing changes if the job has no checkpoint folder, or if this rank is not the one that saves.
+        """
         process = world.of(rank)
         if not (world.script and world.script.folder and self.machine.may_save(process.machine)):
             return world
@@ -77,7 +95,10 @@ class Effects:
         return self.checked(world, rank, copy, "saves")._replace(checkpoint=Saved(copy, process.journal, False))
 
     def rescue(self, world: World, rank: int) -> World:
-        """Write the emergency checkpoint of a rank that is about to exit, if it is this rank's task to save."""
+        """Return the job's state after the rank, which is about to exit, has written an emergency checkpoint.
+
+        Nothing changes if this rank is not the one that saves.
+        """
         process = world.of(rank)
         if not self.machine.may_save(process.machine):
             return world
@@ -86,12 +107,19 @@ class Effects:
         return self.checked(world, rank, copy, "rescues")._replace(rescued=saved)
 
     def terminated(self, world: World, rank: int) -> World:
-        """End the rank's process as SIGTERM does: write a regular or an emergency checkpoint, then exit with 143."""
+        """Return the job's state after SIGTERM: the rank writes a checkpoint if it is the one that saves, and exits.
+
+        The checkpoint is a regular one if possible, and otherwise an emergency checkpoint. The exit code is 143.
+        """
         keep = self.save if self.machine.may_checkpoint(world.of(rank).machine) else self.rescue
         return self.ends(keep(world, rank), rank, 143)
 
     def raises(self, world: World, rank: int, *, caught: bool = False, unreachable: bool = False) -> World:
-        """Model an exception on the rank: its process exits with 1, or with `caught` the script repeats its call."""
+        """Return the job's state after an exception on the rank, which makes its process exit with code 1.
+
+        With `caught`, the script catches the exception instead, and repeats its `DataParallel` call. `unreachable` says
+        that the exception was raised because the crew does not answer, as in a timeout.
+        """
         machine = world.of(rank).machine
         if machine.kind is Kind.CLOSE:
             world = self.rescue(world, rank)
@@ -109,7 +137,10 @@ class Effects:
     # -- phases
 
     def steps(self, world: World, rank: int) -> Iterator[Outcome]:
-        """Yield each step that the rank can take alone, as its name and the next `World`; none while it waits."""
+        """Yield the name and the resulting job state of each model step that the rank can take without other ranks.
+
+        Yields nothing while the rank waits for others.
+        """
         process = world.of(rank)
         phase = process.machine.phase
         if phase is Phase.VOTE:
@@ -154,7 +185,7 @@ class Effects:
         return self.ends(world, rank, 0)
 
     def trains(self, world: World, rank: int) -> World:
-        """Record a violation in the returned state unless the rank begins its step with an intact, up-to-date model."""
+        """Return `world`, with a violation recorded if the rank begins a training step on a damaged or stale model."""
         process = world.of(rank)
         world = self.checked(world, rank, process.copy, "begins a step with")
         return world.require(process.machine.holds, "T1", f"rank {rank} trains a replica that is not the crew's")
@@ -191,7 +222,10 @@ class Effects:
         return world.but(rank, at="collective" if script.body else "end")
 
     def suspends(self, world: World, rank: int) -> World:
-        """Suspend the rank's loop body, because a collective in it has failed."""
+        """Return the job's state after a collective in the body of the rank's training loop has failed.
+
+        The body pauses at that collective until the crew has decided whether it can be repeated.
+        """
         assert world.script is not None
         need = Need.ROSTER if world.script.body == "sum" else Need.ANYBODY
         return self.feed(world.but(rank, doomed=True), rank, events.Suspended(need, 1))
@@ -325,9 +359,9 @@ class Effects:
         return self.raises(self.loud(world, rank, str(machine.failure)), rank)
 
     def loud(self, world: World, rank: int, why: str) -> World:
-        """Record a violation in the returned state if the rank fails with the error `why` although no fault forces it.
+        """Return `world`, with a violation recorded unless a fault or the script justifies that the rank raises.
 
-        This is property T5.
+        `why` describes the error for the message. This checks property T5: a job never fails needlessly.
         """
         assert world.script is not None
         excused = world.ghost.may_fail or world.script.waiting < Waiting.BETWEEN_CALLS or world.script.uneven

@@ -26,7 +26,11 @@ class Guard(NamedTuple):
 
 
 def _conditions(tree: ast.Module) -> Iterator[tuple[Guard, ast.expr, bool]]:
-    """Yield each condition in the source, and each operand of `and` and `or`, with the constant that disables it."""
+    """Yield each condition in a module's functions that a mutant can replace with a constant.
+
+    Each item has the condition's name and text (a `Guard`), its AST node, and the constant. An operand of `and` becomes
+    True. An operand of `or`, or a whole test such as that of an `if`, becomes False.
+    """
     for function in (node for node in tree.body if isinstance(node, ast.FunctionDef)):
         found: list[tuple[ast.expr, bool]] = []
         for node in ast.walk(function):
@@ -49,7 +53,10 @@ def guards(modules: Iterable[ModuleType] = _MODULES) -> list[Guard]:
 
 
 def guard_named(given: str) -> str:
-    """Return the exact name of the mutable condition (`Guard`) that a user typed. Raises ValueError if unknown."""
+    """Return the exact spelling of a mutant's name that a user typed, such as "due.3". Raises ValueError if unknown.
+
+    A mutant is named after the condition that it disables: "due.3" is the third condition in the function `due`.
+    """
     known = [guard.name for guard in guards()]
     found = names.find(given, known)
     if found is None:
@@ -58,7 +65,10 @@ def guard_named(given: str) -> str:
 
 
 def mutated(name: str) -> Machine:
-    """Return the training state machine with the condition `name` disabled. Raises ValueError for an unknown name."""
+    """Return a mutant of the training state machine, in whose source one condition is replaced with a constant.
+
+    `name` gives the function and the number of the condition in it, such as "due.3". Raises ValueError if unknown.
+    """
     name = guard_named(name)
     meeting, stepping, receiving = (without(module, name) for module in _MODULES)
     vars(stepping)["rendezvous"] = meeting
@@ -75,7 +85,11 @@ def mutated(name: str) -> Machine:
 
 
 def without(module: ModuleType, name: str) -> ModuleType:
-    """Return a copy of the module in which the condition `name`, if it is there, is replaced with a constant."""
+    """Return a copy of `module`, recompiled with one condition replaced with a constant, for mutation testing.
+
+    `name` gives the function and the number of the condition in it, such as "due.3". If the module has no such
+    condition, the copy is unchanged.
+    """
     tree = ast.parse(inspect.getsource(module))
     removed = {test: constant for guard, test, constant in _conditions(tree) if guard.name == name}
 

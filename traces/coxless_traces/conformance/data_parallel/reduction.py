@@ -10,7 +10,10 @@ _FOLLOWS_THE_PLAN = (Phase.CATCH_UP, Phase.SYNC)
 
 
 class _OldPlan(NamedTuple):
-    """The part of a rendezvous's `Plan` that is still needed after the state transfers. Reading other fields raises."""
+    """A trimmed copy of the plan that the ranks made at a rendezvous, for the time after their state transfers.
+
+    It keeps only the fields that are still read then, so that the model checker has fewer distinct states to visit.
+    """
 
     verdict: Verdict
     first: int
@@ -30,7 +33,7 @@ def reduced(world: World) -> World:
 def _renumbered(process: Process, numbers: tuple[int, ...]) -> Process:
     """Return the canonical form of one process, with its iteration numbers replaced by their index in `numbers`.
 
-    The cache also lets the states share their processes, which are most of their memory.
+    The result is cached, so the model checker's states share equal process objects, which saves much memory.
     """
     state, plan = process.machine, process.machine.plan
     if plan is not None and state.phase in _FOLLOWS_THE_PLAN:

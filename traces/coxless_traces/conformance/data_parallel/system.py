@@ -36,7 +36,10 @@ _FAULT = "fault"
 
 
 class Training:
-    """A modelled training job, as a `coxless_model.checker.system.System`. All its state is in the shared part."""
+    """The model of a `DataParallel` training job that the model checker explores: its steps, faults and properties.
+
+    It implements the checker's `System` interface, with one global state for the whole job and no per-rank state.
+    """
 
     def __init__(
         self,
@@ -187,14 +190,18 @@ class Training:
                 yield from self._aborts(world, members)
 
     def _half_way(self, world: World, rank: int, name: str, note: str = "") -> Iterator[Move]:
-        """Yield the step, if possible, in which a state transfer fails with the rank's model half overwritten."""
+        """Yield the step in which a state transfer fails and leaves the rank's model half overwritten.
+
+        Yields nothing unless the rank receives directly into its model. `name` is the collective's name, and `note`
+        the step's annotation in the trace, which says whether it counts as a fault.
+        """
         if self._transfers.may_tear(world, rank):
             yield _action(rank, f"{name} fails half-way", note), self._fails(self._transfers.tear(world, rank), rank)
 
     def _aborts(self, world: World, members: list[int]) -> Iterator[Move]:
-        """Yield the steps in which a rank aborts the all-reduce, and some of the others finish it with stale numbers.
+        """Yield the steps in which one rank aborts the all-reduce, and others complete it with wrong gradients.
 
-        The aborting rank then votes no, or ends before its vote.
+        NCCL can behave like this. The aborting rank then votes against committing the update, or exits before it votes.
         """
         for rank in members:
             others = [each for each in members if each != rank]
@@ -273,7 +280,11 @@ class Training:
         return reduced(self._ended(world) if _succeeded(world) else world)
 
     def _given_up(self, world: World) -> World:
-        """Resume each loop body whose collective has failed for good: an evaluation goes on alone, and a sum raises."""
+        """Return the job's state after the ranks have given up on a failed collective inside their training loop.
+
+        This applies to each rank whose collective cannot be repeated. If the collective was a distributed evaluation,
+        the rank evaluates all batches itself. If it was a sum over the ranks, the rank raises an exception.
+        """
         for rank, process in world.living().items():
             given_up = process.machine.phase is Phase.COMPUTE and process.at == "collective" and process.doomed
             if given_up and not self._resumed(process):
@@ -325,7 +336,10 @@ def _decided(world: World, voters: Mapping[int, Process]) -> World:
 
 
 def _is_silent(process: Process) -> bool:
-    """Whether the process's next step can be merged into the last one, since a fault before it equals one after it."""
+    """Whether the model checker may run the process's next step at once, as a part of the previous step.
+
+    That is safe, and saves states, where a fault just before the step has the same effect as a fault just after it.
+    """
     phase = process.machine.phase
     votes = phase is Phase.VOTE and (process.vote is None or process.decision is not None)
     return votes or phase in _SILENT or (phase is Phase.SCRIPT and process.at == "call" and process.member)
@@ -355,7 +369,11 @@ def _invariant(name: str, meaning: str) -> Invariant:
 
 
 def configured(variant: str, options: Mapping[str, int]) -> Training:
-    """Build the system for `coxless check training` or `training:MUTANT`. Raises ValueError for an unknown option."""
+    """Build the model of a training job that `coxless check training` explores.
+
+    `variant` is the name of a mutant, or empty for the library's own code. `options` has the numbers of ranks,
+    iterations and faults from the command line. Raises ValueError for an unknown mutant or option.
+    """
     faults = Budgets._fields[:-1]
     if unknown := sorted(options.keys() - {"ranks", "iterations", *faults}):
         known = ", ".join(f"--{name.replace('_', '-')}" for name in ("ranks", "iterations", *faults))

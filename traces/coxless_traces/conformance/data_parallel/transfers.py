@@ -8,16 +8,20 @@ from coxless_traces.conformance.data_parallel.world import Copy, Machine, Proces
 
 
 class Transfers:
-    """Applies the rendezvous and the state transfers to a modelled job (`World`), and returns the new `World`.
+    """Models the collectives in which ranks exchange their status, and send the training state to those that lack it.
 
-    `members` are the ranks in the collective, and `done` those of them on which it completes.
+    The methods take the job's immutable state (`World`), and return the next one. `members` are the ranks in the
+    collective, and `done` are the members on which it succeeds.
     """
 
     def __init__(self, machine: Machine, effects: Effects) -> None:
         self._machine, self._effects = machine, effects
 
     def rendezvous(self, world: World, members: list[int], done: list[int]) -> World:
-        """Let the members exchange their status, from which each plans the transfers."""
+        """Return the job's state after the ranks `members` have all-gathered their status, such as their progress.
+
+        The collective succeeds on the ranks `done`. Each of those then works out who sends the training state to whom.
+        """
         met = events.Met(tuple(self._machine.status(world.of(rank).machine) for rank in members))
         untorn = [row._replace(replica=world.of(row.rank).untorn or row.replica) for row in met.rows]
         if list(met.rows) != untorn and rendezvous.plan(met.rows).verdict is Verdict.LOST:
@@ -38,7 +42,11 @@ class Transfers:
         return world.of(plan.source.rank)
 
     def catch_up(self, world: World, members: list[int], done: list[int]) -> World:
-        """Send the list of the script's finished calls to the ranks whose script is behind, so that they skip them."""
+        """Return the job's state after ranks that lag behind have learned which `DataParallel` calls to skip.
+
+        A restarted script begins at its first call, so it is sent the list of the calls that the job has finished.
+        `members` are the ranks in this collective, and `done` are the members on which it succeeds.
+        """
         source = self._source(world, members)
         sent = Saved(source.final, source.journal, bool(source.final), source.machine.owner, source.machine.roster)
         sent = sent._replace(closing=source.machine.kind is Kind.CLOSE)
@@ -50,9 +58,10 @@ class Transfers:
         return world
 
     def sync(self, world: World, members: list[int], done: list[int]) -> World:
-        """Send the source rank's training state to the members, and check that it is intact and loses no update.
+        """Return the job's state after one of the ranks `members` has broadcast its training state to the others.
 
-        These are the properties T1 and T4.
+        The broadcast succeeds on the ranks `done`. A violation is recorded if the state that is sent is damaged or
+        lacks a committed update (properties T1 and T4).
         """
         effects, source = self._effects, self._source(world, members)
         plan, closes = source.machine.plan, source.machine.kind is Kind.CLOSE
@@ -91,7 +100,7 @@ class Transfers:
         return now.phase is Phase.SYNC and now.kind is not Kind.CLOSE and (now.plan.overwrite or not now.holds)
 
     def tear(self, world: World, rank: int) -> World:
-        """Leave the rank's replica half overwritten (torn), as a failed in-place transfer does."""
+        """Return the job's state after a failed in-place transfer has left the rank's model half overwritten."""
         process = world.of(rank)
         world = world.require(not process.machine.holds, "T4", f"a transfer tears rank {rank}, which holds the state")
         torn, untorn = Copy(torn=True), process.untorn or process.machine.replica or None

@@ -24,9 +24,9 @@ class Machine(NamedTuple):
 
 
 class Script(NamedTuple):
-    """A modelled training script, which all ranks run.
+    """The model of a user's training script: the `DataParallel` calls that it makes on each rank, and its options.
 
-    After its calls the first participant saves the model, both before and after it leaves the crew.
+    Every such script ends with the leading rank saving the model twice: before it leaves the crew, and afterwards.
     """
 
     name: str
@@ -48,7 +48,7 @@ class Script(NamedTuple):
 
     @property
     def uneven(self) -> bool:
-        """Whether the ranks run different scripts."""
+        """Whether rank 0 ends its first training loop earlier than the other ranks do."""
         return self.breaks.startswith("rank 0")
 
 
@@ -73,7 +73,7 @@ SCRIPTS = (
 
 
 class Copy(NamedTuple):
-    """A rank's replica of the model and optimizer, reduced to counters."""
+    """A stand-in for one rank's model and optimizer state, which only counts optimizer steps and forward passes."""
 
     updates: int = 0
     """Steps of the optimizer."""
@@ -85,7 +85,10 @@ class Copy(NamedTuple):
 
 
 class Saved(NamedTuple):
-    """A copy of the training state and of the list of the script's finished calls, on disk or on its way to a rank."""
+    """A modelled checkpoint, or a state transfer on its way to a rank.
+
+    It has the training state, and the list of the `DataParallel` calls that the script has finished.
+    """
 
     copy: Copy | None
     """The state; None if only weights for inspection were sent."""
@@ -129,11 +132,11 @@ class Process(NamedTuple):
     untorn: Replica | None = None
     """The status of its model state before a failed transfer left it half overwritten."""
     overtaken: bool = False
-    """Whether the job restarted its training in an iteration after this process's: see `Progress.resumed`."""
+    """Whether the crew has dropped this process and then restarted the training, which voids this process's result."""
 
 
 class Budgets(NamedTuple):
-    """How often each fault may still happen."""
+    """How many more faults of each kind, and how many more restarts, the model checker may inject into a run."""
 
     crashes: int = 0
     """How many processes may still get SIGKILL or SIGTERM."""
@@ -204,21 +207,21 @@ class World(NamedTuple):
         return process
 
     def put(self, rank: int, process: Process | int) -> "World":
-        """Return a copy in which `rank` has this process, or this exit code."""
+        """Return a copy of the job's state in which `rank` runs `process`; an int is the exit code of an ended rank."""
         return self._replace(processes=(*self.processes[:rank], process, *self.processes[rank + 1 :]))
 
     def but(self, rank: int, **fields: Any) -> "World":
-        """Return a copy with these fields of the rank's process replaced."""
+        """Return a copy of the job's state in which the given fields of the rank's process are replaced."""
         return self.put(rank, self.of(rank)._replace(**fields))
 
     def note(self, **fields: Any) -> "World":
-        """Return a copy with these fields of the ghost state replaced."""
+        """Return a copy of the job's state with new values in `ghost`, the history that only property checks read."""
         return self._replace(ghost=self.ghost._replace(**fields))
 
     def require(self, holds: object, name: str, wrong: str) -> "World":
-        """Return this state if `holds`, else a copy that records the message `wrong` as a violation of property `name`.
+        """Check a property: return this state if `holds` is true, and otherwise a copy that records a violation.
 
-        Only the first violation is kept.
+        `name` is the property, such as "T1", and `wrong` is the error message. Only the first violation is kept.
         """
         return self if holds or self.ghost.wrong else self.note(wrong=(name, wrong))
 
@@ -232,7 +235,7 @@ class World(NamedTuple):
                 yield f"{name}: {getattr(new, 'copy', new)}"
 
     def spend(self, budget: str) -> "World":
-        """Return a copy with one fault or restart deducted from the named budget."""
+        """Return a copy of the job's state with 1 deducted from the fault or restart count `budget`, e.g. "crashes"."""
         left = self.budgets._replace(**{budget: getattr(self.budgets, budget) - 1})
         if budget != "restarts":
             left = left._replace(in_all=left.in_all - 1) if left.in_all > 1 else Budgets(restarts=left.restarts)

@@ -32,7 +32,10 @@ _JOB = "job"
 
 
 class FailoverLockstep:
-    """Replays one run of the store failover model on the library's election code. A difference raises Mismatch."""
+    """Replays a model run on the library's code that elects a new host for a lost store, and compares each step.
+
+    A step in which the library differs from the model raises Mismatch.
+    """
 
     def __init__(self) -> None:
         self._opened, self._network = ExitStack(), Network()

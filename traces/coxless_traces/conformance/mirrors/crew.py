@@ -20,9 +20,10 @@ T = TypeVar("T")
 
 
 class SteppedCrew:
-    """Runs the crew protocol for all launchers of a replay, one iteration at a time, in the calling thread.
+    """Runs the crew protocol for all machines of a replayed job, one iteration at a time, in the calling thread.
 
-    Machines are numbered by their place in the job. The caller clears the store.
+    Each machine is one member of the crew, with its index in the job as its rank. The keys that the protocol writes
+    stay in the store, so the caller has to clear it afterwards.
     """
 
     def __init__(self, target: Torch, machines: int) -> None:
@@ -57,9 +58,10 @@ class SteppedCrew:
         return decision_of(new), sorted(each.rank for each in new.participants)
 
     def _run(self, steps: Any, decided: list[protocol.Decision], *, first: bool) -> bool:
-        """Run a rank until it would wait, and return whether it has the decision.
+        """Run one rank's protocol generator `steps` until it would block or ends, and return whether it has ended.
 
-        `first` is true in the first turn, when other ranks have yet to arrive at the barrier.
+        If so, the decision that it returned is appended to `decided`. `first` is true when the generator is started;
+        on later calls its wait times out, and members that have not voted count as dead.
         """
         try:
             operation = steps.send(None if first else False)
@@ -91,7 +93,10 @@ class SteppedCrew:
 
 
 class SteppedMember:
-    """A stand-in for a launcher's connection to the crew (`node.Member`) in a replay. `SteppedCrew` votes for it."""
+    """A replay's stand-in for the object through which a launcher (`coxless run`) takes part in the crew.
+
+    It only reads and writes records in the store. The replay itself casts the votes of all launchers.
+    """
 
     has_joiner = False
 
@@ -102,7 +107,7 @@ class SteppedMember:
         raise AssertionError("a vote would block: SteppedCrew.decide casts it")
 
     def look(self) -> None:
-        """Do nothing. The real member checks the store for a reason to vote; in a replay the model decides that."""
+        """Do nothing, where a real launcher would poll the store for a failed or lost peer: the trace dictates that."""
 
     def put(self, record: NamedTuple) -> None:
         self._store.set(f"{type(record).__name__} {self.view.me.member}", json.dumps(record))
@@ -111,8 +116,11 @@ class SteppedMember:
         return decoded(kind, self._store.get(f"{kind.__name__} {member}").decode())
 
     def progress(self) -> int | None:
-        """Return None instead of the job's progress in the store, which in a replay comes from the model."""
+        """Return None (unknown), where a real launcher would read from the store how far the job has trained.
+
+        A replay takes that number from the model instead.
+        """
         return None
 
     def leave(self, ending: Ending | None) -> None:
-        """Do nothing to leave the crew: the next iteration drops this member anyway, since it does not vote."""
+        """Do nothing: in a replay, a member leaves the crew simply by not voting in the next iteration."""

@@ -38,23 +38,23 @@ _SETTINGS = {config.SAVEPOINT_EVERY: "1", config.MIN_RANKS: "1", config.SETUP_TI
 
 
 def contents(slot: Reader) -> list[int]:
-    """Return the step and the rank number that `SteppedLauncher.write` stored as a savepoint's test data."""
+    """Return `[step, rank]`, the test data that a replay writes into one rank's part (`slot`) of a savepoint."""
     return list(slot.tensor(*slot.index.tensors).tolist())
 
 
 class _SteppedNode(Node):
     def _aside(self, work: Callable[[Progress], T]) -> T:
-        """Call `work` in this thread instead of a background thread, and return its result.
+        """Call `work` in this thread, where the real launcher uses a background thread, and return its result.
 
-        Waiting for another thread would dispatch events by the real clock.
+        While it waits for a thread, the launcher handles timers by the real clock, which a replay must not depend on.
         """
         return work(lambda: None)
 
 
 class SteppedLauncher:
-    """One machine's real launcher, which a replay drives step by step on a virtual clock.
+    """One machine's real launcher (the logic of `coxless run`), which a replay drives on a virtual clock.
 
-    A method raises Mismatch if the library does not take the step that the method asks for.
+    Each method makes the launcher take a step of the model, and raises Mismatch if the launcher does something else.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class SteppedLauncher:
         self.node.member = self.member
 
     def _hear(self, *_: object, **__: object) -> None:
-        """Ignore an event that the launcher reports; the replay does not compare them."""
+        """Discard a log event of the launcher, since a replay does not compare log events with the model."""
 
     @property
     def state(self) -> Launcher:
@@ -100,9 +100,10 @@ class SteppedLauncher:
     # --- Time
 
     def wait(self, done: Callable[[], object], what: str, *, pulls: bool = True) -> None:
-        """Advance the clock until `done()` is true, while all transfers that are not stalled make progress.
+        """Advance the launcher's virtual clock until `done()` is true, or raise Mismatch after a virtual hour.
 
-        Raises Mismatch, with `what` in its message, after a virtual hour.
+        `what` names the awaited action in that error. Meanwhile the launcher is told that its checkpoint writes make
+        progress, unless the model has stalled them. With `pulls`, so does its download of a savepoint from a peer.
         """
         began = self.now
         while not done():
@@ -115,12 +116,18 @@ class SteppedLauncher:
             self.end_idle_writes()
 
     def end_idle_writes(self) -> None:
-        """Finish the background writes that the model leaves out: cancelled checkpoints, and state fingerprints."""
+        """Run to their end the launcher's background writes that have no step in the model.
+
+        These are cancelled checkpoint writes, and writes of fingerprints (hashes) of the training state.
+        """
         while idle := [each for each in self.state.checkpoints.writes if each.cancelled or each.order.fingerprints]:
             self.writes.pop(idle[0].number)()
 
     def running_write(self) -> do.Order | None:
-        """Return what the running checkpoint write saves, or None. First wait until any pending write has begun."""
+        """Advance the clock until any queued checkpoint write has begun, and return the running write's request.
+
+        The request says which savepoint goes to disk. Returns None if no write is running.
+        """
 
         def is_settled() -> bool:
             order, running = self.state.checkpoints.order, checkpoints.running(self.state)
@@ -136,7 +143,10 @@ class SteppedLauncher:
     # --- The crew's thread
 
     def task(self, kind: type[T]) -> T:
-        """Return the launcher's next task, which must be a `kind`. Tasks that the model leaves out are done first."""
+        """Run the launcher until it asks for its next task, such as a vote or a transfer, and return that task.
+
+        Tasks that have no step in the model are carried out on the way. Raises Mismatch if the task is not a `kind`.
+        """
 
         def has_one() -> bool:
             while (task := self.state.ring.task or next(iter(self.dispatch(on.CrewIdle())), None)) is not None:
@@ -171,7 +181,10 @@ class SteppedLauncher:
     # --- The rank
 
     def poll(self) -> GroupPhase:
-        """Report the rank's simulated process to the launcher, apply its kills and starts, and return the new phase."""
+        """Tell the launcher whether its rank's simulated process is alive, and kill or start that process as it asks.
+
+        Returns the phase that the launcher then sees its ranks in, such as RUNNING or DOWN.
+        """
         effects = self.dispatch(on.Polled((self.process,)))
         for effect in effects:
             if isinstance(effect, do.Abandon) or (isinstance(effect, do.Kill) and not self.is_stuck):
@@ -184,9 +197,9 @@ class SteppedLauncher:
         return self.poll() if effects else self.state.group.phase
 
     def stop(self) -> None:
-        """Simulate SIGTERM at a time when no further savepoint can come.
+        """Simulate a SIGTERM to the launcher, after which its rank stops without writing another savepoint.
 
-        The model treats the end of the grace period as a crash.
+        The grace period never runs out here, because the model represents that case as a crash.
         """
         self.dispatch(on.StopRequested(0.0))
         self.poll()
@@ -198,7 +211,8 @@ class SteppedLauncher:
     def write(self, tick: int, step: int, *, whole: bool) -> None:
         """Write a savepoint as the rank would: ask the launcher for memory, copy test data there, and report back.
 
-        The report is a success if `whole`, and otherwise a failed copy.
+        `tick` counts the places in the script at which a savepoint is possible, and `step` is the training step. The
+        rank reports success if `whole` is true, and otherwise a failed copy.
         """
         driver, rank = self.driver, self.driver.start.ranks.start
         self.move_to(tick)

@@ -55,13 +55,17 @@ def _as_copy(order: do.Order) -> model.Copy:
 
 
 class JobLockstep:
-    """One replay of the model of several machines on real launchers.
+    """Replays a model run of a multi-machine job on real launchers (the logic of `coxless run`), step by step.
 
-    Each action of the model has a private method of the same name. A step raises Mismatch, or what the library raises.
+    Each action of the model is carried out by the private method of the same name. A step raises Mismatch if the
+    library differs from the model, and passes on any exception from the library.
     """
 
     def __init__(self, machines: int, target: Torch, recorder: Callable[[], Record] | None = None) -> None:
-        """Start a job of `machines` launchers. `recorder` returns the callback for each new launcher's journal."""
+        """Start one launcher for each of `machines` machines, and let them form a crew on the store `target`.
+
+        If given, `recorder` is called once for each new launcher, and returns the function that records its events.
+        """
         self._opened, self._size, self._recorder, self._made = ExitStack(), machines, recorder, 0
         log = logging.getLogger("coxless")
         self._opened.callback(log.setLevel, log.level)
@@ -139,9 +143,10 @@ class JobLockstep:
         self._vote(who, ok=True)
 
     def _iterate(self, stayers: Sequence[int], joiners: Sequence[int]) -> on.Decision:
-        """Run one crew iteration with the members `stayers` and the new machines `joiners`, and return its decision.
+        """Run one crew iteration with the current members `stayers` and the new `joiners`, and return its decision.
 
-        The new machines get the decision at once, and the others when their `result` callback is called.
+        The joiners learn the decision at once. Each other launcher learns it when the replay later calls its `result`
+        callback, since that is a separate step in the model.
         """
         decision, members = self._crew.decide({who: self._votes[who] for who in stayers}, joiners)
         compare("the members", members, sorted((*stayers, *joiners)))
@@ -178,7 +183,11 @@ class JobLockstep:
     _fail_write = _write
 
     def _pass_by(self, *_: Any) -> None:
-        """Do nothing for the model's actions `pass_by`, `leave` and `suspect`: a launcher notices them only later."""
+        """Do nothing, for the model's actions that a launcher notices only in a later step.
+
+        These are: a rank skips a savepoint (`pass_by`), a machine is asked to leave (`leave`), and the crew wrongly
+        takes a machine for dead (`suspect`).
+        """
 
     _leave = _suspect = _pass_by
 
@@ -194,7 +203,10 @@ class JobLockstep:
         launcher.result = launcher.node.pull(launcher.task(do.Pull))
 
     def _deliver_result(self, who: int, *_: Any) -> None:
-        """Give launcher `who` the held-back result of its task: a savepoint transfer, a decision or a recovery plan."""
+        """Complete the pending task of machine `who`: a savepoint transfer, a vote, or the wait for a recovery plan.
+
+        The replay holds each such result back until the step in which the model delivers it.
+        """
         result, self._launchers[who].result = self._launchers[who].result, None
         assert result is not None
         result()
@@ -371,9 +383,9 @@ class JobLockstep:
         self._vote(who, ok=False)
 
     def _end(self, job: model.Job) -> None:
-        """Replay the job's end: the first member makes sure that a folder has the state, and all leave.
+        """Replay the end of the job, and compare the files on disk and each launcher's outcome with the model.
 
-        A failed write is tried again before they leave.
+        The first machine makes sure that the training state is on disk, a failed write is retried, and all leave.
         """
         for who in job.present:
             self._deliver_result(who)
@@ -401,7 +413,11 @@ class JobLockstep:
         compare("the checkpoint", _newest(self._folder / "checkpoints"), job.checkpoint and job.checkpoint.saved)
 
     def _last_vote(self, members: Sequence[int], what: str) -> None:
-        """Run one more iteration after the model has ended, and check that no member gives up in it."""
+        """Run one of the crew iterations with which the launchers shut down, which have no step in the model.
+
+        Raises Mismatch if the vote of one of `members` says that it has given up. `what` describes, for that message,
+        what each machine should be doing.
+        """
         for who in members:
             _end_writes(self._launchers[who])
         for who in members:
@@ -464,7 +480,11 @@ def _read_plan(launcher: SteppedLauncher) -> None:
 
 
 def _in_mode(reports: Sequence[Report], mode: str, machines: int) -> tuple[Report, ...]:
-    """Return the launchers' reports, edited so that the library's recovery planner takes the model's branch `mode`."""
+    """Return the machines' status reports, edited so that the library plans the same kind of recovery as the model.
+
+    `mode` is the model's choice: for example, restart at once, wait for missing machines ("patient"), or move the ranks
+    to other machines after a repeated error ("trial"). `machines` is the job's full number of machines.
+    """
     past = max((each.past for each in reports), key=lambda each: each.plans)
     past = past._replace(machines=len(reports), size=machines, errors=(_ERROR,), trial=None, completed=None)
     failures = [Failure(reports[0].machine.member, 0, _ERROR, _ERROR), *[None] * len(reports[1:])]

@@ -9,21 +9,25 @@ from coxless.savepoints.messages import Message
 
 
 class Network:
-    """An in-process network that connects the launchers of one replay, each through a `DirectWire`."""
+    """A fake network that connects the launchers of one replay by direct function calls, in one process."""
 
     def __init__(self) -> None:
         self._wires: list[DirectWire] = []
 
     def listen(self, address: str, answer: Callable[[Message], Answer], silence: float) -> Wire:
-        """Open a `Wire` (a launcher's endpoint for calls) on this network. The arguments are those of `Wire`."""
+        """Add an RPC endpoint for one launcher to this fake network, and return it.
+
+        `answer` handles each incoming message. `address` and the timeout `silence` are ignored: they are there to match
+        the constructor of the real endpoint.
+        """
         self._wires.append(DirectWire(self._wires, answer))
         return self._wires[-1]
 
 
 class DirectWire(Wire):
-    """A launcher's endpoint for calls to other launchers (`Wire`), with direct function calls in place of sockets.
+    """A launcher's RPC endpoint in a replay, which calls the other launchers directly instead of through sockets.
 
-    Messages still pass through JSON, and the bytes of savepoints are copied.
+    Messages are still encoded as JSON and decoded again, and the bytes of savepoints are still copied.
     """
 
     def __init__(self, wires: list["DirectWire"], answer: Callable[[Message], Answer]) -> None:

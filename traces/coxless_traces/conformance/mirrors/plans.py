@@ -39,7 +39,10 @@ def plan_differences(run: Trace, system: Mirrors) -> Iterator[str]:
 
 
 def difference(asked: Question, system: Mirrors) -> str:
-    """Describe how the library's recovery plan for the input `asked` differs from the model's; empty if it is equal."""
+    """Let library and model each plan the recovery from a fault, and describe how the plans differ; empty if equal.
+
+    `asked` is the planners' input: what each machine reports that it holds, and which checkpoint is on disk.
+    """
     real, expected = in_model_terms(_library_plan(asked, system.ranks)), plan(asked, system.missing)
     real = real if asked.uploads else real._replace(uploads=())
     return "" if real == expected else contrast("the plan", real, expected)
@@ -89,7 +92,10 @@ def _model_saved(real: Saved) -> model.Saved:
 
 
 def in_model_terms(real: Plan, saved: Callable[[Saved], model.Saved] = _model_saved) -> model.Plan:
-    """Convert a library plan, for machines of equal size, to the model's `Plan`. `saved` converts its savepoint."""
+    """Convert the library's plan for recovering from a fault to the model's form, so that the two can be compared.
+
+    All machines must have the same number of ranks. The function `saved` converts the id of the plan's savepoint.
+    """
     size = real.machines[0].ranks
     numbers = {each.member: each.first_rank // size for each in real.machines}
 

@@ -32,7 +32,10 @@ def heartbeat(rank: int) -> str:
 
 
 def last_iteration(rank: int) -> str:
-    """Return the key under which the rank that advances the counter records the iteration of `rank`."""
+    """Return the store key that holds the last iteration number of `rank`, which it reads after a restart.
+
+    The rank that increments the iteration counter writes this key for every rank.
+    """
     return f"rank_{rank}_last_iteration"
 
 
@@ -77,10 +80,10 @@ def advance(rank: int, world_size: int, iteration: int) -> Steps:
 
 
 def every_active_rank_has_arrived(rank: int, world_size: int) -> Generator[NaiveOperation, Any, bool]:
-    """Whether all active ranks have arrived (`get_active_ranks_for_coordination`).
+    """Yield the store reads that poll the barrier once, and return whether all active ranks have arrived at it.
 
-    A rank is active if its heartbeat is fresh by the clock of the host that reads it. So a rank that has sent no
-    heartbeat yet is not active, and the first rank that starts is alone.
+    A rank is active if its heartbeat is recent by the reader's clock (the naive design calls this step
+    `get_active_ranks_for_coordination`). A rank without a heartbeat is not waited for, so the first to start is alone.
     """
     text = yield Read("read_arrived", ARRIVED)
     arrived = {int(number) for number in (text or "").split(",") if number}
@@ -93,9 +96,9 @@ def every_active_rank_has_arrived(rank: int, world_size: int) -> Generator[Naive
 
 
 def advance_as_winner(rank: int, world_size: int) -> Steps:
-    """Yield the operations by which the elected rank increments the iteration counter, and return the new number.
+    """Yield the store operations by which the elected rank increments the iteration counter, and return its new value.
 
-    If it dies between two of these six steps, all other ranks wait for ever.
+    The rank also publishes that value and resets the barrier. If it dies part-way, the other ranks can wait for ever.
     """
     number: int = yield Add("increment_global_iteration", COUNTER, 1)  # unconditionally
     for other in range(world_size):
@@ -110,7 +113,8 @@ def advance_as_winner(rank: int, world_size: int) -> Steps:
 def handle_rank_restart(rank: int) -> Steps:
     """Yield the store operations by which a restarted rank catches up, and return the iteration to train.
 
-    It reads its last iteration, sends a heartbeat, and reads the counter (`catch_up_restarting_rank`).
+    The rank reads its own last iteration, sends a heartbeat, and reads the global counter, which wins if it exists. The
+    naive design calls that last step `catch_up_restarting_rank`.
     """
     text = yield Read("read_last_iteration", last_iteration(rank))
     own = 0 if text is None else int(text)
@@ -144,7 +148,10 @@ class BlockingRank:
         return self.iteration
 
     def restart(self, *, timeout: timedelta) -> int:
-        """Catch up as a restarted process does, and return the iteration to train. Raises TimeoutError."""
+        """Read the job's current iteration from the store as a restarted rank does, adopt it, and return its number.
+
+        Raises TimeoutError if that takes longer than `timeout`.
+        """
         self.iteration = self._run(handle_rank_restart(self.rank), timeout)
         return self.iteration
 
@@ -188,5 +195,5 @@ class BlockingRank:
         return None
 
     def close(self) -> None:
-        """Close the connection."""
+        """Close this rank's connection to the store."""
         self._connection.close()

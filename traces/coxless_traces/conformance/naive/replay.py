@@ -47,7 +47,10 @@ class NaiveRank:
     """Heartbeats that the trace has read before the rank asks for them: the model reads them in any order."""
 
     def next_operation(self) -> naive.NaiveOperation:
-        """Return the rank's next operation. After an iteration or a restart, this starts a new generator."""
+        """Return the store operation that the rank performs next, without performing it.
+
+        If the rank is idle, this first starts its move to the next iteration, or its catch-up after a restart.
+        """
         if self.operation is None:
             restart = naive.handle_rank_restart(self.rank)
             self.steps = restart if self.restarting else naive.advance(self.rank, self.world_size, self.iteration)
@@ -104,10 +107,11 @@ class NaiveReplay:
             yield Told(action.rank, action.name, call, reply, changed)
 
     def take(self, action: Action, varied: Varied | None = None) -> object:
-        """Let the rank take the trace's step on the real store, and return the reply. Raises Differs on a mismatch.
+        """Perform the trace's step `action` on the real store, and return the reply; None for a crash or a restart.
 
-        `varied` is given if a user's variant has changed the step. The store then gets the variant's operation, and the
-        rank gets the reply as the variant reads it.
+        If a user's variant of the protocol has changed the step, `varied` holds the original operation and the result
+        to hand to the rank, while the store gets the changed operation. Raises Differs if the rank's next operation or
+        the store's reply is not the one in the trace.
         """
         match action.name:
             case "crash":
@@ -143,7 +147,10 @@ class NaiveReplay:
         return reply
 
     def perform(self, rank: NaiveRank, operation: naive.NaiveOperation, age: object) -> object:
-        """Perform the rank's operation on the real store, and return the reply; for a heartbeat's age, just `age`."""
+        """Perform the rank's operation on the real store without blocking, and return the reply.
+
+        A read of a heartbeat's age skips the store and returns `age` ("fresh" or "stale"): a replay has no clock.
+        """
         match operation:
             case naive.SendHeartbeat(step, number):
                 return rank.line.perform(Set(step, naive.heartbeat(number), "beat"))
@@ -180,7 +187,10 @@ class NaiveReplay:
                     )
 
     def go_on(self) -> None:
-        """Let the ranks that are alive take turns, until each has returned or ROUNDS is used up."""
+        """Run the live ranks round-robin, one store operation per turn, until all have reached the last iteration.
+
+        Each rank gets at most `ROUNDS` turns, since the naive protocol may wait for ever.
+        """
         goal = self.system.iterations
         for _ in range(ROUNDS):
             for rank in self.ranks.values():
@@ -191,9 +201,9 @@ class NaiveReplay:
                 self._resume(rank, operation, self.perform(rank, operation, "fresh" if alive else "stale"))
 
     def damage(self, broken: str) -> list[str]:
-        """Let the ranks run on after the trace, and return a message for each harm that the store or the ranks show.
+        """Let the ranks run on after a failure trace, and return a message for each visible consequence of the flaw.
 
-        `broken` is the name of the property that the trace violates.
+        Examples are an iteration trained twice, or an endless wait. `broken` names the violated property, such as "S1".
         """
         seen = [
             f"iteration {k} has the winners {', '.join(map(str, who))}"

@@ -55,7 +55,10 @@ class Witness:
     """Whether the join timeout is over."""
 
     def look(self, contents: dict[str, str]) -> None:
-        """Check the store's contents after an operation, and raise Harm if they violate a safety property."""
+        """Check the store's contents after an operation, and record any new decision that they show.
+
+        Raises Harm if they violate a safety property, for example if the iteration number has jumped by two.
+        """
         text = contents.get(keys.REGISTER)
         if text is None:
             if self.register is not None:
@@ -110,7 +113,11 @@ class Witness:
             harm("S7", f"iteration {k} lists no member with the model state, but a member that holds it goes on")
 
     def told(self, rank: int, decision: Decision) -> None:
-        """Check that the decision that `rank` received matches the store's, lists it, and is new to it. Raises Harm."""
+        """Check a decision that `rank` has received, and record its iteration as the rank's latest.
+
+        The decision must equal the one in the store, list the rank as a member, and be for a later iteration than the
+        rank's previous one. Otherwise this raises Harm, the error for a violated property.
+        """
         k = decision.record.iteration
         if decision.record._replace(attention=False) != self.decided.get(k):
             harm("S1", f"rank {rank} was told {decision.record}; decided for iteration {k} was {self.decided.get(k)}")
@@ -124,9 +131,10 @@ class Witness:
 
 
 def _listed(epoch: str, text: str) -> tuple[Listed, ...]:
-    """Parse the list of members that the store holds for `epoch`.
+    """Parse `text`, a list of crew members from the store, whose id is `epoch`.
 
-    Raises Harm if it has two processes of one rank (property S6). The library refuses to read such a list.
+    Raises Harm (a violation of property S6) if the list has two processes of one rank. That is checked first, because
+    the library's parser would reject such a list as corrupt.
     """
     ranks = [entry.partition(".")[0] for entry in text.split(",") if entry]
     if len(set(ranks)) < len(ranks):
@@ -167,7 +175,10 @@ class SameSchedule:
         return self.witness.reached.get(rank, 0) >= self.last and self.ranks[rank].operation is None
 
     def turn(self, rank: int, *, patient: bool) -> None:
-        """Let the rank perform one store operation. A wait for a missing key times out, unless `patient`."""
+        """Let the rank perform its next store operation.
+
+        If that is a wait for a missing key, the rank keeps waiting if `patient` is true. Otherwise its wait times out.
+        """
         if self.at_the_end(rank):
             return
         replica = self.ranks[rank]
@@ -206,12 +217,13 @@ class SameSchedule:
 
 
 def hardened_on(system: Naive, trace: Trace, target: Target) -> Harmless:
-    """Run the library's protocol with the schedule and crashes of a naive `trace`, and then to its last iteration.
+    """Check that the library's protocol survives the schedule and the crashes of a failure trace of the naive one.
 
-    Returns the number of steps and each iteration's decision.
+    The ranks take turns on the store `target` in the order of `trace`, and then run on to the last iteration. Returns
+    the number of steps and each iteration's decision.
 
     Raises:
-        Harm: A property is broken.
+        Harm: The library's protocol violates a safety or liveness property.
     """
     crew = SameSchedule(system, target)
     try:

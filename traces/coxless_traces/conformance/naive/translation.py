@@ -11,7 +11,10 @@ from coxless_traces.conformance.naive import protocol as naive
 
 
 def key(which: Key) -> str:
-    """Return the real store's name for a model key, including any numbers that a user's variant has appended."""
+    """Convert a key of the model's store, a tuple of a name and numbers, to the string key in a real store.
+
+    Numbers that a user's variant of the protocol has added to a key, such as the iteration, follow after colons.
+    """
     return ":".join((key_text(which[:1]), *map(str, which[1:]))) if which[:1] in REUSED else key_text(which)
 
 
@@ -40,7 +43,7 @@ def operation(step: str, op: tuple[Any, ...]) -> Operation:
 
 
 def performed(issued: naive.NaiveOperation) -> Operation:
-    """Return the store operation that carries out an operation of the naive protocol's generators."""
+    """Convert a heartbeat operation of the naive protocol to a plain set or read; return any other one unchanged."""
     match issued:
         case naive.SendHeartbeat(step, rank):
             return Set(step, naive.heartbeat(rank), "beat")
@@ -50,7 +53,7 @@ def performed(issued: naive.NaiveOperation) -> Operation:
 
 
 def reply(op: tuple[Any, ...], result: Any) -> object:
-    """Convert the model's result of `op` to the reply that the protocol's generators expect."""
+    """Convert the model's `result` of the store operation `op` to the reply that a real store would give."""
     if op[0] in ("set", "append", "delete_key") or result == PROBE:
         return None
     if op[0] == "wait":

@@ -26,7 +26,7 @@ class Join(NamedTuple):
 
 
 class Kill(NamedTuple):
-    """Event: the rank's process is killed between two advances."""
+    """A scenario event: the rank's process is killed during an iteration, while it is not in `Crew.advance`."""
 
     rank: int
 
@@ -37,7 +37,10 @@ class LoseStore(NamedTuple):
 
 @dataclass
 class Advance:
-    """Event: all running ranks call `advance`. Each set holds the ranks that have that fault during the call."""
+    """A scenario event: all running ranks move on to the next iteration, and some may have a fault while they do.
+
+    Each set holds the ranks with one kind of fault. `expected` is the iteration that the model predicts.
+    """
 
     failing: set[int] = field(default_factory=set)
     frozen: set[int] = field(default_factory=set)
@@ -51,9 +54,9 @@ Event = Join | Kill | LoseStore | Advance
 
 
 def plan(system: Hardened, trace: Trace) -> dict[int, Event]:
-    """Convert a scenario's trace to the joins, kills, store losses and advances to trigger on real processes.
+    """Convert a scenario's trace to events for real processes: joins, kills, store losses and moves to an iteration.
 
-    Each event's key is the number of its last step in the trace, counted from 1.
+    Each event is keyed by the number of the trace step that completes it, counted from 1.
 
     Raises:
         ValueError: Real processes cannot run this scenario.
@@ -87,7 +90,10 @@ class _Planner:
         self._store_lost: set[int] = set()
 
     def follow(self, before: State, action: Action, after: State) -> Event | None:
-        """Read the next step of the trace, and return the event to trigger on real processes, if it completes one."""
+        """Take in the next step of the model's trace, and return the event, such as a kill, that the step completes.
+
+        One event on real processes can span many model steps. Returns None for a step that completes none.
+        """
         k = before.shared.ghost.decided
         event: Event | None = None
         if action.name == "lose_store":
@@ -156,5 +162,5 @@ class _Planner:
 
 
 def _asks(p: Process, k: int) -> bool:
-    """Whether the store already has the process's request to join after iteration `k`, so no decision can miss it."""
+    """Whether process `p` has asked to join during iteration `k`, and its request is fully written to the store."""
     return not p.member and p.signed and p.record is not None and p.record.attention and p.k == k

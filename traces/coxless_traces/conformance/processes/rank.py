@@ -20,7 +20,11 @@ HELD, PASSED = "held", "passed"
 
 
 class Seen(NamedTuple):
-    """The fields of an `Iteration` that are compared with the model. The tuples hold ranks."""
+    """An iteration as a rank reports it, for comparison with the model.
+
+    `participants` are its ranks, and `holders` those with an up-to-date model. `committed` says whether the update of
+    the previous iteration counts.
+    """
 
     iteration: int
     participants: tuple[int, ...]
@@ -53,7 +57,7 @@ class Mailbox:
         unfinished.rename(self._next)
 
     def get(self) -> object:
-        """The next message, or None if there is none yet."""
+        """Return the next unread message and mark it as read, or return None if there is none yet."""
         if not self._next.exists():
             return None
         message = pickle.loads(self._next.read_bytes())
@@ -66,7 +70,10 @@ class Mailbox:
 
 
 def take_part(folder: Path, min_ranks: int, heartbeat_timeout: timedelta) -> None:
-    """Run one rank: report the process id, and then execute each `Order` from the mailbox until `end`."""
+    """Run one rank of a replay on real processes: join the crew and advance on command, until told to end.
+
+    Commands arrive as files in `folder`. The rank reports its process id and each iteration the same way.
+    """
     orders, reports = Mailbox(folder, f"to{os.getpid()}"), Mailbox(folder, f"from{os.environ['RANK']}")
 
     def await_advance() -> Order:

@@ -33,16 +33,16 @@ class _Differs(Exception):
 def run_on_processes(
     processes: ForkServer, system: Hardened, trace: Trace, say: Callable[[str], object] = lambda _: None
 ) -> Failure | None:
-    """Run a scenario's trace on a TCPStore of its own, and return the first difference from the model.
+    """Run a scenario with a real process for each rank, and return the first difference from the model, or None.
 
     Args:
-        processes: Starts the ranks and the store.
-        system: The scenario's model.
+        processes: The fork server that starts the ranks and a new TCPStore.
+        system: The model of the protocol, configured for the scenario.
         trace: The scenario's steps in that model.
-        say: Gets a line for each event.
+        say: Called with a line of text for each event, such as a kill.
 
     Raises:
-        ValueError: Real processes cannot run this scenario. None has started then.
+        ValueError: Real processes cannot run this scenario. This is raised before any process starts.
     """
     events = plan(system, trace)
     faults = tuple(fault for step, event in events.items() for fault in _faults(step, event))
@@ -76,11 +76,10 @@ def _faults(step: int, event: Event) -> Iterator[Fault]:
 
 
 class _Conductor:
-    """Sends each rank's process its commands for a scenario's events, and compares its reports with the model.
+    """Drives the real processes of a scenario: sends each rank its commands, and compares its reports with the model.
 
-    Its generators yield while they wait for a report.
-
-    The test kit starts a killed rank again at once. That process does nothing until the scenario restarts the rank.
+    The methods are generators that yield whenever they wait for a report. A killed rank gets a new process at once,
+    which stays idle until the scenario restarts that rank.
     """
 
     def __init__(self, processes: ForkServer, folder: Path, ranks: int, say: Callable[[str], object]) -> None:
@@ -149,7 +148,10 @@ class _Conductor:
             self._say(f"rank {rank} is killed with SIGKILL{where}")
 
     def _await(self, ranks: Iterable[int], expected: object = None) -> Iterator[None]:
-        """Wait until each rank reports `expected`; with None, until each has started a new process."""
+        """Yield until each of `ranks` has sent the report `expected`, and raise on another report or a timeout.
+
+        If `expected` is None, each rank has to report the id of a new process, which then gets that rank's commands.
+        """
         for rank in sorted(ranks):
             until = time.monotonic() + ANSWER_LIMIT
             while (report := self._reports[rank].get()) is None:

@@ -61,11 +61,14 @@ _LEAVE_LIMIT, _INTERRUPTED_LIMIT, _LAST_OUT = 2.0, 0.25, 10.0
 
 
 class Interrupted(BaseException):
-    """An exception from a signal handler, such as KeyboardInterrupt. The caller repeats the call."""
+    """A simulated exception from a signal handler, like KeyboardInterrupt, that a replay raises in `Crew.advance`.
+
+    The replay's training loop catches it, and calls `advance` again.
+    """
 
 
 class Scene(NamedTuple):
-    """The model's state around the step that the process is taking."""
+    """The protocol model's view of the step being replayed: the store before it, and the process before and after."""
 
     shared: Shared
     process: Process
@@ -74,9 +77,10 @@ class Scene(NamedTuple):
 
 
 class Caller:
-    """Plays a user's training loop for one rank, in a virtual process, and checks what its `Crew` returns.
+    """Plays a user's training loop for one rank of a replay, and checks each result that the library returns.
 
-    Odd ranks have a stall timeout, and two ranks in three make a recording.
+    The loop runs with simulated threads and a simulated clock. To cover more code, the options vary by rank: odd ranks
+    set `stall_timeout`, and ranks that are not a multiple of 3 record their protocol steps.
     """
 
     scene: Scene
@@ -84,13 +88,13 @@ class Caller:
     def __init__(
         self, rank: int, setting: Setting, store: Callable[[Request], Any], serve: Callable[[Request, float], Any]
     ) -> None:
-        """Start the rank's virtual process, which does not call `coxless.join` yet.
+        """Set up the rank's simulated process, without joining the crew yet.
 
         Args:
-            rank: Its rank.
-            setting: The model's configuration.
-            store: Performs a request on the real store.
-            serve: Serves the connection of the training thread.
+            rank: The rank that this training loop plays.
+            setting: The model's configuration, such as the number of ranks.
+            store: Performs a request on the real store, and returns the reply.
+            serve: Answers each store request of the training thread, when the trace allows it.
         """
         self._rank, self._setting, self._store = rank, setting, store
         self.chance = Random(rank)
@@ -177,7 +181,11 @@ class Caller:
     # --- for the replay
 
     def check_watchdog(self, *, is_step: bool, in_fast_path: bool) -> None:
-        """Check that the watchdog for hung store calls sees the training thread's call, with the right deadline."""
+        """Check that the watchdog for hung store calls sees the training thread's call, with the right deadline.
+
+        `is_step` says that the call is a step of the protocol, and not a query between iterations. `in_fast_path` says
+        that the library is in its shortcut for an iteration without faults, which always has the default timeout.
+        """
         if self.process.current is not self.process.processes[0].tasks[0]:
             return  # another thread makes a new connection
         connection, now = self._watched[0], self.process.now
@@ -191,7 +199,7 @@ class Caller:
     def perform(self, request: Request) -> Any:
         """Perform a request on the real store, and return the reply.
 
-        An error aborts the replay, and never reaches the library.
+        If the store raises, the whole replay is aborted, so the library under test cannot catch the error and retry.
         """
         try:
             with inside(None):
@@ -211,7 +219,10 @@ class Caller:
             self.process.elapse(RETRY)
 
     def heard(self, member: Member, heartbeat: str | None) -> bool:
-        """Record a heartbeat that the crew has read, and return whether the crew must now take `member` for dead."""
+        """Record that this rank has read `member`'s heartbeat, and return whether it should now consider `member` dead.
+
+        `heartbeat` is the value in the store, or None if the key is missing.
+        """
         suspected = self.suspected[member] = self.silence.read(member, heartbeat, self.process.now)
         if not suspected:
             self._silent.discard(member)
@@ -226,9 +237,9 @@ class Caller:
         self.events.append(("member", {"name": f"{PREFIX}{member}"}))
 
     def check(self) -> list[Difference]:
-        """Compare the crew's background work, log events and recording with the expected ones.
+        """Check the library's heartbeats, key deletions, log events and recorded steps since the previous check.
 
-        Returns all differences so far.
+        Returns all differences from the expected behaviour that this rank has shown so far.
         """
         if self._checked == (checked := (self.process.turns, self.process.now)):
             return self.differences
@@ -274,9 +285,9 @@ class Caller:
         self.elapse(seconds)
 
     def ask(self, *, at_once: bool) -> None:
-        """Sometimes call a random `Crew` method between two iterations, and check its result.
+        """With a chance of 60 %, call a random `Crew` method between two iterations, and check its result.
 
-        With `at_once`, only a method that takes no time is chosen.
+        With `at_once`, methods that wait, and so advance the simulated clock, are left out.
         """
         questions = [self._iteration_in_store, self._active_ranks, self._trouble, self._misuse, self.beat]
         questions.append(self._wait_elsewhere)
@@ -296,13 +307,14 @@ class Caller:
         self._clients[-1].given_up = True
 
     def reconnect(self) -> None:
-        """Make a query between two advances, so that the crew notices its broken connection."""
+        """Make the library query the store between two iterations, so that it notices that its connection is broken."""
         self._asked(self.chance.choice((self._iteration_in_store, self._ask_in_vain)))
 
     def advance(self, flag: Flag | None) -> None:
-        """Start the crew's move to the next iteration with the vote `flag`, and pause at its first store operation.
+        """Start this rank's move to the next iteration, and pause it at its first store operation.
 
-        `flag` is None for the first iteration, which has no vote.
+        `flag` is the rank's vote on the current iteration: "o" (ok), "f" (failed) or "j" (has no model state). It is
+        None when the rank enters its first iteration.
         """
         self.in_call, self.repeated = True, False
         self.process.do(partial(self._advance, flag))
@@ -321,7 +333,7 @@ class Caller:
         self.expect("whether the recording is closed", True, self._recording is None or self._recording.closed)
 
     def rest(self) -> None:
-        """Let the background thread run after the last iteration, and then check the crew's metrics."""
+        """Let the heartbeat thread run for a moment after the last iteration, and then check the rank's metrics."""
         self.elapse(1.6)
         totals, states = self._counts.copy()
         found = (
@@ -424,7 +436,7 @@ class Caller:
             self.silence.keep(iteration.participants)
 
     def _end(self, error: SupersededError) -> None:
-        """Check the crew's behaviour after a newer process of its rank has replaced it, and then leave the crew."""
+        """Check how the library reports that a newer process has taken over this rank, and then leave the crew."""
         self.superseded, self.in_call = True, False
         self.events.append(("superseded", {"message": str(error)}))
         note = json.loads(self.perform(Read("", keys.process_note(self._rank))) or "{}")

@@ -42,7 +42,7 @@ class Updates(NamedTuple):
 
 
 class Scope(NamedTuple):
-    """The scope of a `check_updates` result: what kind of updates it counts, and what it could not check."""
+    """What the check of a run's recorded updates has covered: the kind of updates, and what it could not check."""
 
     savepoints: bool
     """Whether the counted updates are savepoints, as earlier releases recorded them for `coxless.elastic`."""
@@ -51,10 +51,10 @@ class Scope(NamedTuple):
 
 
 def check_updates(trainings: Sequence[RecordedLines], ranks: Sequence[RecordedLines]) -> tuple[Updates, Scope]:
-    """Check that a recorded run applied each committed update once, and return the result and what it covers.
+    """Check that a recorded run applied each committed optimizer update exactly once.
 
-    `trainings` are the processes' recorded training events, and `ranks` their recorded protocol steps. Nothing is
-    claimed about what a file lacks.
+    Each process records two files: its training events (in `trainings`), and its protocol steps (in `ranks`). Returns
+    the counts and the flaws found, and what could not be checked. Events missing from a file are not judged.
     """
     history = History()
     wrong: list[Flaw] = []
@@ -92,7 +92,11 @@ def check_updates(trainings: Sequence[RecordedLines], ranks: Sequence[RecordedLi
 def _unchecked(
     ranks: Mapping[tuple[int, str], RecordedLines], followed: Mapping[tuple[int, str], Decisions]
 ) -> Iterator[str]:
-    """Yield a message for each process whose committed iterations are missing from the training files."""
+    """Yield a message for each process that committed iterations for which it recorded no training events.
+
+    Both arguments are keyed by rank and process id. `ranks` has each process's recorded protocol steps. `followed` has
+    the crew decisions of the processes whose training events were checked.
+    """
     for process, file in ranks.items():
         numbers = (followed.get(process) or Decisions(file)).unseen()
         if len(numbers) > IN_FLIGHT:

@@ -18,7 +18,7 @@ class _Members(NamedTuple):
 
 
 class Decision(NamedTuple):
-    """The protocol's decision on one iteration, as one process recorded it in its rank file."""
+    """The crew's decision on one iteration (who takes part, whether the last update commits), as a process saw it."""
 
     record: Record
     listed: _Members
@@ -33,14 +33,14 @@ class Decision(NamedTuple):
 
 
 def nonce_of(file: RecordedLines) -> str:
-    """Return the nonce (random id) of the process that wrote a rank file; empty if the file has no lines."""
+    """Return the random id (nonce) of the process that wrote this recording; empty if the file has no lines."""
     return str(file.lines[0][1].get("nonce")) if file.lines else ""
 
 
 class Decisions:
-    """The crew's decisions as one process recorded them, against which its training events are checked.
+    """The crew decisions in one process's protocol recording, against which its training events are checked.
 
-    Reading stops at the first missing or damaged line. The check of the protocol reports such a line.
+    The recording is read up to its first missing or damaged line. Reporting that line is left to the protocol check.
     """
 
     def __init__(self, file: RecordedLines | None) -> None:
@@ -81,10 +81,13 @@ class Decisions:
         self._votes.clear()
 
     def check(self, entry: Entry) -> Decision | None:
-        """Return the recorded crew decision that matches a `Decided` event; None for other events, or past the end.
+        """Match the next training event to the crew decision that the process recorded, and return that decision.
+
+        Returns None if the event does not report a decision, or if the recorded decisions have run out. Pass the events
+        in order, since each match is remembered.
 
         Raises:
-            DisagreementError: The rank file has another decision, or none.
+            DisagreementError: The process's protocol recording has a different decision, or lacks this one.
         """
         event = entry.event
         if not isinstance(event, Decided) or not self._tied:
@@ -109,7 +112,7 @@ class Decisions:
         return decision
 
     def unseen(self) -> list[int]:
-        """Return the committed iterations that come after the last decision in the process's training events."""
+        """Return the numbers of the committed iterations that the process's checked training events do not reach."""
         learnt = 0 if self._before is None else self._before.record.iteration
         later = (each for number, known in self._known.items() if number > learnt for each in known)
         return sorted({each.record.iteration - 1 for each in later if each.record.committed and not each.rejoined})

@@ -12,11 +12,11 @@ from coxless.training.machine.text import event_of
 
 
 class Deferred(NamedTuple):
-    """Event: the ranks agreed to send the state without its parameters. The receiver keeps it until they follow."""
+    """An event in recordings of earlier releases: a joining rank gets the training state now, its parameters later."""
 
 
 class Filled(NamedTuple):
-    """Event: the deferred parameters have arrived, so the script's objects hold the whole state."""
+    """An event in recordings of earlier releases: a joining rank has received the parameters that were sent late."""
 
     position: int
 
@@ -25,7 +25,10 @@ RecordedEvent = Event | Deferred | Filled
 
 
 def recorded_event(name: str, *words: str) -> RecordedEvent:
-    """Parse a recorded event as `event_of` does, but also accept `Deferred` and `Filled`."""
+    """Parse an event of the training state machine from a recording, given its class name and its fields as text.
+
+    Also accepts `Deferred` and `Filled`, two events that only earlier releases recorded.
+    """
     match name, words:
         case "Deferred", ():
             return Deferred()
@@ -35,14 +38,17 @@ def recorded_event(name: str, *words: str) -> RecordedEvent:
 
 
 class DeferringMachine:
-    """The training state machine of one process, extended with the old transitions for `Deferred` and `Filled`."""
+    """The training state machine of one process, extended so that it can replay recordings of earlier releases.
+
+    Those releases could send a joining rank its parameters late, and recorded two more events for that.
+    """
 
     def __init__(self, state: State) -> None:
         self.state = state
         self._unfilled = False
 
     def take(self, event: RecordedEvent) -> State:
-        """Apply the event, and return the new state. Raises what `transition` raises."""
+        """Apply a recorded event, and return the new state. Raises RuntimeError if the event is illegal right now."""
         state = self.state
         if isinstance(event, Deferred | Filled):
             if state.phase is not (Phase.SYNC if isinstance(event, Deferred) else Phase.COMPUTE):

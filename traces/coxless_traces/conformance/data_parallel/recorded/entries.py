@@ -27,7 +27,7 @@ class Start(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """One recorded event of the training state machine, with what was observed since the previous event."""
+    """One recorded event of the training state machine, with the optimizer steps and rollbacks that preceded it."""
 
     file: str
     line: int
@@ -51,9 +51,9 @@ class Entry(NamedTuple):
 
 
 def read_entries(file: RecordedLines, unreadable: list[Flaw]) -> Iterator[Start | Entry]:
-    """Yield the initial state in a process's training recording, and then its events.
+    """Parse a process's training recording: yield its initial state, and then each of its events.
 
-    The first damaged line ends them, and is added to `unreadable`.
+    Parsing stops at the first damaged line, and appends a description of that line to `unreadable`.
     """
     start: Start | None = None
     seen: dict[str, Any] = {}
@@ -88,7 +88,11 @@ def _start(line: Line) -> Start:
 
 
 def _entries(file: str, number: int, texts: object, seen: dict[str, Any]) -> Iterator[Entry]:
-    """Parse the events of one line. `seen` collects observations, such as optimizer steps, for the next event."""
+    """Yield the training events in `texts`, the list of strings on line `number` of the recording `file`.
+
+    Some strings are no events but observations, such as a count of optimizer steps. They are kept in `seen`, also from
+    one line to the next, until they are attached to the event that follows them.
+    """
     if not isinstance(texts, list) or not all(isinstance(each, str) for each in texts):
         raise ValueError("events is no list of texts")
     for each in texts:

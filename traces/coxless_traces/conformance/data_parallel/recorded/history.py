@@ -12,7 +12,7 @@ from coxless_traces.recordings.files import Flaw
 
 
 class Update(NamedTuple):
-    """The update that a process applied for a committed decision, from position `start` to `end`."""
+    """A committed optimizer update that a process applied, which took its progress counter from `start` to `end`."""
 
     start: int
     end: int
@@ -45,22 +45,29 @@ class Iteration:
 
 
 class History:
-    """The iterations of a run, merged over its processes. After a loss of the store, two may have the same number."""
+    """The iterations of a recorded run and their optimizer updates, merged from the recordings of all processes.
+
+    Iterations are keyed by their decision, since two can have the same number after the store has lost its data.
+    """
 
     def __init__(self) -> None:
         self._iterations: dict[Record, Iteration] = {}
 
     def iteration(self, record: Record, *, orphaned: bool) -> Iteration:
-        """Return the iteration that begins with this decision record, and create it if it is new."""
+        """Return the iteration that the crew's decision `record` begins, and add it to the history if it is new.
+
+        `orphaned` says that no member of that iteration has an up-to-date model.
+        """
         key = record._replace(attention=False)
         if key not in self._iterations:
             self._iterations[key] = Iteration(record.iteration, orphaned)
         return self._iterations[key]
 
     def follows(self, iteration: Iteration, before: Iteration, counts: bool, entry: Entry) -> None:
-        """Note that a process went from `before` to `iteration`, with an update to apply if `counts`.
+        """Record that a process went from the iteration `before` to `iteration`, and whether that committed an update.
 
-        Raises DisagreementError if another process recorded the opposite `counts`.
+        `counts` is true if it did. `entry` is the recorded event, which error messages cite. Raises DisagreementError
+        if another process recorded the opposite.
         """
         if iteration.counts is None:
             iteration.counts = counts, entry
@@ -73,7 +80,11 @@ class History:
             )
 
     def applied(self, iteration: Iteration, update: Update, entry: Entry) -> None:
-        """Note that a process applied `update` in `iteration`. Raises DisagreementError if another's update differs."""
+        """Record that a process applied the optimizer update `update` at the start of `iteration`.
+
+        `entry` is the recorded event, which error messages cite. Raises DisagreementError if another process applied a
+        different update there.
+        """
         if iteration.update is None:
             iteration.update = update, entry
         elif iteration.update[0] != update:
@@ -88,7 +99,10 @@ class History:
         return len(starts), len(starts) - len(set(starts))
 
     def disagreements(self) -> Iterator[Flaw]:
-        """Yield a flaw for each update that does not begin at the position where the previous one ended."""
+        """Yield an error for each optimizer update that does not continue from where the previous one left training.
+
+        A jump is allowed after the ranks may have loaded another state, such as a checkpoint.
+        """
         last: dict[Iteration | None, tuple[Update, Entry] | None] = {}
         """For each iteration the latest update, if the holders are known to be at its end."""
         for each in sorted(self._iterations.values(), key=lambda each: each.number):

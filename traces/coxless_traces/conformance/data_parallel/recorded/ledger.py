@@ -26,7 +26,10 @@ class _Attempt(Enum):
 
 
 class Ledger:
-    """Checks that one process applies or rolls back each step as decided, and adds its updates to `History`."""
+    """Checks that one recorded process applies each committed training step once, and rolls back each aborted one.
+
+    It also adds the process's updates to the history that all processes of the run share.
+    """
 
     def __init__(self, start: Start, history: History) -> None:
         self._start, self._history = start, history
@@ -46,7 +49,11 @@ class Ledger:
         """The current iteration, if the rank file has it."""
 
     def take(self, entry: Entry, decision: Decision | None) -> None:
-        """Check the next event, with its decision if it has one. Raises DisagreementError if it breaks a rule."""
+        """Check the process's next recorded event, and update the status of its current training step.
+
+        `decision` is the crew decision that the event reports, or None. Raises DisagreementError if the event is wrong
+        at this point, such as an update that was never committed.
+        """
         event, name = entry.event, type(entry.event).__name__
         began_at = self._position
         self._observe(entry)
@@ -103,7 +110,10 @@ class Ledger:
         self._phase = entry.phase
 
     def _observe(self, entry: Entry) -> None:
-        """Check that the model changes only by a committed update, the script or a load, and track its position."""
+        """Check that only a committed update, the user's code or a load has changed the model before this event.
+
+        Raises DisagreementError otherwise. Also updates the training progress that is tracked for the process.
+        """
         if entry.restored and self._phase not in (Phase.ROLL_BACK, Phase.COMPUTE):  # an epoch may begin with that
             raise DisagreementError(f"position {self._position}: the snapshot is restored in phase {self._phase.name}")
         if self._attempt is not _Attempt.COMMITTED:
@@ -123,9 +133,10 @@ class Ledger:
             self._iteration.holders_met |= {row.rank for row in event.rows if row.replica == Replica.CURRENT}
 
     def _decided(self, entry: Entry, event: events.Decided, decision: Decision | None) -> None:
-        """Mark the pending training step as committed or aborted, and add the new iteration to the history.
+        """Mark the pending training step as committed or aborted, and add the new iteration to the run's history.
 
-        `event` is known to match `decision`, unless that is None.
+        `event` is the crew's decision as the training code saw it. `decision` is the same decision from the protocol's
+        recording. If that recording lacks it, `decision` is None and the history stays unchanged.
         """
         voted, worked, self._worked = self._attempt is _Attempt.VOTED, self._worked, False
         self._unfilled = False

@@ -16,7 +16,11 @@ class Replay:
         """The votes that the machine has reached in this iteration. After an interrupted call the first one stands."""
 
     def take(self, entry: Entry, decision: Decision | None) -> None:
-        """Replay the next event. Raises DisagreementError if the machine refuses it, or its phase or vote differs."""
+        """Feed the next recorded event to the training state machine, and compare the result with the recording.
+
+        `decision` is the crew decision that the event reports, or None. Raises DisagreementError if the state machine
+        rejects the event, reaches another phase than the recorded one, or would have voted differently.
+        """
         before, event, name = self._machine.state, entry.event, type(entry.event).__name__
         try:
             state = self._machine.take(event)
