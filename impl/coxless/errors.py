@@ -17,7 +17,8 @@ class CoxlessError(RuntimeError):
 class IterationTimeoutError(CoxlessError, TimeoutError):
     """The next iteration was not agreed on before the deadline. The message names the missing ranks and the reason.
 
-    Nothing is lost: the next call of `advance` continues to wait. `coxless status` shows why the others do not come.
+    Nothing is lost: calling `Crew.advance` again continues the wait. The command `coxless status` shows why the other
+    ranks have not arrived.
     """
 
 
@@ -45,7 +46,10 @@ class UnfitStoreError(CoxlessError, TypeError):
 
 
 class OtherRunError(CoxlessError):
-    """A job with another run ID uses this store. The message names both and what to do. Neither was changed."""
+    """The store is in use by a job with another run ID. That job and this one are both left unchanged.
+
+    The message names both run IDs, and says what to do.
+    """
 
 
 class ReleaseMismatchError(CoxlessError):
@@ -107,7 +111,10 @@ class AttemptsFailedError(CoxlessError):
 
 
 class PeerUnreachableError(CoxlessError, ConnectionError):
-    """This rank cannot connect to the others, and holds no state. The message names the interface or the links."""
+    """This rank cannot connect to the other ranks, and holds no training state that would be lost with it.
+
+    The message names the network interface, or the connections that fail.
+    """
 
 
 class NoProgressError(CoxlessError):
@@ -115,7 +122,10 @@ class NoProgressError(CoxlessError):
 
 
 class IncompleteSumError(CoxlessError):
-    """A sum over the ranks lacks the value of a rank that is gone for good. The message says what to use instead."""
+    """An all-reduce (`sum` or `mean`) cannot complete, because a rank has died and has not come back in time.
+
+    The message says how to go on without such a rank.
+    """
 
 
 class UnfinishedJobError(CoxlessError):

@@ -85,14 +85,14 @@ _JOIN_TIMEOUT = timedelta(minutes=5)  # as that of `join`
 
 @with_max_restarts(RestartPolicy, backoff)
 class Supervisor:
-    """Runs `command` as the ranks first_rank … first_rank + ranks - 1, each in a process of its own.
+    """Runs `command` in one process for each rank of this machine, and restarts the ranks that fail.
 
-    Call `run()`; or call `start()`, then `poll()` until it returns True, then `stop()`. A `with` block starts and
-    stops.
+    The ranks are first_rank … first_rank + ranks - 1. Call `run()`; or call `start()`, then `poll()` until it returns
+    True, then `stop()`. A `with` block starts and stops.
 
-    `start`, `poll` and `run` must be called by the same thread. On Linux the ranks die when that thread ends (those
-    from a standby: when the main thread ends). `pid`, `kill` and `request_stop` may be called from any thread, and
-    from `on_event`.
+    `start`, `poll` and `run` must be called by the same thread. On Linux the ranks die when that thread ends. Ranks
+    forked from a standby (a process that has done their imports in advance) die when the main thread ends. `pid`,
+    `kill` and `request_stop` may be called from any thread, and from the `on_event` callback.
     """
 
     def __init__(
@@ -113,7 +113,7 @@ class Supervisor:
         run_id: str | None = None,
         standby: Standby | None = None,
     ) -> None:
-        """Nothing is started yet.
+        """Configure how the ranks are run and restarted, without starting any process yet.
 
         Args:
             command: the program and its arguments, such as [sys.executable, "train.py"].
@@ -124,13 +124,15 @@ class Supervisor:
                 at `host`:`port`, and restarted whenever it dies.
             host: the address on which the store server listens.
             port: its port; 0: any free one.
-            restart: decides whether and when a failed rank is restarted; None: `backoff()`.
-            on_event: called with each Event. Events about marks and about the store come from other threads.
+            restart: decides whether and when a failed rank is restarted; None: exponential backoff, with at most
+                3 restarts of a rank in an hour.
+            on_event: called with each event, such as a rank's start or exit. Events about the store, or about a dead
+                rank being announced in it, come from other threads.
             on_line: called with each line that a rank prints. The default prints it with a prefix.
             environment: variables for the ranks, in addition to those of this process.
             grace: the time between SIGTERM and SIGKILL when the run is stopped.
-            run_id: the name of the run, as in `join`. None: the name from the environment. If there is none, a new name
-                is made up where all ranks run here; otherwise the ranks agree on one.
+            run_id: the name that tells this job from others in the store. None: the name from the environment. If there
+                is none, a random name is used if all ranks run here; otherwise the ranks agree on one.
             standby: restart ranks from a process that has done their imports. It needs Linux, and a command that begins
                 with sys.executable. None: each restart is a new Python.
 
@@ -205,7 +207,7 @@ class Supervisor:
 
         Raises:
             CoxlessError: the store cannot be started or reached, another launcher runs one of these ranks, the job
-                has another token, or the folder in COXLESS_TRACE cannot be written to.
+                has another auth token, or the folder in COXLESS_TRACE cannot be written to.
             OSError: the command cannot be executed.
             ValueError: COXLESS_AUTH_TOKEN or COXLESS_AUTH_TOKEN_PATH gives no token.
         """
@@ -271,10 +273,10 @@ class Supervisor:
             raise
 
     def poll(self) -> bool:
-        """Check every process once, and do what is due. Does not block.
+        """Check the ranks and the store server once, and restart those whose restart is due. Does not block.
 
         Returns:
-            Whether the run is over.
+            Whether the run is over: all ranks have ended for good, or the store server is lost.
         """
         if self._server is not None:
             self._server.check()
@@ -328,7 +330,7 @@ class Supervisor:
                     state.failed(None, None, detail=str(error))
 
     def run(self, *, handle_signals: bool = False) -> int:
-        """Run from `start` to `stop`.
+        """Start the ranks, supervise them until all have ended or a stop is requested, and then clean up.
 
         Args:
             handle_signals: SIGHUP, SIGINT and SIGTERM stop the run, and another SIGINT, more than a second later,
@@ -336,8 +338,8 @@ class Supervisor:
 
         Returns:
             The exit code: 0 if every rank ended with 0; 1 if a rank failed and was not restarted, the store was lost,
-            or the last checkpoint is not confirmed; 129, 130 or 143 if SIGHUP, SIGINT or SIGTERM stopped the run; 137
-            if it was stopped, and a rank had to be killed because it did not end in time.
+            or the final checkpoint may not have been written; 129, 130 or 143 if SIGHUP, SIGINT or SIGTERM stopped the
+            run; 137 if it was stopped, and a rank had to be killed because it did not end in time.
         """
         with (
             handling(self.request_stop, self._queue_signal, ctrl_z=self._console is not None)
@@ -358,9 +360,9 @@ class Supervisor:
         return self.exit_code
 
     def request_stop(self, code: int = TERMINATED) -> None:
-        """Make `run` stop the ranks and return `code`. A second call kills them without the grace period.
+        """Ask the supervisor's `run` method to stop the ranks, and to return the exit code `code`.
 
-        May be called from any thread and from signal handlers.
+        A second call kills the ranks without the grace period. May be called from any thread and from signal handlers.
         """
         if self._stop_code is not None:
             self._grace = timedelta(0)
@@ -378,9 +380,9 @@ class Supervisor:
     def stop(self, *, grace: timedelta | None = None) -> None:
         """End every rank and then the store server. Further calls do nothing.
 
-        Each rank gets SIGTERM. After the grace period, it and all processes that it has started get SIGKILL. Ranks
-        that keep savepoints take one first, within that period, and it is written to the disk. After Ctrl-C they get
-        SIGINT instead.
+        Each rank gets SIGTERM. After `grace` (None: the constructor's value), the rank and all processes that it has
+        started get SIGKILL. In a job with savepoints, the ranks first take a last savepoint within that period, and it
+        is written to disk. If Ctrl-C has stopped such a job, the ranks get SIGINT instead of SIGTERM.
         """
         if self._closed:
             return
@@ -512,7 +514,7 @@ class Supervisor:
 
     @property
     def store_address(self) -> str:
-        """The address of the store: the given one, with its password, or "host:port" of the store server."""
+        """The store's address: as given to the constructor, with its password, or the local server's "host:port"."""
         if self._given_store is not None:
             return self._given_store.removeprefix("tcp://")
         if self._server is None:
@@ -521,11 +523,11 @@ class Supervisor:
 
     @property
     def store_pid(self) -> int | None:
-        """The process id of the store server, None where a store was given."""
+        """The process id of the store server that this supervisor has started; None if it uses an external store."""
         return None if self._server is None else self._server.server.pid
 
     def pid(self, rank: int) -> int | None:
-        """The process id of the rank; None while it has no process. Raises ValueError for a rank of another run."""
+        """The process id of the rank; None while it has no process. Raises ValueError for a rank not run here."""
         process = self._known(rank).process
         return None if process is None else process.pid
 
@@ -534,7 +536,7 @@ class Supervisor:
         return tuple(rank for rank, state in self._ranks.items() if state.process is not None)
 
     def kill(self, rank: int, number: int = signal.SIGKILL) -> bool:
-        """Send a signal to the rank's process, if it has one. Raises ValueError for a rank of another run.
+        """Send the signal `number` to the rank's process, if it has one. Raises ValueError for a rank not run here.
 
         Returns:
             Whether the signal was sent.

@@ -45,24 +45,29 @@ PHASES: dict[Phase, Callable[[RankState], Steps[Phase]]] = {
 
 
 def enter(state: RankState) -> Steps[Decision]:
-    """Return the protocol generator that joins a new process to the job, and ends with its first iteration."""
+    """Return a generator that joins this new process to the job.
+
+    The generator yields store operations for the caller to perform. It returns the first iteration that this process
+    takes part in, with its members.
+    """
     return _run(state, Phase.TAKE_INCARNATION)
 
 
 def advance(state: RankState, flag: Flag) -> Steps[Decision]:
-    """Return the protocol generator that casts this rank's vote, `flag`, and agrees on its next iteration.
+    """Record this rank's vote on its step, and return a generator that agrees with the others on the next iteration.
 
-    Usually that is the following iteration. A rank that the others have dropped rejoins at a later one.
+    `flag` is the vote: "o" (ok), "f" (failed) or "j" (has no model state). The generator yields store operations for
+    the caller to perform. If the others have dropped this rank, it rejoins at a later iteration.
     """
     state.flag = flag
     return _run(state, Phase.ARRIVE)
 
 
 def recover(state: RankState) -> Steps[Decision]:
-    """Return the protocol generator that resumes an interrupted `enter` or `advance`.
+    """Return a generator that finishes a join or an agreement on the next iteration that was cut off half-way.
 
-    Use it if the old generator cannot go on, as after a broken connection: `state` is then between two steps, and the
-    last store operation may or may not have taken effect.
+    Use it after an error such as a broken connection, when the last store operation may or may not have taken effect.
+    The generator yields store operations for the caller to perform. Pending key deletions are discarded.
     """
     state.deletions = []
     return _run(state, Phase.RECOVER)

@@ -12,11 +12,11 @@ from coxless.protocol.values import Record, Signature, parse_record
 
 
 def arrive(state: RankState) -> Steps[Phase]:
-    """Wait at the iteration's barrier for the other ranks, with a short timeout, and return the next phase.
+    """Wait at the iteration's barrier for the other ranks, with a short timeout, and return the next protocol phase.
 
-    A rank whose step failed first appends its vote to the `arrived` key and sets the attention bit, which forces the
-    others to read the votes. So each of them either sees that bit, or loses its compare_set and reads `arrived` before
-    it proposes again.
+    A rank whose step failed first writes its vote to the store, and sets a flag (`attention`) on the stored decision.
+    The flag makes every rank read the votes: a compare-and-swap that proposes the next iteration without having seen
+    the flag fails.
     """
     k = state.record.iteration
     if state.flag != "o":
@@ -32,9 +32,10 @@ def arrive(state: RankState) -> Steps[Phase]:
 
 
 def propose_same_epoch(state: RankState) -> Steps[Phase]:
-    """Propose the next iteration with unchanged members (the fast path), and return the next phase.
+    """Propose the next iteration with unchanged members, after all have reached the barrier.
 
     All members race with a compare-and-swap on one store key. One wins, and the replies tell the others who won.
+    Returns the next protocol phase.
     """
     current = state.record
     if current.attention:
@@ -65,9 +66,10 @@ def await_full(state: RankState) -> Steps[Phase]:
 
 
 def sign(state: RankState) -> Steps[Phase]:
-    """Append this rank's name and vote to the barrier's `arrived` key, once, and return the next phase.
+    """Append this process's ID and vote to the barrier's list of arrivals in the store, unless it has done so.
 
-    This begins the slow path when a member is missing: the barrier's count does not say who has arrived.
+    The ranks need that list when a member is missing, since the barrier's counter does not say who has arrived. Returns
+    the next protocol phase.
     """
     if not state.signed:
         state.signed = True
@@ -76,9 +78,10 @@ def sign(state: RankState) -> Steps[Phase]:
 
 
 def read_register(state: RankState) -> Steps[Phase]:
-    """Read from the store whether another rank has decided the next iteration meanwhile. Returns the next phase.
+    """Check in the store whether another rank has already decided the next iteration, and return the next phase.
 
-    This read comes before that of the votes, so our proposal fails if a vote arrives later and sets the attention bit.
+    This must come before reading the votes. If a vote arrives later and sets the stored decision's `attention` flag,
+    the value read here is then stale, so the compare-and-swap of a proposal that has missed the vote fails.
     """
     text = yield from read("read_register", keys.REGISTER)
     if text is None:

@@ -71,12 +71,15 @@ def members_of(signatures: tuple[Signature, ...]) -> tuple[Member, ...]:
 
 
 def list_of(candidates: tuple[Signature, ...]) -> tuple[Listed, ...]:
-    """Build a membership list from these votes. Each voter is listed as holding the model state unless it voted "j"."""
+    """Build a membership list with one entry for each vote: the voter, and whether it holds the model state.
+
+    Every voter holds it, except one whose vote is "j" (joining).
+    """
     return tuple(Listed(member, flag != "j") for member, flag in candidates)
 
 
 def absent_of(members: tuple[Listed, ...], candidates: tuple[Signature, ...]) -> tuple[Member, ...]:
-    """Return the members that have not voted, except those whose rank has a vote from a newer process."""
+    """Return the `members` that have no vote among `candidates`, unless a newer process of their rank has one."""
     # Every rank runs this, so with a thousand ranks nothing here may compare all with all.
     newest = {member.rank: member for member, _ in candidates}
     return tuple(member for member, _ in members if member.rank not in newest or newest[member.rank] < member)
@@ -87,7 +90,8 @@ def candidates_of(signatures: tuple[Signature, ...], counted: tuple[Listed, ...]
 
     Args:
         signatures: The votes that were written at this barrier.
-        counted: All members if all have arrived, else empty. One that has written no vote counts as "o" (ok).
+        counted: The current members if the barrier's counter shows that all have arrived, else empty. Such a member
+            is taken to have voted ok unless it has written a vote.
     """
     flags: dict[Member, Flag] = {member: "o" for member, _ in counted}
     signed: dict[Member, Flag] = {}
@@ -103,7 +107,11 @@ def candidates_of(signatures: tuple[Signature, ...], counted: tuple[Listed, ...]
 
 
 def committed_by(members: tuple[Listed, ...], candidates: tuple[Signature, ...]) -> bool:
-    """Return whether the step's update is committed: some of the `members` remain, and all that do have voted ok."""
+    """Return whether the step's update is committed: at least one of `members` has voted, and all who did voted ok.
+
+    `members` are the processes that ran the step. `candidates` are the votes of the processes that go on to the next
+    iteration.
+    """
     old = {member for member, _ in members}
     votes = [flag for member, flag in candidates if member in old]
     return bool(votes) and all(flag == "o" for flag in votes)
@@ -112,8 +120,9 @@ def committed_by(members: tuple[Listed, ...], candidates: tuple[Signature, ...])
 def _enough(state: RankState, signatures: tuple[Signature, ...]) -> Steps[tuple[Signature, ...]]:
     """Return the votes of the next iteration's members if it may be proposed now, or () if this rank has to wait.
 
-    It may be proposed once there are `min_ranks` voters, and every missing member is suspected dead. The first
-    iteration follows the rule of `_founders`.
+    It may be proposed once `min_ranks` ranks have voted, and every missing member is suspected dead. The first
+    iteration waits for all `world_size` ranks until the join timeout. Who is present and who is missing is recorded in
+    `state`.
     """
     if state.record.iteration == 0:
         return (yield from _founders(state, signatures))
@@ -138,9 +147,10 @@ def unsuspected(absent: tuple[Member, ...]) -> Steps[tuple[Member, ...]]:
 
 
 def _founders(state: RankState, signatures: tuple[Signature, ...]) -> Steps[tuple[Signature, ...]]:
-    """Return the votes of the first iteration's members, or () while too few ranks have joined.
+    """Return the join requests of the ranks that will run the job's first iteration, or () while there are too few.
 
-    It takes `world_size` ranks, or `min_ranks` once the join timeout has passed.
+    All `world_size` ranks are needed, or only `min_ranks` once the join timeout has passed. While some are missing,
+    `state.seen` records who has asked to join.
     """
     # While hundreds of ranks start up, each of them calls this again and again. So nothing is computed as long as there
     # are too few signatures.

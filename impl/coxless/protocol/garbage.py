@@ -10,21 +10,19 @@ from coxless.protocol.values import Member, parse_member
 
 
 def garbage(listed_keys: Iterable[str], before: int, participants: Sequence[Member]) -> list[str]:
-    """Return the keys that dead ranks have left behind. A rank that dies never makes the deletions it had planned.
+    """Return the store keys that can be deleted: those of old barriers, and the heartbeats of replaced processes.
 
-    Garbage are the keys of every barrier before that of iteration `before`: nobody stands there any more, even if some
-    rank does not know yet. So is the heartbeat of every incarnation that does not take part while its rank has a newer
-    one.
+    Ranks normally delete old keys themselves, but a rank that dies leaves some behind. A process counts as replaced if
+    it is not in `participants`, and its rank has a newer process.
 
-    A heartbeat is read only for a member of the register's list that is missing at its barrier. A rank that still uses
-    an older list cannot decide anything with it, since the register has moved on. Even the newest list may be old
-    already, and then a live member's heartbeat is deleted. That harms nobody: to a failure detector it is a change like
-    any other, and the next heartbeat writes the key again.
+    Deleting these keys is safe: a rank that still uses them is behind, so its proposals fail anyway. If `participants`
+    is out of date, a live process may lose its heartbeat key. Its peers take that change as a sign of life, and its
+    next heartbeat writes the key again.
 
     Args:
         listed_keys: Every key in the store.
         before: The first iteration whose barrier may still be in use.
-        participants: Who takes part in the epoch that has just begun.
+        participants: The processes in the membership list that has just taken effect.
     """
     taking_part = set(participants)
     doomed, beating = [], []

@@ -34,9 +34,10 @@ def create_register(state: RankState) -> Steps[Phase]:
 
 
 def join(state: RankState) -> Steps[Phase]:
-    """Read the current membership list, unless it is known, as the first step of joining. Returns the next phase.
+    """Begin to join the job: read the current membership list from the store, unless it is known already.
 
-    If the list has a newer process of this rank, `renew` takes a higher process number or raises SupersededError.
+    Raises SupersededError if the list has a newer process of this rank. If that process only seems newer, because the
+    store has lost its counters, this process takes a higher start number instead. Returns the next protocol phase.
     """
     if state.record.iteration == 0:
         state.members = ()
@@ -53,7 +54,11 @@ def join(state: RankState) -> Steps[Phase]:
 
 
 def _start_again(state: RankState, epoch: str) -> Steps[Phase]:
-    """Restart joining from the latest decision, as the membership list of `epoch` is gone. Returns the next phase."""
+    """Begin to join again from the store's latest decision, because the membership list that this rank needs is gone.
+
+    `epoch` is the ID of the missing list. Raises CorruptStoreError if the latest decision still refers to it. Returns
+    the next protocol phase.
+    """
     text = yield from read("read_register", keys.REGISTER)
     if text is None:
         return Phase.CREATE_REGISTER
@@ -67,13 +72,13 @@ def _start_again(state: RankState, epoch: str) -> Steps[Phase]:
 
 
 def renew(state: RankState, rival: Member) -> Steps[None]:
-    """Give this process a higher number (incarnation) than `rival`, another process of its rank that seems newer.
+    """Give this process a higher start number than `rival`, a process of the same rank that seems to be newer.
 
-    Either `rival` really is newer, and this process has to end. Or it got its number before the store lost its
-    counters. The rank's counter tells which: a newer process has moved it beyond our number.
+    Each process takes its start number from its rank's counter in the store. If that counter has not passed this
+    process's number, `rival` is an old process, numbered before the store lost its data.
 
     Raises:
-        SupersededError: A newer process of this rank has started.
+        SupersededError: The counter has passed this process's number, so a newer process really has started.
     """
     key = keys.incarnation(state.rank)
     text = yield from read("check_incarnation", key)
@@ -93,10 +98,10 @@ def superseded(me: Member, newer: Member) -> SupersededError:
 
 
 def sign_as_joiner(state: RankState) -> Steps[Phase]:
-    """Ask to take part in the next iteration, and return the next phase.
+    """Ask to take part in the next iteration, and return the next protocol phase.
 
-    The rank appends its name to the barrier's `arrived` key, and then sets the attention bit, which makes the others
-    read that key. With this order, a rank that sees the bit also finds the name.
+    The rank appends its ID to the barrier's list of arrivals in the store. Then it sets a flag (`attention`) that makes
+    the other ranks read that list. In this order, a rank that sees the flag also finds the ID.
     """
     k = state.record.iteration
     state.flag, state.signed = "j", True
@@ -110,10 +115,10 @@ def sign_as_joiner(state: RankState) -> Steps[Phase]:
 
 
 def raise_attention(state: RankState) -> Steps[Phase | None]:
-    """Set the attention bit in the store, which makes all ranks read the votes before they decide the next iteration.
+    """Set the stored decision's `attention` flag, which makes all ranks read the votes before the next iteration.
 
     Returns:
-        None if the bit is set now, else the phase to go on with.
+        None if the flag is set now. If the store holds another decision or none, the protocol phase that handles that.
     """
     raised = state.record._replace(attention=True)
     expected, desired = state.record_text(), str(raised)
@@ -127,9 +132,10 @@ def raise_attention(state: RankState) -> Steps[Phase | None]:
 
 
 def parse_register(state: RankState, text: str) -> Phase:
-    """Handle an unexpected decision, `text`, from the store, and return the next phase.
+    """Choose the next protocol phase when the store holds another decision (`text`) than this rank expected.
 
-    A later iteration than this rank's is kept in `state.news` for LEARN. Anything else leads to RECOVER.
+    A decision on a later iteration is saved in `state.news`, for the phase LEARN to adopt. Any other means that the
+    store has lost data, and leads to the phase RECOVER.
     """
     record = parse_record(text)
     if record.iteration <= state.record.iteration:

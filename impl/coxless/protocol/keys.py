@@ -38,12 +38,12 @@ def incarnation(rank: int) -> str:
 
 
 def abandoned(rank: int) -> str:
-    """Return the key that marks a rank that will not be restarted, so nobody waits for it (abandoned_ranks.py)."""
+    """Return the store key that tells the others not to wait for this rank, because it will not be restarted."""
     return f"given_up_{rank}"
 
 
 def members(epoch: str) -> str:
-    """Return the store key of the membership list with the name `epoch`."""
+    """Return the store key of a membership list (the processes that train together). `epoch` is the list's ID."""
     return f"global_iteration_members:{epoch}"
 
 
@@ -53,7 +53,7 @@ def count(iteration: int) -> str:
 
 
 def full(iteration: int) -> str:
-    """Return the key that wakes waiting ranks. It is set once the iteration after this one is decided."""
+    """Return the store key that wakes the ranks waiting at this iteration's barrier once the next one is decided."""
     return f"global_iteration_barrier:{iteration}:full"
 
 
@@ -68,32 +68,41 @@ def barrier(iteration: int) -> tuple[str, str, str]:
 
 
 def heartbeat(member: object) -> str:
-    """Return the key of a member's heartbeat, or of its mark "dead" or "left". `member`: a `Member` or its text."""
+    """Return the store key of a process's heartbeat. `member` is the process's ID, as an object or as text.
+
+    Once the process has died or left the job, the key may hold "dead" or "left" instead.
+    """
     return f"heartbeat_{member}"
 
 
 def process_note(rank: int) -> str:
-    """Return the key of the `ProcessNote` in which the rank's newest process describes itself (notes.py)."""
+    """Return the store key in which the rank's newest process reports its host, its settings and its progress."""
     return f"process_of_rank_{rank}"
 
 
 def eviction(rank: int) -> str:
-    """Return the store key of the note (`Eviction`) that says why this rank was last dropped while still alive."""
+    """Return the store key that records why this rank was last dropped from the job while it was still alive."""
     return f"eviction_of_rank_{rank}"
 
 
 def published(name: str) -> str:
-    """Return the key of the text that `Crew.publish` stores under this name."""
+    """Return the store key of a text that a rank shares with the other ranks under this name."""
     return f"published:{name}"
 
 
 def without_ending(key: str) -> str:
-    """Return the key without the suffix (ADDED or OPENED) that it has where the store's barrier is emulated."""
+    """Return the key without its suffix ":added" or ":open", if it has one.
+
+    On a store that has no barrier command, a barrier is emulated by two keys with these suffixes.
+    """
     return key.removesuffix(ADDED).removesuffix(OPENED)
 
 
 def is_rare(key: str) -> bool:
-    """Return whether this is one of the barrier keys that are seldom written without a fault: `full` or `arrived`."""
+    """Return whether this is a barrier key that is seldom written without a fault.
+
+    There are two kinds: the list of who has arrived (":arrived"), and the key that wakes waiting ranks (":full").
+    """
     return key.startswith("global_iteration_barrier:") and key.endswith((":full", ":arrived"))
 
 

@@ -39,10 +39,10 @@ def named_in(members: tuple[Listed, ...]) -> frozenset[Member]:
 
 
 def _newer_still(state: RankState) -> Steps[Phase]:
-    """Read the latest decision from the store again, and return the next phase.
+    """Read the store's latest decision again, because the membership list of the one just read is missing.
 
-    The list of members of the decision that this rank was learning (`state.news`) is missing. Either a newer decision
-    has replaced it, or the store has lost its data.
+    Either a newer decision has replaced that list, and is saved in `state.news` to be adopted, or the store has lost
+    its data. Returns the next protocol phase.
     """
     text = yield from read("read_register", keys.REGISTER)
     if text is None:

@@ -28,10 +28,9 @@ RAISED = "training_error"
 
 
 class ProcessNote(NamedTuple):
-    """A process's status note: where it runs, how it was set up, and what its training loop is doing.
+    """A status report that a process writes to the store: its host, its settings, and what its training loop is doing.
 
-    Later versions may add fields. A reader ignores those that it does not know, and takes the default of those that are
-    missing.
+    Later versions may add fields. A reader ignores unknown fields, and uses the defaults for missing ones.
     """
 
     member: str = ""
@@ -72,10 +71,11 @@ HUNG, CUT_OFF, FAILING = "hung", "cut_off", "failing"
 
 
 class Eviction(NamedTuple):
-    """A note that the crew goes on without a member that is still alive. Fields may be added, as to `ProcessNote`.
+    """A record in the store that says why the crew has dropped a process that is still alive.
 
-    A rank that holds the state writes it for one that hangs. For the other causes the member writes it itself, and is
-    in quarantine then. It is void when the member has taken part in a later iteration (`ProcessNote.first`).
+    If the process hangs, a rank that holds the training state writes the record. If it cannot reach its peers or makes
+    steps fail, the process writes the record itself, and stays out for a while. The record no longer applies once the
+    process has taken part in a later iteration. Later versions may add fields, which older readers ignore.
     """
 
     member: str = ""
@@ -90,7 +90,7 @@ class Eviction(NamedTuple):
 
 
 class HealthReport(NamedTuple):
-    """A participant's report on why training steps keep failing. It is published under `health_of(rank)`."""
+    """A rank's report in the store on why training steps keep failing: unreachable peers, and its own errors."""
 
     member: str = ""
     host: str = ""
@@ -112,7 +112,7 @@ class HealthReport(NamedTuple):
 
 
 def health_of(rank: int) -> str:
-    """Return the name under which a rank publishes its `HealthReport` in the store."""
+    """Return the name under which a rank publishes, in the store, its report on unreachable peers and failed steps."""
     return f"health_of_rank_{rank}"
 
 
@@ -120,17 +120,20 @@ _Note = TypeVar("_Note", ProcessNote, Eviction, HealthReport)
 
 
 def encode_note(note: ProcessNote | Eviction | HealthReport) -> str:
-    """Serialize a status note as ASCII JSON, for the store."""
+    """Serialize a status, eviction or health report as ASCII JSON, for the store."""
     return json.dumps(note._asdict(), separators=(",", ":"))
 
 
 def parse_note(text: str) -> ProcessNote | None:
-    """Parse a `ProcessNote`. Returns None for invalid text, so that one bad note does not hide the other notes."""
+    """Parse the JSON status report that a process has written to the store, or return None if it is invalid.
+
+    It does not raise, so that one bad report does not hide those of the other processes.
+    """
     return parse_as(ProcessNote, text)
 
 
 def parse_as(kind: type[_Note], text: str | None) -> _Note | None:
-    """Parse JSON text as a note of type `kind`. Returns None if the text is None (a missing key) or invalid."""
+    """Parse JSON from the store into the named tuple `kind`. Returns None if `text` is None or invalid."""
     try:
         found = json.loads(text) if text is not None and len(text) <= LONGEST_PUBLISHED else None
     except (ValueError, RecursionError):

@@ -99,7 +99,8 @@ Operation = Add | Barrier | Set | Append | CompareSet | Read | Wait | Delete | R
 class ConnectionBroken(Exception):  # not a RuntimeError, as a store's own timeouts are
     """The connection to the store broke: the operation may or may not have taken effect, and data may be lost.
 
-    The driver throws this into the generator that asked for the operation.
+    The protocol is written as generators that yield store operations. The code that performs an operation throws this
+    exception into the generator that yielded it.
     """
 
 
@@ -112,35 +113,57 @@ Steps = Generator[Operation, object, T]
 
 
 def add(step: str, key: str, amount: int) -> Generator[Operation, int, int]:
-    """Yield a request to add `amount` to a counter in the store, and return the new value."""
+    """Yield a request to add `amount` to a counter in the store, and return the new value.
+
+    `step` names the protocol step that makes the request.
+    """
     return (yield Add(step, key, amount))
 
 
 def barrier(step: str, key: str, size: int) -> Generator[Operation, bool, bool]:
-    """Yield a request to wait at a barrier, and return whether all `size` callers arrived before the timeout."""
+    """Yield a request to wait at a barrier, and return whether all `size` callers arrived before the timeout.
+
+    `step` names the protocol step that makes the request.
+    """
     return (yield Barrier(step, key, size))
 
 
 def compare_set(step: str, key: str, expected: str, desired: str) -> Generator[Operation, str, str]:
-    """Yield a compare-and-swap request, and return what the key holds now, or `expected` if the key is missing."""
+    """Yield a compare-and-swap request, and return what the key holds now, or `expected` if the key is missing.
+
+    `step` names the protocol step that makes the request.
+    """
     return (yield CompareSet(step, key, expected, desired))
 
 
 def read(step: str, key: str) -> Generator[Operation, str | None, str | None]:
-    """Yield a request to read a store key, and return its value, or None if the key is missing."""
+    """Yield a request to read a store key, and return its value, or None if the key is missing.
+
+    `step` names the protocol step that makes the request.
+    """
     return (yield Read(step, key))
 
 
 def wait(step: str, key: str) -> Generator[Operation, bool, bool]:
-    """Yield a request to wait for a store key, and return whether it existed before the timeout."""
+    """Yield a request to wait for a store key, and return whether it existed before the timeout.
+
+    `step` names the protocol step that makes the request.
+    """
     return (yield Wait(step, key))
 
 
 def read_heartbeat(step: str, member: Member) -> Generator[Operation, bool, bool]:
-    """Yield a request to read the member's heartbeat, and return whether this rank now suspects that it is dead."""
+    """Yield a request to read the member's heartbeat, and return whether this rank now suspects that it is dead.
+
+    `step` names the protocol step that makes the request.
+    """
     return (yield ReadHeartbeat(step, member))
 
 
 def join_timed_out(step: str) -> Generator[Operation, bool, bool]:
-    """Yield a `JoinTimedOut` request, and return whether the wait for all ranks at the job's start has timed out."""
+    """Yield a request to check the join timeout, and return whether it has passed.
+
+    The join timeout limits the wait for all ranks at the job's start. `step` names the protocol step that makes the
+    request.
+    """
     return (yield JoinTimedOut(step))

@@ -13,7 +13,10 @@ from coxless.protocol.values import Signature, encode_members, parse_record
 
 
 def recover(state: RankState) -> Steps[Phase]:
-    """Resume after a broken connection: write the last decision back if the store lost it. Returns the next phase."""
+    """Resume the protocol after a broken connection to the store, and return the next phase.
+
+    If the store has lost its data, this writes back the last agreed iteration that this rank knows, and its members.
+    """
     if state.me is NOBODY:
         return Phase.TAKE_INCARNATION
     if state.record is NOTHING:

@@ -10,9 +10,9 @@ from coxless_deprecated.signatures import FormerNamespace, with_renamed_field
 
 
 class Phase(Enum, metaclass=FormerNamespace):
-    """The part of the protocol that a rank runs next.
+    """The part of the agreement protocol that a rank runs next. DECIDED means that it has agreed on an iteration.
 
-    Each phase but DECIDED has one generator, in the module that its comment names.
+    Each other phase is implemented by one generator function, in the module named beside it.
     """
 
     DECIDED = auto()
@@ -44,9 +44,9 @@ class Decision(NamedTuple):
 
 
 class EpochText(NamedTuple):
-    """Cached pieces of a decision's text in the store, which stay the same until the membership list changes.
+    """Cached strings for writing and recognizing proposals of the next iteration while the members stay the same.
 
-    With them the fast path formats little and parses nothing.
+    With them, an iteration without faults needs little string formatting and no parsing.
     """
 
     epoch: str
@@ -61,9 +61,10 @@ class EpochText(NamedTuple):
 @with_renamed_field("looked_at", "arrived")
 @dataclass(slots=True)
 class RankState:
-    """One rank's protocol state. It is mutable, and one generator at a time owns it.
+    """One rank's mutable state in the agreement protocol: its identity, the last agreed iteration, and its vote.
 
-    The caller chooses `rank`, `world_size` and `min_ranks`.
+    Only one protocol call at a time may use it. The caller chooses `rank`, `world_size` and `min_ranks` (the fewest
+    ranks with which the job may go on).
     """
 
     rank: int
@@ -114,12 +115,15 @@ class RankState:
         return self.members
 
     def record_text(self) -> str:
-        """Return the latest accepted decision as the text that the store holds, from a cache if possible."""
+        """Return this rank's record of the last agreed iteration, serialized as in the store (cached if possible)."""
         record, text = self.known_text
         return text if record is self.record else str(self.record)
 
     def epoch_text(self) -> EpochText:
-        """Return the cached pieces from which the fast path formats a proposal, built once per membership list."""
+        """Return the constant strings from which a proposal of the next iteration with unchanged members is formatted.
+
+        They are built and cached once for each membership list.
+        """
         epoch = self.known_epoch
         if epoch is None or epoch.epoch != self.record.epoch:
             generation, name = self.record.generation, self.record.epoch
@@ -128,10 +132,10 @@ class RankState:
         return epoch
 
     def signatures_in(self, text: str) -> tuple[Signature, ...]:
-        """Parse the text of the barrier's `arrived` key, and return the votes in it. Raises CorruptStoreError.
+        """Parse the list of votes that the ranks have appended to a store key at this barrier, and cache the result.
 
-        The key is only appended to, so only the new part is parsed. While hundreds of ranks start up, each reads the
-        key again and again. If each parsed all of it every time, the job would never start.
+        Only the text added since the last call is parsed: hundreds of starting ranks poll this key, and parsing all of
+        it each time would stall the start. Raises CorruptStoreError if the text is invalid.
         """
         known, signatures = self.arrived
         if not text.startswith(known):  # a late deletion removed it, or the store lost its data
@@ -178,9 +182,10 @@ class RankState:
         return Phase.DECIDED
 
     def leave_behind(self, record: Record, members: tuple[Listed, ...] | None) -> Phase:
-        """Prepare this rank to rejoin, because the others have decided `record` without it, and return `Phase.JOIN`.
+        """Prepare this rank to rejoin after the others have agreed on an iteration without it, and return `Phase.JOIN`.
 
-        It also queues for deletion the keys that this rank may have written after the others cleaned them up.
+        `record` is that decision, and `members` its membership list, or None if that has not been read. Old store keys
+        that this rank may have written after the others' cleanup are queued for deletion.
         """
         k = self.record.iteration
         if record.iteration > k:

@@ -9,20 +9,23 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udf
 
 
 def printable(text: str, *, lines: bool = False) -> str:
-    r"""The text with its control characters spelled out, as in `\x1b`, so that a terminal shows and does not obey them.
+    r"""Return the text with its control characters escaped, as in `\x1b`, so that it is safe to print on a terminal.
 
-    Letters of all scripts stay as they are. `lines`: line feeds stay, too.
+    Non-ASCII letters are kept. If `lines` is true, line feeds are kept too.
     """
     return _CONTROL.sub(lambda found: "\n" if lines and found[0] == "\n" else ascii(found[0])[1:-1], text)
 
 
 def encode_text(text: str) -> str:
-    """Encode text as ASCII: unchanged if that is unambiguous, else as a JSON string."""
+    """Encode text for the store: as an ASCII JSON string if it is not ASCII or starts with a quote, else unchanged."""
     return text if text.isascii() and not text.startswith('"') else json.dumps(text)
 
 
 def decode_text(stored: str) -> str:
-    """Undo `encode_text`. Any other text, such as what an earlier release wrote, is returned as it is."""
+    """Decode text from the store: a JSON string is unquoted, and any other text is returned as it is.
+
+    This is the inverse of `encode_text`, which writes non-ASCII text as a JSON string.
+    """
     if stored.startswith('"'):
         with contextlib.suppress(ValueError):
             return str(json.loads(stored))

@@ -47,7 +47,10 @@ class Member(NamedTuple):
 
     @property
     def incarnation(self) -> str:
-        """The text `number-nonce`, which tells this process from earlier and later ones of the same rank."""
+        """The ID that tells this process from other processes of the same rank: its start number and a random nonce.
+
+        An example is "2-9f3a1c2e".
+        """
         return f"{self.number}-{self.nonce}"
 
     def __str__(self) -> str:
@@ -66,7 +69,7 @@ class Listed(NamedTuple):
 
 
 class Signature(NamedTuple):
-    """A member's name and vote, as appended to the barrier's `arrived` key."""
+    """A process's ID and its vote on a step, as it appends them to the barrier's list of arrivals in the store."""
 
     member: Member
     flag: Flag
@@ -76,10 +79,11 @@ class Signature(NamedTuple):
 
 
 class Record(NamedTuple):
-    """A decision as the store holds it: the iteration, its membership list's name (`epoch`), and who proposed it.
+    """The ranks' agreement on one iteration, as the store holds it: its number, its members, and who proposed it.
 
-    `committed` says whether the update of the iteration before counts. `attention` makes all ranks read the votes
-    before they decide the next one. `generation` is a random ID, chosen when the key is created.
+    `epoch` is the ID of the membership list. `committed` says whether the previous iteration's update is to be applied.
+    `attention` is set when a rank has failed or wants to join, and makes all ranks read the votes before the next
+    iteration. `generation` is a random ID, chosen when the store key is created.
     """
 
     generation: str
@@ -94,17 +98,18 @@ class Record(NamedTuple):
         return f"c1 {self.generation} {self.iteration} {self.epoch} {self.committed:d} {self.attention:d} {winner}"
 
     def same_decision(self, other: "Record") -> bool:
-        """Return whether both records are the same decision: equal in all fields but `attention`.
+        """Return whether both records describe the same agreed iteration: all fields but `attention` are equal.
 
-        That bit is the only part of a record that may change later.
+        `attention`, a flag that asks all ranks to read the votes, is the only field that may change after the
+        agreement.
         """
         return self._replace(attention=other.attention) == other
 
 
 class Beat(NamedTuple):
-    """A heartbeat: its number, the iteration that the rank is in, and the sender's wall clock (s).
+    """A heartbeat: its sequence number, the iteration that the rank is in, and the sender's wall clock in seconds.
 
-    Only people read the wall clock.
+    The wall clock is only for display: failure detection does not use it.
     """
 
     number: int
@@ -123,15 +128,19 @@ LEFT = "left"
 
 
 def genesis(generation: str) -> Record:
-    """Return a new job's initial record: iteration 0, without members.
+    """Return the decision with which a new job's store begins: iteration 0, without members.
 
-    Its attention bit is set, which makes the ranks read who has asked to join.
+    `generation` is a random ID for the new store key. The `attention` flag is set, which makes the ranks read who has
+    asked to join.
     """
     return Record(generation, 0, NO_EPOCH, committed=False, attention=True, winner=None)
 
 
 def corrupt(key: str, value: str | bytes, wanted: str) -> CorruptStoreError:
-    """Build the error for a store value that no member of the crew wrote. It shows the value's beginning, escaped."""
+    """Build the error for a store key whose value is malformed, as if another program had written it.
+
+    `wanted` says what was expected, such as "a heartbeat". The message shows the beginning of the value, escaped.
+    """
     shown = repr(value) if len(value) <= 120 else f"{value[:100]!r}... ({len(value)} in all)"
     return CorruptStoreError(
         f"the store's key {key!r} holds {shown}, which is not {wanted}: is another program using this store?"
@@ -139,7 +148,7 @@ def corrupt(key: str, value: str | bytes, wanted: str) -> CorruptStoreError:
 
 
 def parse_record(text: str) -> Record:
-    """Parse the text of a decision in the store. Raises CorruptStoreError if it is invalid."""
+    """Parse the store's record of the latest agreed iteration. Raises CorruptStoreError if it is invalid."""
     match = _record.fullmatch(text)
     if match is None:
         raise corrupt(keys.REGISTER, text, "a coxless record")
@@ -159,7 +168,7 @@ def parse_record(text: str) -> Record:
 
 
 def parse_member(text: str) -> Member:
-    """Parse `rank.number-nonce`, as str(member) writes it. Raises ValueError."""
+    """Parse a process ID of the form `rank.number-nonce`, such as "2.1-9f3a1c2e". Raises ValueError if malformed."""
     match = _member.fullmatch(text)
     if match is None:
         raise ValueError(f"{text[:100]!r} is not a member: expected rank.number-nonce, such as 2.1-9f3a1c2e")
@@ -173,22 +182,25 @@ def encode_members(members: tuple[Listed, ...]) -> str:
 
 
 def epoch_of(iteration: int, encoded_members: str) -> str:
-    """Return the name (epoch) of a membership list that takes effect at `iteration`: that number and a digest.
+    """Return the ID of a membership list: the iteration at which it takes effect, and a hash of its text.
 
-    Because of the digest, whoever writes under this name writes the same bytes, and two ranks that propose the same
-    list do not disturb each other. A proposal whose reply was lost can never point to another list than the one it was
-    made with (property S1 of docs/guarantees.md).
+    The list is stored under this ID. Because of the hash, ranks that write under the same ID write the same bytes, and
+    a proposal always refers to the list that it was made with, even if its reply was lost (property S1 of
+    docs/guarantees.md).
     """
     return f"{iteration}-{hashlib.sha256(encoded_members.encode()).hexdigest()[:12]}"
 
 
 def epoch_start(epoch: str) -> int:
-    """Return the iteration at which the membership list with the name `epoch` took effect."""
+    """Return the iteration at which a membership list took effect. `epoch` is the list's ID, `iteration-hash`."""
     return int(epoch.partition("-")[0])
 
 
 def parse_members(epoch: str, text: str) -> tuple[Listed, ...]:
-    """Parse a membership list, and check it against the digest in its name, `epoch`. Raises CorruptStoreError."""
+    """Parse a membership list from the store. `epoch` is the list's ID, which contains a hash of its text.
+
+    Raises CorruptStoreError if the text is malformed, or does not match the hash.
+    """
     key = keys.members(epoch)
     listed = tuple(
         Listed(Member(int(rank), int(number), nonce), holds == "h")
@@ -228,7 +240,10 @@ def parse_counter(key: str, text: str) -> int:
 
 
 def published_text(name: str, value: str) -> tuple[str, str]:
-    """Check a name and a text for `Crew.publish`, and return the store key and the text. Raises ValueError."""
+    """Validate a text that a rank wants to share with the others under `name`, and return its store key and the text.
+
+    Raises ValueError if the name or the text is too long or not ASCII, or if the name is empty or not printable.
+    """
     if not name.isascii() or not name.isprintable() or not 0 < len(name) <= 200:
         raise ValueError(f"{name[:60]!r} is not a name to publish under: it has 1 to 200 printable ASCII characters")
     if not value.isascii() or len(value) > LONGEST_PUBLISHED:
@@ -239,14 +254,20 @@ def published_text(name: str, value: str) -> tuple[str, str]:
 
 
 def parse_published(key: str, text: str) -> str:
-    """Return a published text as read from the store. Raises CorruptStoreError if it is too long."""
+    """Return, unchanged, a text that a rank has shared under the store key `key`, after checking its length.
+
+    Raises CorruptStoreError if it is too long.
+    """
     if len(text) > LONGEST_PUBLISHED:
         raise corrupt(key, text, f"a text of at most {LONGEST_PUBLISHED} characters")
     return text
 
 
 def parse_heartbeat(key: str, text: str) -> Beat | Literal["dead", "left"]:
-    """Parse a heartbeat key's value: a `Beat`, "left" (written by the member) or "dead" (by its supervisor)."""
+    """Parse the value of a heartbeat key: a heartbeat, "left" or "dead". Raises CorruptStoreError for any other.
+
+    A process writes "left" when it leaves the job. Its launcher writes "dead" when it has died.
+    """
     if text in (DEAD, LEFT):
         return text  # type: ignore[return-value]  # mypy does not narrow str to the literals
     match = _beat.fullmatch(text)

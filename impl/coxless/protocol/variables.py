@@ -56,7 +56,7 @@ def set_default(environ: MutableMapping[str, str], name: str, value: str) -> Non
 
 @contextmanager
 def set_within(environ: MutableMapping[str, str], values: Mapping[str, str]) -> Iterator[None]:
-    """Set these variables for the time of a `with` block."""
+    """Set the environment variables `values` in `environ` during a `with` block, then restore the old values."""
     before = {name: environ[name] for name in values if name in environ}
     environ.update(values)
     try:
@@ -68,5 +68,8 @@ def set_within(environ: MutableMapping[str, str], values: Mapping[str, str]) -> 
 
 
 def bad_value(name: str, text: str, wanted: str, way_out: str) -> ValueError:
-    """Build the error for an environment variable whose value is not what is `wanted`. `way_out` is the remedy."""
+    """Build the error for the environment variable `name`, whose value `text` is invalid.
+
+    `wanted` says what was expected, such as "a number of bytes". `way_out` tells the user how to fix it.
+    """
     return ValueError(f"{name}={text[:60]!r} is not {wanted}: {way_out}")

@@ -16,20 +16,21 @@ from coxless.tracking.state.things import Things
 def track(*things: Any, **named: Any) -> State:
     """Register the objects that a script needs to resume after a fault, and return a `State` with resumable loops.
 
-    Call it once for each training, on all ranks, before the loops.
+    Call it once for each training, on all ranks, before the loops. The resumable loops are those over the result's
+    `range`, as in `for epoch in state.range(10)`, and those over a data loader that is passed here.
 
     Under `coxless run`, each rank now and then copies these objects, the random generators and the variables of its
-    loops into memory of the launcher. After a fault all ranks start again, and resume from that savepoint: the values
-    are restored at once, and all else by the time the first tracked loop begins. Under another launcher, or none, the
-    loops are plain ones, and a warning says so.
+    loops into memory of the launcher. After a fault all ranks start again, and resume from that savepoint. Plain values
+    in `named` are restored by this call, and everything else by the time the first resumable loop begins. Under another
+    launcher, or none, the loops are plain ones, and a warning says so.
 
     A savepoint can be taken before each iteration of `State.range`, and after each update in a loop over a tracked
-    loader, unless gradients are being accumulated. Loops within a pass over a loader take none. A loader is hooked in
-    place, and without a fault gives the batches that it gives without coxless.
+    loader, unless gradients are being accumulated. A loop nested in a loop over a loader takes none. Loaders are
+    patched in place. Without a fault, they yield the same batches as without coxless.
 
     Args:
         things: Modules, optimizers, schedulers, a GradScaler, loaders, random generators, torchmetrics, anything with
-            `state_dict` and `load_state_dict`, or lists and dictionaries of these. None is left out.
+            `state_dict` and `load_state_dict`, or lists and dictionaries of these. A None is ignored.
         named: More such objects, or the initial values of plain variables. All become attributes of the result.
 
     Raises:
@@ -79,12 +80,13 @@ def track(*things: Any, **named: Any) -> State:
 def savepoint() -> None:
     """Mark a point in a library's training loop where a savepoint (an in-memory checkpoint) may be taken.
 
-    Register this function as a handler of that loop.
+    Register this function as a callback of that loop, so that all ranks call it at the start of each iteration, before
+    the batch is fetched. Also pass the object that runs the loop to `coxless.track`, which registers what is saved.
+    That object's `load_state_dict` has to make the loop continue from the saved iteration. After a restart, the rest of
+    the state is restored by the first call of this function.
 
-    All ranks call it at the start of each iteration, before the batch is fetched. Name the object that runs the loop in
-    `track`: its `load_state_dict` has to make the loop go on from that iteration. All else is restored at the first
-    call. It costs next to nothing unless a savepoint is due, and does nothing in a loop that is tracked already, or
-    without `coxless run`.
+    A call costs next to nothing unless a savepoint is due. It does nothing without `coxless run`, or inside a loop that
+    takes savepoints already, such as one over a tracked data loader.
 
     Raises:
         RuntimeError: The first call comes after a batch or an update.

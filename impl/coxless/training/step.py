@@ -14,34 +14,34 @@ from coxless.training.group.crew_interface import IterationLike
 
 
 class StepWork(Protocol):
-    """What a step asks of its trainer."""
+    """The interface through which a `Step`, the object that a training loop gets, delegates its work to the trainer."""
 
     unwinds: bool
     """The loop body stands in `with step:`."""
 
     @property
     def place(self) -> tuple[int, int, bool]:
-        """Index, size, and whether this rank is the first."""
+        """This rank's index among the step's ranks, their number, and whether it has been in the job longest."""
 
     def average(self, *, again: bool) -> None:
-        """Averages the gradients."""
+        """Averages the gradients over the ranks. A second call in one step does nothing, unless `again` is true."""
 
     def micro_batches(self, batch: Any, max_samples: int) -> Iterator[Any]:
-        """Cuts a batch."""
+        """Splits this rank's batch into micro-batches of at most `max_samples` samples, for gradient accumulation."""
 
     def failed(self, error: BaseException) -> bool:
-        """Handles an error of the loop body. Returns whether the loop goes on."""
+        """Handles an exception raised inside `with step:`. Returns True to suppress it and retry the step."""
 
 
 @dataclass(slots=True)
 class Step:
     """One attempt at an optimizer update. `DataParallel.steps` yields one for each run of the loop body.
 
-    A failed attempt is followed by another one at the same position, perhaps with other participants. So every
-    position is committed exactly once.
+    A failed attempt is retried with the same `position` (the global step number), perhaps on other ranks. So each
+    update is applied exactly once.
 
-    A loop body may stand in `with step:`. An error in it then fails the attempt, and does not end the loop. A
-    collective that fails leaves the block at once, instead of waiting for a rank to come back.
+    Wrap the loop body in `with step:` to retry after an exception, instead of ending the loop. A collective that fails
+    then exits the block at once, instead of waiting for a dead rank to come back.
     """
 
     position: int
@@ -86,11 +86,11 @@ class Step:
 
     @property
     def first(self) -> bool:
-        """Whether this rank has taken part longest. Let this one write logs: there is always exactly one."""
+        """Whether this rank should write logs: true on exactly one rank, the one that has been in the job longest."""
         return self.index == 0 if self._work is None else self._work.place[2]
 
     def shard(self, batch: torch.Tensor) -> torch.Tensor:
-        """Returns this rank's part of a batch, and sets `weight` to its length."""
+        """Returns this rank's slice of a global batch, and weights the rank's gradient by the slice's length."""
         part = shard(batch, self.index, self.size)
         self.weigh(len(part), len(batch))
         return part
@@ -98,8 +98,8 @@ class Step:
     def micro_batches(self, batch: Any, max_samples: int) -> Iterator[Any]:
         """Cuts this rank's part of a batch into pieces of at most `max_samples`, for one backward pass each.
 
-        Call `backward` on the mean loss of each piece: the gradients add up to that of the whole part. So a rank whose
-        part grows while others are missing accumulates more, and needs no more memory.
+        Call `backward` on the mean loss of each piece: the gradients add up to that of the whole part. When ranks are
+        missing and this rank's part grows, it gets more pieces, and so needs no more memory.
 
         Args:
             batch: A tensor, or tuples, lists and dictionaries of tensors. None gives no piece.
@@ -109,14 +109,17 @@ class Step:
         return self._work.micro_batches(batch, max_samples)
 
     def weigh(self, own: int, whole: int) -> None:
-        """Sets this rank's weight in the gradient average to `own`, its share of the `whole` batch's samples."""
+        """Sets this rank's weight in the gradient average to `own`, its number of samples.
+
+        `whole` is the number of samples in the global batch.
+        """
         self.weight = float(own)
         self._cut = self.weight, float(whole)
 
     def loads(self, samples: str, length: int = 0) -> None:
         """Declares which dataset this step's batch comes from, so that the ranks can check that they all use the same.
 
-        `Batches` calls it. In a step with several datasets, the first one counts.
+        coxless's data loader, `Batches`, calls it for you. Only the first call in a step has an effect.
 
         Args:
             samples: A description of the dataset, the same on all participants.
@@ -126,9 +129,9 @@ class Step:
             self.samples, self.length = samples, length
 
     def whole(self) -> float:
-        """Returns the expected sum of all ranks' `weight`, usually the global batch size, or 0 if it is unknown.
+        """Returns the sum of all ranks' weights in the gradient average, usually the global batch size; 0 if unknown.
 
-        It does not communicate: it assumes that all participants set their weight in the same way as this one.
+        The sum is predicted without communication, on the assumption that all ranks set `weight` as this one does.
         """
         if self._cut is None:
             return float(self.size) if self.weight == 1 else 0.0
@@ -138,9 +141,10 @@ class Step:
     def average(self, *, again: bool = False) -> None:
         """Averages the gradients now, instead of after the loop body.
 
-        Until then each parameter has this rank's own gradient. Afterwards they are the same on all participants, and
-        can be clipped or unscaled. Either all participants call this, or none. Set `weight` and `metric` before it. If
-        it fails, this rank keeps its own gradients, and the attempt fails at the end of the loop body.
+        Before the call, each rank has its own gradients. Afterwards they are the same on all ranks, and can be clipped
+        or unscaled. Either all ranks call this, or none. Set `step.weight` (this rank's weight in the average) and
+        `step.metric` (for ReduceLROnPlateau) first. If the all-reduce fails, this rank keeps its own gradients, and the
+        step is rolled back and retried after the loop body.
 
         With `again`, gradients that were averaged before are averaged again, to include later backward passes.
         """
@@ -166,7 +170,7 @@ Observer = Callable[[str, IterationLike, Mapping[str, object]], None]
 
 
 def all_observers(*observers: Observer) -> Observer:
-    """One observer that tells each of these in turn."""
+    """Combines callbacks for training events into one callback, which calls each of them in order."""
 
     def observer(name: str, iteration: IterationLike, details: Mapping[str, object]) -> None:
         for each in observers:

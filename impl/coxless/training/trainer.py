@@ -64,29 +64,29 @@ class DataParallel:
     position (the number of updates so far) is tried again. The ranks in an iteration are its participants.
 
     A rank that joins gets the whole state from one that holds it: the model with all its buffers, optimizer, scheduler,
-    position, kept values, which parameters are frozen, and what is registered. It checks a digest of all this before it
-    takes part. A transfer that fails affects only that rank.
+    position, which parameters are frozen, and the values and objects added with `keep` and `register`. It verifies a
+    checksum of all this before it takes part. A transfer that fails affects only that rank.
 
-    Ranks compare what they train before they exchange anything. Within `compare_every` updates, and at the end,
-    they compare all their weights by digests. A rank that trains something else gets StateMismatchError. Ranks whose
+    Before they exchange anything, the ranks compare their training set-up: one that differs gets StateMismatchError.
+    Within every `compare_every` updates, and at the end, they compare checksums of all their weights. Ranks whose
     weights differ get DivergedError, and a weight that is NaN raises NoProgressError.
 
     A failed step, or an exception that leaves the loop, rolls back what the loop body has changed. A tensor above 1 MiB
-    is snapshotted only once it was seen to be written: if a step that writes it fails before that, the change stays,
-    and the log says so. State that is received or loaded returns to the model's device.
+    is backed up only after a step was seen to write to it. If that first step fails, its change to the tensor stays,
+    and the log says so. State that is received or loaded is moved to the model's device.
 
-    Buffers are those of the lowest rank with samples, as in torch's DistributedDataParallel. The global random
-    generators are seeded by the position, so a repeated step is the same step. The weights depend only on the
-    participants at each position. A single process that averages the same parts gets the same weights, up to rounding.
+    Buffers are copied from the lowest rank with samples, as in torch's DistributedDataParallel. The global random
+    generators are seeded by the position, so a retried step draws the same numbers. The weights depend only on which
+    ranks took part in each update. One process that averages the same shards gets the same weights, up to rounding.
 
     The code after the loop is protected too: the ranks leave the crew only when all have finished it, and one
     that dies there gets the final state and runs it again.
 
     A rank that gets SIGTERM finishes its loop body and ends with exit code 143. The others complete the update.
 
-    The observer sees these events: "opened" (a process group), "received" (the state), "shared" (the state, with
-    all that lacked it), "bucket" (before it is sent), "averaged", "failed", "decided" (the crew has advanced),
-    "applied" (the optimizer made its step).
+    The `observer` callback gets these events: "opened" (a process group), "received" (the state), "shared" (the state,
+    with all ranks that lacked it), "bucket" (a gradient bucket is about to be sent), "averaged", "failed", "decided"
+    (the ranks have agreed on the next iteration), "applied" (the optimizer made its step).
     """
 
     def __init__(
@@ -120,35 +120,35 @@ class DataParallel:
             optimizer: One optimizer, or a sequence of them.
             scheduler: One scheduler, or a sequence of them. They step after each committed update.
             scaler: Steps the optimizers, for mixed precision with float16.
-            backend: "gloo", "nccl", or a function that makes a process group. Any group but Gloo's is treated as NCCL
-                needs it: it is aborted after a failure, and an update counts only if every participant has voted yes.
+            backend: "gloo", "nccl", or a function that makes a process group. Any group but Gloo's is handled like
+                NCCL: it is aborted after a failure, and an update is applied only if every rank reports success.
                 The function gets `store, rank, size, timeout`; its group has `allreduce`, `broadcast` and `abort`.
                 A rank that is alone needs no backend, and only logs it if the backend fails.
             timeout: How long a collective may take. Choose it longer than anything that one rank does while the others
                 wait, such as an evaluation: a rank that takes longer is evicted.
-                `coxless run --collective-timeout` wins over it.
+                `coxless run --collective-timeout` overrides it.
             bucket_bytes: How many bytes of gradients are sent at once.
             reduce_dtype: The type in which gradients are sent and summed, if it is not their own. With torch.bfloat16,
                 float32 gradients take half the bytes. With torch.float32, bfloat16 gradients lose nothing in the sum.
-            max_attempts: After this many failed attempts at one position with the same participants, `steps` raises
+            max_attempts: After this many failed attempts at one update with the same ranks, `steps` raises
                 AttemptsFailedError, unless one rank is at fault and the others can go on without it. The model is
                 still in memory then: a script that catches the error can save it, or call `steps` again.
-            compare_every: Within this many updates the ranks compare every bit of their weights. Above 16 MiB they
-                compare an eighth at a time, and all of it before the first checkpoint after each multiple of this
+            compare_every: Within this many updates the ranks compare every bit of their weights. Weights above 16 MiB
+                are compared an eighth at a time, and in full before the first checkpoint after each multiple of this
                 number.
             start_over: Begin again from nothing when every rank that held the state is gone, instead of raising
                 StateLostError.
             on_error: What follows an error inside of `with step:`. "retry": the attempt fails on all ranks, and is made
                 again. "leave": this rank gets the error, and the others go on.
-            checkpoint: A folder or URL. The first participant saves there. When all ranks begin anew, each looks
-                there, and the furthest state goes on. `coxless run --checkpoint` wins over it.
-            every: After the death of all ranks, at most this many updates are repeated. So a checkpoint begins after
-                half as many, and the training waits for a disk that needs longer than the other half.
+            checkpoint: A folder or URL, to which one rank writes checkpoints. When all ranks restart, the job resumes
+                from the newest one that any rank finds there. `coxless run --checkpoint` overrides it.
+            every: The most updates that are repeated after all ranks have died. A checkpoint is started every
+                `every / 2` updates, and the training waits if writing it takes longer than that many updates.
             keep: The number of checkpoints to keep.
             observer: Called on the training thread with the name of an event, the iteration and details.
             check_finite: An update whose gradients are NaN or infinite is tried once more, and then skipped. After
                 `max_attempts` of them in a row, `steps` raises NoProgressError. A `scaler` does its own skipping.
-            seed_generators: Seed the generators of torch, Python and numpy before each step, by the position and by
+            seed_generators: Seed the generators of torch, Python and numpy before each step, from the step number and
                 the seeds that the script has given them before its first loop.
 
         Raises:
@@ -209,7 +209,7 @@ class DataParallel:
 
     @property
     def optimizer(self) -> Optimizer:
-        """The optimizer."""
+        """The optimizer that was given, or one wrapper around all of them if a sequence was given."""
         return self._state.optimizer
 
     @property
@@ -224,40 +224,43 @@ class DataParallel:
 
     @property
     def first(self) -> bool:
-        """Whether this is the one rank that should write logs and files: the one that has taken part longest.
+        """Whether this is the one rank that should write logs and files: the one that has been in the job longest.
 
-        In a loop body it equals `Step.first`. After a loop it keeps the value from the loop's end.
+        Inside a training loop it equals `step.first`. After a loop it keeps the value from the loop's end.
 
         Raises:
-            RuntimeError: Before the first loop. Use `once` there.
+            RuntimeError: No training loop has begun yet. To run a function on one rank there, use `trainer.once`.
         """
         return self._driver.place()[2]
 
     def steps(self, total: int) -> Loop[Step]:
-        """Yields a `Step` for each attempt at an update, until `total` updates are committed on all participants.
+        """Yields a `Step` for each attempt at an optimizer update, until all ranks have applied `total` updates.
 
-        `break` ends the loop for the crew, once all of the longest-serving ranks have left it. Nothing is rolled
-        back then. To leave alone in any case, call `crew.leave()` in the loop body first.
+        `break` ends the loop for the whole crew, once all the ranks that have been in the job longest have left it. It
+        rolls nothing back. To take only this rank out of the job, call `crew.leave()` before the `break`.
 
-        A rank that comes back skips the loops that the crew has ended, and runs the code between them. There `evaluate`
-        and the sums return what they returned then, `once` does nothing, and `first` is false.
+        In a script with several loops, a restarted rank skips those that the crew has finished, but runs the code
+        between them. In that code, the trainer's `evaluate` and sums return their earlier results, its `once` does not
+        call the function, and its `first` is false.
 
-        Call it again with a larger total for another phase, or to retry after an error such as a timeout. If the ranks
-        had not finished voting on an update, the new call waits for the result: leave the gradients alone until then.
-        An attempt that an error has ended is rolled back.
+        Call `steps` again with a larger total for another phase, or to retry after an error such as a timeout. An
+        attempt that an error has ended is rolled back. But if the ranks were still voting on whether to apply an
+        update, the new call waits for the result: leave the gradients alone until then.
 
-        It raises what `Crew.advance` raises, and the errors of the training. If the job has ended without this rank,
-        it raises `TrainingFinishedError`, which ends the process with exit code 0.
+        It raises the errors of the training, and those of the agreement between ranks (`Crew.advance`), such as
+        IterationTimeoutError. If the job has ended without this rank, it raises `TrainingFinishedError`, which ends the
+        process with exit code 0.
         """
         token = object()
         steps = (step for step in self._turns(total, token) if step is not None)
         return Loop(steps, partial(self._driver.leave, token))
 
     def turns(self, total: int) -> Loop[Step | None]:
-        """Like `steps`, but also yields None after each attempt has been committed or rejected.
+        """Yields a `Step` for each attempt at an optimizer update, and then None once it has been applied or rejected.
 
-        The next attempt has not begun then. What changes there belongs to the update: it goes to ranks that join, and
-        it is rolled back with an update that does not count.
+        Otherwise it is the same training loop as `steps`, which ends after `total` updates. At None, the next attempt
+        has not begun. Changes to the training state made there count as part of the update: ranks that join receive
+        them, and they are rolled back whenever the update is.
         """
         token = object()
         return Loop(self._turns(total, token), partial(self._driver.leave, token))
@@ -294,8 +297,11 @@ class DataParallel:
     def once(self, function: Callable[..., object], *arguments: Any, **named: Any) -> None:
         """Calls a function, such as `torch.save`, on one rank only. If that rank dies, another calls it.
 
-        It runs on the rank whose `first` is true. All ranks call `once` at the same place, as `evaluate`, and wait for
-        it. The function may run more than once, so let it replace what it writes. An error in it is raised on the rank
+        It runs on the rank that has been in the job longest (`first`). All ranks must call `once` at the same place,
+        and all wait for the function. That place is outside of a training loop, or in a loop body before the forward
+        pass or after `step.average()`.
+
+        The function may run more than once, so it should overwrite its output. An exception in it is raised on the rank
         that runs it.
         """
         driver = self._driver
@@ -309,20 +315,24 @@ class DataParallel:
         driver.together(Kind.ONCE, work)
 
     def sum(self, value: float) -> float:
-        """Returns the sum of a number over the participants. It is exact for integers below 2**53.
+        """Returns the sum of a number over all ranks (an all-reduce). It is exact for integers below 2**53.
 
-        All participants call this at the same place: after `step.average()`, or after the loop. If one of them has
-        died, it waits until that rank is back and has computed its number again, for `coxless run --rejoin-timeout` at
-        most. From the first sum on, `step.average()` waits in the same way. Inside `with step:` it leaves the block
-        instead, and the attempt fails.
+        All ranks call this at the same place: after `step.average()` has all-reduced the gradients, or after the
+        training loop. If a rank has died, the call waits until that rank is back and has computed its number again, at
+        most for `coxless run --rejoin-timeout`. Once the script has used `sum`, `step.average()` waits for dead ranks
+        too. Inside `with step:` nothing waits: the block is exited, and the step is retried.
 
         Raises:
-            IncompleteSumError: The rank has not come back.
+            IncompleteSumError: The dead rank has not come back in time.
         """
         return float(self._sum(torch.tensor(float(value), dtype=torch.float64)))
 
     def mean(self, value: float, weight: float = 1.0) -> float:
-        """Returns the weighted mean of a number over the participants. The rules of `sum` apply."""
+        """Returns the weighted mean of a number over all ranks, or NaN if the weights add up to 0.
+
+        It is an all-reduce, like `sum`: all ranks call it at the same place, after `step.average()` or after the
+        training loop. It waits for a dead rank to come back, and raises IncompleteSumError if that takes too long.
+        """
         part, whole = self._sum(torch.tensor([value * weight if weight else 0.0, weight], dtype=torch.float64)).tolist()
         return float(part / whole) if whole else math.nan
 
@@ -338,9 +348,11 @@ class DataParallel:
         return total.to(tensor.device, copy=True)
 
     def all_reduce(self, tensor: Tensor) -> Tensor | None:
-        """Returns the sum of a tensor over the participants, as `sum`. In a loop body it never waits for a dead rank.
+        """Returns the sum of a tensor over all ranks, as a new tensor on the same device.
 
-        It returns None instead, and the attempt fails at the end of the loop body. The sum lies on the tensor's device.
+        All ranks call it at the same place: after `step.average()`, or after the training loop. If a rank has died, a
+        call inside the loop returns None without waiting, and the step is retried after the loop body. A call after the
+        loop waits for that rank to come back.
         """
         attempt = self._driver.in_body()
         return self._sum(tensor) if attempt is None else attempt.all_reduce(tensor, None)
@@ -350,11 +362,12 @@ class DataParallel:
 
             kept = trainer.keep(best=math.inf, patience=0)
 
-        Use it for every variable that lasts from step to step: a variable of the script begins anew on a rank that
-        comes back, and is not rolled back. Change the values alike on all ranks; else those of the first count.
+        Use it for every variable that lasts from step to step. An ordinary variable is reset on a restarted rank, and
+        is not rolled back after a failed step. Change the values in the same way on all ranks. If they differ, all
+        ranks take those of the rank that has been in the job longest.
 
         Raises:
-            TypeError: A value cannot be sent.
+            TypeError: A value cannot be serialized for other ranks.
         """
         self._state.values._declare(initial)
         return self._state.values
@@ -362,8 +375,9 @@ class DataParallel:
     def register(self, name: str, thing: Stateful) -> None:
         """Adds an object to the training state, so that it is sent to joining ranks and included in `state_dict`.
 
-        Call this before `steps`, on every rank. The thing must change in the same way on all ranks. When a step fails,
-        it is rolled back if small. Change an average of the weights after each update, in an observer at "applied".
+        Call this on every rank, before the training loop. The object must change in the same way on all ranks. After a
+        failed step it is rolled back, which is guaranteed only up to 1 MiB of tensors. So update a large object, such
+        as an EMA of the weights, after the optimizer's step: in the trainer's `observer` callback, at event "applied".
 
         Args:
             name: The object's key in the state.
@@ -371,7 +385,7 @@ class DataParallel:
 
         Raises:
             ValueError: The name is taken.
-            TypeError: The state cannot be sent.
+            TypeError: The object lacks one of these methods, or its state cannot be serialized for other ranks.
         """
         if name in self._state.registered:
             raise ValueError(f"something is registered as {name!r} already")
@@ -398,8 +412,9 @@ class DataParallel:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a training state that `state_dict` returned.
 
-        Load a checkpoint before calling `steps`. The crew starts from the most advanced state that any rank has loaded.
-        A hyperparameter that the script has changed since then applies, or the log says that it does not.
+        Load a checkpoint before the training loop. The crew starts from the most advanced state that any rank has
+        loaded. If a hyperparameter was edited in the script after the state was saved, the new value is used. Where
+        that is not possible, the log says so.
         """
         machine = self._driver.machine
         self._driver.load(state, holds=machine.holds, resumes=machine.rank < 0)
