@@ -27,11 +27,11 @@ def mark_abandoned(connection: Connection, prefix: str, rank: int) -> None:
 
     Args:
         connection: Any connection to the store.
-        prefix: What the keys of the crew begin with.
+        prefix: The prefix of the job's store keys.
         rank: The rank that will not be started again.
 
     Raises:
-        ConnectionBroken: The mark may have been made or not.
+        ConnectionBroken: The connection broke, so the write may or may not have taken effect.
     """
     with connection.within(prefix):
         connection.set(keys.abandoned(rank), connection.read(keys.incarnation(rank)) or "0")
@@ -45,9 +45,10 @@ def unmark_abandoned(store: _Deletes, prefix: str, ranks: Iterable[int]) -> None
 
 
 def nobody_will_come(connection: Connection, state: RankState) -> bool:
-    """Return whether all ranks that are missing at the job's start are marked as never to be restarted.
+    """Return whether the launcher has given up restarting every rank that is missing at the job's start.
 
-    In a large job only a few ranks check this, and the others get False.
+    True means that the job starts without them, which is logged. In a large job only a few ranks ask the store, and the
+    others get False.
 
     Raises:
         CrewEndedError: Nobody else will come, and those who are here are fewer than min_ranks.
@@ -72,9 +73,10 @@ def nobody_will_come(connection: Connection, state: RankState) -> bool:
 
 
 def still_away(connection: Connection, iteration: int, ranks: frozenset[int]) -> tuple[frozenset[int], bool]:
-    """Return those of `ranks` that have not asked to rejoin at this iteration, and whether any of them may still come.
+    """Return those of `ranks` that have not yet asked to rejoin the job, and whether any of them may still come.
 
-    The set is empty once the others are beyond the iteration, or the store has lost it: waiting would not help then.
+    The result is (empty set, False) if the store's latest iteration is no longer `iteration`, because the others have
+    moved on or the store has lost its data. Waiting would not help then.
 
     Raises:
         ConnectionBroken: The store did not answer.

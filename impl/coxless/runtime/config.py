@@ -71,14 +71,14 @@ _MOST_SECONDS = 1e9  # a wait of ten times as long overflows the clocks of Pytho
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """The protocol's intervals and timeouts. Only the driver uses them: the protocol itself has no clock.
+    """The intervals and timeouts of one rank: for heartbeats, for joining, and for agreeing on the next iteration.
 
-    heartbeat_interval must be shorter than heartbeat_timeout, and patience shorter than timeout.
+    heartbeat_interval must be shorter than heartbeat_timeout, and patience (the wait at a barrier before checking who
+    is missing) shorter than timeout (the limit of one `Crew.advance` call).
 
-    heartbeat_timeout and join_timeout are usually shorter than timeout. Otherwise an advance times out before it may go
-    on without the missing ranks. The log says so for heartbeat_timeout, and the error of founding for join_timeout.
-    This is allowed: with a supervisor that marks dead ranks, a heartbeat timeout of any length is useful, and an
-    advance that timed out can be repeated and continues where it stopped.
+    heartbeat_timeout and join_timeout should usually be shorter than timeout too, or `advance` times out before it may
+    go on without the missing ranks. A warning or the timeout's error says so. Longer values are allowed, since `coxless
+    run` reports dead ranks at once, and a timed-out `advance` can be called again to continue.
 
     Raises:
         ValueError: A duration is not allowed, or two do not fit together.
@@ -163,7 +163,9 @@ class World:
 def world_from(
     rank: int | None, world_size: int | None, min_ranks: int, environ: Mapping[str, str] | None = None
 ) -> World:
-    """Build a `World`. A rank or world size of None is read from RANK or WORLD_SIZE, as launchers set them.
+    """Return the validated rank, world size and minimum number of ranks of this process.
+
+    A rank or world size of None is read from RANK or WORLD_SIZE, as launchers set them.
 
     Raises:
         ValueError: A value is missing or not a number.
@@ -200,15 +202,15 @@ def check_duration(name: str, value: object) -> None:
 
 
 def duration_from_env(name: str, default: timedelta, *, zero: bool = False) -> timedelta:
-    """The duration in an environment variable, which holds seconds; `default` if it is not set.
+    """Return the duration that an environment variable gives in seconds, or `default` if it is unset.
 
     Args:
         name: The full name of the variable.
-        default: What the script has chosen.
+        default: The result if the variable is unset or blank.
         zero: Whether 0 is allowed.
 
     Raises:
-        ValueError: The variable holds no such number.
+        ValueError: The value is not a number of seconds in the allowed range.
     """
     value = Settings().duration(name, zero=zero)
     return default if value is None else value
@@ -218,7 +220,11 @@ class Settings:
     """Reads the COXLESS_* variables that override a script's arguments. Methods raise ValueError for a bad value."""
 
     def __init__(self, environ: Mapping[str, str] | None = None, *, flags: Collection[str] = ()) -> None:
-        """`flags` are the variables that came from flags of `coxless run`: an error then names the flag."""
+        """Read settings from `environ`, by default `os.environ`.
+
+        `flags` names the variables that were set by command-line flags of `coxless run`. An error about one of those
+        quotes the flag that the user typed, instead of the variable.
+        """
         self._environ = os.environ if environ is None else environ
         self._flags = flags
 
@@ -275,7 +281,10 @@ class Settings:
         return self._count(SAVEPOINT_EVERY, "steps")
 
     def checkpoint_policy(self) -> tuple[float | None, int | None, int | None]:
-        """Return the seconds between checkpoints, how many are kept, and the steps between those kept permanently."""
+        """Return (seconds between checkpoints, how many to keep, steps between checkpoints that are kept for ever).
+
+        Each is None if its environment variable is unset.
+        """
         interval = self.duration(CHECKPOINT_INTERVAL, zero=True)
         counts = self._count(CHECKPOINT_KEEP, "checkpoints"), self._count(CHECKPOINT_KEEP_EVERY, "steps")
         for variable in (CHECKPOINT_INTERVAL, CHECKPOINT_KEEP, CHECKPOINT_KEEP_EVERY):
@@ -295,7 +304,8 @@ class Settings:
     def resume_from(self) -> str:
         """Return the step or name of the checkpoint to roll back to (COXLESS_RESUME_FROM), or "" if unset.
 
-        An optional label stays attached, as in `1200:again`.
+        The value may end in a label, as in `1200:again`. A job applies each value only once, so a new label lets the
+        user roll back to the same checkpoint again.
         """
         if (text := self._text(RESUME_FROM)) is None:
             return ""
@@ -310,11 +320,11 @@ class Settings:
         return "".join(found.groups(""))
 
     def reset(self) -> list[str]:
-        """Return the names of the script's variables that `--reset` excludes from being restored in a new launch."""
+        """Return the names given with `--reset`: script variables that are not restored when a new launch resumes."""
         return [name for each in (self._text(RESET) or "").split(";") if (name := each.strip(" `"))]
 
     def exact(self) -> bool:
-        """Return whether `--exact` is on: the job ends if a resumed run differs from the first run."""
+        """Return whether `--exact` is on, which ends the job if a step repeated after a resume gives another result."""
         return self._switch(EXACT)
 
     def drill(self) -> bool:
@@ -322,11 +332,11 @@ class Settings:
         return self._switch(DRILL)
 
     def allow_delayed_writes(self) -> bool:
-        """Whether the checkpoint folder may be on a mount that is known to delay its writes."""
+        """Whether the user accepts a checkpoint folder on a mount that uploads its files late, such as rclone's."""
         return self._switch(ALLOW_DELAYED_WRITES)
 
     def explicit_state(self) -> bool:
-        """Return whether `--state explicit` is on: savepoints hold only what the script has passed to `track`."""
+        """Return whether `--state explicit` is on: savepoints then hold only the objects passed to `coxless.track`."""
         if (text := self._text(STATE)) not in (None, "inferred", "explicit"):
             raise ValueError(f"{self._said(STATE)} is not allowed: give inferred or explicit")
         return text == "explicit"
@@ -337,7 +347,7 @@ class Settings:
         return text == "1"
 
     def checkpoint(self) -> "Path | Url | None":
-        """The absolute path or the URL of the checkpoint folder, which need not exist yet, or None."""
+        """Return the absolute path or URL of the checkpoint folder (it need not exist), or None if none is set."""
         from coxless.stores.objects import Url, locate  # ranks with savepoints read only the other settings
 
         text = self._text(CHECKPOINT, variables.path_variable)
@@ -360,9 +370,10 @@ class Settings:
         return folder
 
     def timing(self, **arguments: Any) -> Timing:
-        """Build the protocol's `Timing` from the script's `arguments`, overridden by the environment variables.
+        """Return the intervals and timeouts to use: the keyword `arguments`, overridden by COXLESS_* variables.
 
-        The script's heartbeat interval and patience are shortened to fit a timeout from a variable.
+        If a variable sets a short timeout, the arguments `heartbeat_interval` and `patience` (the wait at a barrier
+        before checking who is missing) are shortened to fit into it.
         """
         durations = self._durations()
         chosen = arguments | durations
@@ -395,9 +406,9 @@ class Settings:
     def _text(
         self, variable: str, read: Callable[[str, Mapping[str, str]], str | None] = variables.variable
     ) -> str | None:
-        """Return the environment variable's value, or None if it is unset or blank.
+        """Return the environment variable's value as fetched by `read`, or None if it is unset or blank.
 
-        A blank value from a command-line flag gives "" instead, so that the caller rejects it.
+        If the variable was set by a command-line flag, a blank value gives "" instead, so that the caller rejects it.
         """
         return read(variable, self._environ) or ("" if variable in self._flags else None)
 
@@ -411,7 +422,10 @@ def _flag(variable: str) -> str:
 
 
 def _file_in_the_way(folder: Path) -> Path | None:
-    """Return the folder or its parent if that is a file. Gives up after 1 s, so a hung mount cannot block joining."""
+    """Return the file that stands where `folder` or one of its parent folders should be, or None if there is none.
+
+    It gives up after 1 s and returns None, so that a hung mount cannot block the rank's start.
+    """
     found: list[Path] = []
 
     def look() -> None:

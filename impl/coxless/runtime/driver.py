@@ -54,7 +54,7 @@ Observer = Callable[[RankState, Operation, object], None]
 
 @dataclass(slots=True)
 class FastCalls:
-    """The arguments and progress of the store calls in one fast-path iteration, kept for the log of COXLESS_TRACE."""
+    """The arguments and progress of the barrier and compare-and-swap of a fault-free iteration, kept for the trace."""
 
     began: int
     k: int
@@ -66,7 +66,7 @@ class FastCalls:
 
 @dataclass(slots=True)
 class Advance:
-    """The state of an advance (the move to the next iteration) that has begun and has not returned its decision yet."""
+    """The progress of this rank's unfinished agreement on the next iteration, kept so that it can be continued."""
 
     since: int = 0
     """The iteration that this rank leaves; 0 when it is not a member of one."""
@@ -84,14 +84,16 @@ class Advance:
 
 @dataclass(slots=True)
 class Driver:
-    """Runs the protocol's generators, one at a time, on the training thread's connection to the store.
+    """Runs the agreement protocol for one rank, on the training thread's connection to the store.
 
-    An advance may stop before its decision: at the deadline, when the store is gone, or by an exception from a signal
-    handler. It can be continued. If it is not known then what took effect, the generator is told that its connection
-    broke. It recovers from there, and asks every member by name. So a rank is never counted twice at a barrier.
+    The protocol is written as Python generators that yield store operations. The driver performs each operation and
+    sends the reply back.
 
-    The fast path (fast_path.py) reads `in_progress`, `recover_first` and `observers` before each advance, and sets
-    `in_progress` itself. A method call would cost it more.
+    An agreement that is cut short, by its deadline, a store outage or a signal handler's exception, can be continued.
+    If it is unknown whether the last operation took effect, the protocol's recovery runs instead of a retry, so that no
+    rank is counted twice at a barrier.
+
+    For speed, fast_path.py reads `in_progress`, `recover_first` and `observers` directly, and sets `in_progress`.
     """
 
     connection: Connection
@@ -124,7 +126,7 @@ class Driver:
     _perform: dict[type, Callable[[Any], object]] = field(default_factory=dict)
 
     def __post_init__(self, join_timeout: float) -> None:
-        """Create the helpers for waits and peers, and the dispatch table from each operation's class to its handler."""
+        """Create the helpers for failure detection and adaptive timeouts, and map each store operation to a handler."""
         connection = self.connection
         peers = self.peers = Peers(connection, self.state, self.failure_detector, join_timeout=join_timeout)
         self.waits = Patience(self.patience)
@@ -141,7 +143,7 @@ class Driver:
         }
 
     def belong_to(self, run_id: str) -> None:
-        """Bind the driver to a run: all store keys get that run's prefix from now on."""
+        """Use the key prefix of the run (one launch of a job) `run_id` for all store operations from now on."""
         self._run_id, self.connection.prefix = run_id, prefix_of(run_id)
         self.state.generation = generation_of(run_id)
 
@@ -149,17 +151,22 @@ class Driver:
 
     @property
     def unfinished(self) -> bool:
-        """Whether a move to the next iteration has begun and not finished. `run(None)` continues it."""
+        """Whether this rank has begun to agree with the others on the next iteration, and has not finished."""
         return self.in_progress is not None
 
     def owes(self, number: int) -> bool:
-        """Return whether the move on from iteration `number` has begun, and the caller still lacks its result."""
+        """Return whether this rank has already begun, or finished, agreeing on the iteration after `number`.
+
+        A caller that is still at `number` was then interrupted, and must fetch that result instead of repeating its
+        step.
+        """
         return self.unfinished or self._has_decided(number)
 
     def decided(self, number: int) -> Decision | None:
-        """Return the decision that follows iteration `number` if this rank has reached it already, else None.
+        """Return the decision on the iteration after `number` if this rank has already reached it, else None.
 
-        An interrupted call may have reached it without returning it. That call's bookkeeping is finished here.
+        This recovers a decision that an exception kept from reaching the caller. If there is one, the agreement is also
+        marked as finished, and the decision is written to the trace.
         """
         return self._finish() if self._has_decided(number) else None
 
@@ -168,16 +175,17 @@ class Driver:
         return self.state.is_member and self.state.record.iteration > number
 
     def run(self, generator: Steps[Decision] | None, *, deadline: float) -> Decision:
-        """Perform a generator's store operations until the next iteration is decided, and return the decision.
+        """Perform the protocol's store operations until the next iteration is decided, and return the decision.
 
         Args:
-            generator: The steps of a new advance. None continues the one that was stopped.
-            deadline: On time.monotonic().
+            generator: Yields the store operations of a new agreement, and is sent their replies. None continues the
+                agreement that an error or timeout has interrupted.
+            deadline: When to give up, on time.monotonic().
 
         Raises:
             IterationTimeoutError: Ranks were missing until the deadline.
             StoreUnreachableError: The store did not answer until the deadline.
-            CoxlessError: Whatever else the protocol raises. Such an error is final.
+            CoxlessError: Any other error of the protocol. After one, this process cannot continue.
         """
         state, recorder, perform = self.state, self.recorder, self._perform
         self.connection.deadline = deadline
@@ -233,7 +241,11 @@ class Driver:
             raise
 
     def _observe(self, operation: Operation, reply: object) -> None:
-        """Process an operation's reply: log a restored store, raise for a foreign run or version, call observers."""
+        """Check the reply to a store operation, and pass it to the registered callbacks, such as fault injectors.
+
+        It logs a warning if the reply shows that lost store data was restored. It raises if the reply comes from
+        another job, or shows a rank with an incompatible coxless version.
+        """
         state = self.state
         if operation.step == "restore_register" and reply == str(state.record._replace(attention=False)):
             k = state.record.iteration
@@ -272,9 +284,9 @@ class Driver:
     # --- after a broken connection
 
     def _recover(self, interrupted: Advance, deadline: float) -> None:
-        """Reconnect if necessary, and replace the interrupted generator with one that runs the protocol's recovery.
+        """Reconnect to the store if necessary, and make the `interrupted` agreement continue with the recovery steps.
 
-        The interrupted generator cannot be resumed.
+        Its original steps cannot be resumed, since it is unknown whether the last store operation took effect.
         """
         if self.connection.broken:
             self._reconnect(deadline)
@@ -297,17 +309,19 @@ class Driver:
         self.failure_detector.pause()
 
     def _refuse_other_run(self) -> None:
-        """Raise if another run or coxless version has taken over the store, as it can after a freeze or a data loss."""
+        """Raise if another job, or an incompatible coxless version, has taken over the store.
+
+        That can happen while this process is frozen, or after the store has lost its data.
+        """
         if self._run_id:
             refuse_other(self.connection.claim("", self._run_id), self._run_id, address(self.connection.store))
             if self._reconnected:  # else what `join` wrote is still there
                 agree_on_release(self.connection)
 
     def _refuse_foreign_count(self) -> None:
-        """Raise CorruptStoreError if the barrier's count in the store is not a number.
+        """Raise CorruptStoreError if the store's counter of arrivals at the present barrier is not a number.
 
-        A TCPStore server closes the connection of a client that arrives at such a count, so it may be why this one
-        broke.
+        A TCPStore server disconnects a client that increments such a value, so this may explain a broken connection.
         """
         if not self.state.is_member:
             return
@@ -321,10 +335,11 @@ class Driver:
     # --- for the fast path
 
     def fall_back(self, *replies: object) -> None:
-        """Switch from the fast path to the full protocol in mid-iteration, after a store reply that it cannot handle.
+        """Hand an iteration over from the shortcut for fault-free steps to the full protocol, after an unusual reply.
 
         Args:
-            replies: What the store has answered so far in this advance. The generator gets them as if it had asked.
+            replies: The store's replies to the shortcut's calls so far. They are replayed into the full protocol, so
+                that no store operation is repeated.
         """
         fallen, recorder = self.in_progress, self.recorder
         assert fallen is not None
@@ -346,11 +361,11 @@ class Driver:
         fallen.generator, fallen.operation, fallen.in_doubt = generator, operation, False
 
     def log_fast_path(self, reply: str, *, spared: bool) -> None:
-        """Write one iteration that completed on the fast path to the log of COXLESS_TRACE.
+        """Write one trace line (COXLESS_TRACE) for an iteration agreed with just a barrier and a compare-and-swap.
 
         Args:
-            reply: The store's reply to the proposal.
-            spared: This rank won, and woke nobody.
+            reply: The store's reply to the compare-and-swap.
+            spared: Whether this rank won it and skipped setting the key that wakes waiting ranks.
         """
         done = self.in_progress
         assert self.recorder is not None and done is not None and done.fast_calls is not None
@@ -359,7 +374,10 @@ class Driver:
         done.fast_calls, self._last_logged = None, calls.k + 1
 
     def _log_fast_calls(self, interrupted: Advance) -> None:
-        """Write the store calls of an interrupted fast-path iteration to the log of COXLESS_TRACE, one line each."""
+        """Write to the trace (COXLESS_TRACE) how far the shortcut for fault-free steps got before it was interrupted.
+
+        The store call that was in flight is put into `interrupted.operation`, for the caller to log.
+        """
         calls, recorder = interrupted.fast_calls, self.recorder
         if calls is None or recorder is None:
             return
@@ -374,12 +392,13 @@ class Driver:
     # --- between two advances
 
     def ask(self, question: Callable[[Connection], T]) -> T:
-        """Run a store query outside of the protocol's steps, and return its result, `question(connection)`.
+        """Call `question(connection)`, a store query that is not part of the protocol, and return its result.
 
-        Connects again if necessary. Then the next advance recovers first, since the store may have lost its data.
+        It reconnects if necessary. In that case the store may have lost its data, so the next agreement on an iteration
+        begins with the protocol's recovery.
 
         Raises:
-            StoreUnreachableError: After three seconds at most.
+            StoreUnreachableError: The store did not answer. This takes three seconds at most.
         """
         connection = self.connection
         connection.deadline = time.monotonic() + REPLY_LIMIT
@@ -399,7 +418,7 @@ class Driver:
     def _add(self, operation: Add) -> int:
         """Add to a counter in the store, after checking that it holds a number, and return the new value.
 
-        A server adds to "12abc" as to 12, and closes the connection for a text that does not begin with a number.
+        The check is needed because a TCPStore server reads "12abc" as 12, and disconnects the client for "abc".
         """
         text = self.connection.read_surely(operation.key)
         if text is not None:
@@ -409,7 +428,7 @@ class Driver:
     def _arrive(self, operation: Barrier) -> bool:
         """Wait at the barrier, and return whether all members arrived before the timeout.
 
-        A rank whose step failed waits only briefly: it has written its vote already, and probably somebody has died.
+        A rank whose training step failed uses a short timeout: probably a peer has died, and will never arrive.
         """
         waits, worked = self.waits, self.state.flag == "o"
         wait = waits.at_barrier if worked else waits.after_no(operation.size)
@@ -419,10 +438,10 @@ class Driver:
         return full
 
     def _await(self, operation: Wait) -> bool:
-        """Wait for the key that is set when the next iteration is decided. Returns whether it was set in time.
+        """Wait for the store key that is set when the next iteration is decided, and return whether it was set in time.
 
-        The same key wakes a rank twice only if another program has set it. Then this rank sleeps, so that it does not
-        poll the store in a busy loop.
+        If the same key ends two waits in a row, another program must have set it. This rank then sleeps, to avoid a
+        busy loop, or raises CorruptStoreError if the key's value is invalid.
         """
         key, state = operation.key, self.state
         # A joiner may have to wait for long, and whoever decides always wakes it.

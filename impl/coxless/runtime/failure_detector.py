@@ -25,28 +25,31 @@ class _Seen:
 
 
 def is_monitor(member: Member, present: Sequence[Member]) -> bool:
-    """Return whether this member is one of the few (the monitors) that read the heartbeats of missing members.
+    """Return whether this member is one of the few that poll the heartbeats of members missing at the barrier.
 
-    The first of `present` is one. The others are spread evenly, since neighbours tend to die together.
+    The pollers are the first of `present` and others spread evenly over it, since neighbouring ranks tend to die
+    together.
 
     Args:
-        member: The one to ask about. If it is not in `present`, it counts as a monitor.
+        member: The one to ask about. If it is not in `present`, the result is True.
         present: The members that are known to be at the barrier.
     """
     return member not in no_monitors(present)
 
 
 def no_monitors(present: Sequence[Member]) -> set[Member]:
-    """Return the members at the barrier that leave it to others to read the heartbeats of missing members."""
+    """Return those of the members `present` at the barrier that do not poll the heartbeats of missing members.
+
+    Only about eight, evenly spread, do poll, which limits the load on the store.
+    """
     return set(present).difference(present[:: max(1, len(present) // _MONITORS)])
 
 
 class FailureDetector:
     """Suspects that a member is dead if its heartbeat is unchanged for `timeout` seconds, or says "dead" or "left".
 
-    Only time in which this process could read counts: at most `longest_gap` seconds between two reads. So nobody is
-    suspected because the store hung or because this process was frozen. The value of a heartbeat is opaque here: clocks
-    of two hosts are never compared.
+    A gap between two reads counts as at most `longest_gap` seconds, so nobody is suspected because the store hung or
+    this process was frozen. Heartbeats are only compared for equality, so the hosts' clocks need not agree.
     """
 
     def __init__(self, *, timeout: float, longest_gap: float) -> None:
@@ -77,12 +80,12 @@ class FailureDetector:
         return seen.silent >= self.timeout
 
     def pause(self) -> None:
-        """Do not count the time until the next read as silence, because the connection to the store was lost."""
+        """Exclude the time until the next heartbeat read from every member's timeout, after a store outage."""
         for seen in self._seen.values():
             seen.paused = True
 
     def silence(self, member: Member) -> float:
-        """For how long (s) the member's heartbeat has not changed, as far as this process could read it."""
+        """Return for how many seconds the member's heartbeat has been seen unchanged, not counting store outages."""
         seen = self._seen.get(member)
         return 0.0 if seen is None else seen.silent
 

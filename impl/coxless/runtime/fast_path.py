@@ -30,26 +30,23 @@ def fast_path(
 ) -> FastPath:
     """Return an optimized function that agrees on each next iteration, as long as no rank fails, joins or leaves.
 
-    It does what the protocol's `advance` does with a vote of "o" when there is no trouble, without a generator: the
-    barrier, and one compare_set, which some member of this epoch wins. It returns None when there was trouble before,
-    or when the store gives any other reply. In the second case the generator gets the replies as if it had asked.
-    tests/impl/runtime/test_fast_path.py compares both.
+    The function is a shortcut for the full protocol when this rank's step worked: one barrier and one compare-and-swap.
+    It returns the next iteration, or None after any fault or unusual reply. `driver` then continues with the full
+    protocol from that point. tests/impl/runtime/test_fast_path.py checks that both behave alike.
 
-    A fast path is valid until the driver has run. Then the record is another one, the epoch may be another one, and the
-    others may have been waiting. The caller makes the next one right after that, not while the others wait at the next
-    barrier: to write out a thousand members takes longer than the patience when a thousand ranks do it on two cores.
+    The function caches the membership list, so it is invalid once the full protocol has run. Build the next one right
+    then: with a thousand members that is slow enough to make the others time out if they wait at a barrier.
 
-    The winner leaves out the wake when nobody can be waiting for it. No wait at this barrier began before this rank
-    came to the previous one, and no patience has run out since. If somebody waits nevertheless (its connection broke,
-    or its patience was shorter), its own next pause ends that wait. See docs/protocol.md, step 20, and the
-    model's `spared_wakes`.
+    The rank that wins the compare-and-swap skips setting the key that wakes waiting ranks if it is too early for any
+    barrier wait to have timed out. A rank that waits for that key anyway finds the decision at its next poll. See
+    docs/protocol.md, step 20, and the model's `spared_wakes`.
 
     Args:
-        driver: Continues when the fast path returns None.
-        housekeeper: Deletes the old keys.
-        iteration: The iteration that the driver has just reached.
-        timeout: How long (s) one advance may take, including what the driver does after it.
-        watched: Whether the housekeeper has to know when the training thread is in a call.
+        driver: Runs the full protocol, and owns the store connection.
+        housekeeper: The background thread that sends heartbeats and deletes old keys.
+        iteration: The iteration that this rank has just reached.
+        timeout: How long (s) one agreement may take, including a fallback to the full protocol.
+        watched: Whether hang detection (`stall_timeout`) is on, and so has to be suspended during the wait.
     """
     state, connection, recorder, waits = driver.state, driver.connection, driver.recorder, driver.waits
     _, before, after, me, members = state.epoch_text()

@@ -45,10 +45,12 @@ watching: list[EventObserver] = []
 
 
 def observers_of_crew(environment: Mapping[str, str] = os.environ) -> list[Observer]:
-    """Return the callbacks that inject the faults planned at protocol steps. Logs a warning if COXLESS_FAULT is set.
+    """Return the callbacks that kill or freeze this process at the protocol steps named by COXLESS_FAULT or a test.
+
+    Logs a warning if COXLESS_FAULT is set.
 
     Raises:
-        ValueError: COXLESS_FAULT is not a valid fault point.
+        ValueError: COXLESS_FAULT does not name a valid point, such as `arrive@40`.
     """
     text = variable("COXLESS_FAULT", environment)
     if text:
@@ -60,10 +62,10 @@ def observers_of_crew(environment: Mapping[str, str] = os.environ) -> list[Obser
 def observers_of_training(
     environment: Mapping[str, str] = os.environ, *, with_steps: bool = False
 ) -> list[EventObserver]:
-    """Return the callbacks that inject the faults planned at training events or collectives.
+    """Return the callbacks that inject faults at the training events or collectives named by COXLESS_FAULT or a test.
 
-    With `with_steps`, faults at protocol steps are included, for a rank whose launcher runs the protocol for it. Raises
-    ValueError if COXLESS_FAULT is invalid.
+    `with_steps` adds the faults planned at steps of the agreement protocol. That is for a rank that never runs those
+    steps itself, because `coxless run` does. Raises ValueError if COXLESS_FAULT is invalid.
     """
     plans, events = _all(environment), EVENTS + STEPS * with_steps
     observers = [
@@ -75,7 +77,11 @@ def observers_of_training(
 
 
 def _tell_each(observers: list[EventObserver], name: str, at: Any, details: object) -> None:
-    """Call every observer, even after one raises CollectiveError, so that all of them count the collective."""
+    """Pass a training event (its `name`, the iteration `at`, and `details`) to every fault-injection callback.
+
+    If one raises CollectiveError, the rest are still called before it propagates, so that their counts of collectives
+    stay right.
+    """
     for observer in (rest := iter(observers)):
         try:
             observer(name, at, details)
@@ -105,7 +111,7 @@ def _plan_from(text: str) -> tuple[str, Strike]:
 
 
 def check(point: str) -> None:
-    """Raise ValueError unless `point` is a valid fault point, such as `arrive@40` or `collective#17`."""
+    """Raise ValueError unless `point` names a place to inject a fault, such as `arrive@40` or `collective#17`."""
     _, _, number = point.partition("@")
     if not is_collective(point) and (_named(point) not in STEPS + EVENTS or not re.fullmatch("[0-9]{1,18}", number)):
         raise ValueError(
@@ -125,14 +131,13 @@ def _named(point: str) -> str:
 
 
 def at(point: str, strike: Strike) -> Observer:
-    """Return a callback for the protocol's driver that injects a fault: it calls `strike` once, at `point`.
+    """Return a callback, to be run after each store operation, that injects a fault by calling `strike` at `point`.
 
     Args:
-        point: `step@k` is right after the named step (docs/protocol.md) at the barrier of iteration k.
-            Iteration 0 is also what comes before a process has seen any iteration: `take_incarnation@0` and
-            `create_register@0` strike as it starts. `won@k` is right after this rank has won the decision of iteration
-            k, before anybody knows.
-        strike: What happens there. The process goes on when it returns.
+        point: `STEP@k` means right after that protocol step (docs/protocol.md) at the barrier of iteration k. A
+            process's start-up counts as iteration 0. `won@k` means right after this rank's compare-and-swap has decided
+            iteration k, before the others know.
+        strike: The fault, such as killing this process. It is called once, and the process goes on if it returns.
 
     Raises:
         ValueError: There is no such point.

@@ -57,13 +57,13 @@ class Housekeeper:
     def __init__(
         self, connection: Connection, *, interval: float, stall: float = math.inf, recorder: Recorder | None = None
     ) -> None:
-        """Create the background thread without starting it. `beat_as` starts it.
+        """Create the background thread for heartbeats and key deletion, without starting it.
 
         Args:
-            connection: Used by nobody else.
+            connection: A store connection for this thread alone.
             interval: The time (s) between two heartbeats.
-            stall: How long (s) the training thread may give no sign of life before the heartbeats end.
-            recorder: Where deletions are logged.
+            stall: The heartbeats stop once the training thread has reported no progress for so long (s).
+            recorder: The trace (COXLESS_TRACE) to which deletions are logged, if any.
         """
         self._recorder = recorder
         self._connection = connection
@@ -128,16 +128,16 @@ class Housekeeper:
             self._thread.start()
 
     def describe(self, note: ProcessNote, waits: Callable[[], bool]) -> None:
-        """Set the process's status note, which is written with a heartbeat whenever it has changed.
+        """Set the process's status record, which is written to the store with a heartbeat whenever it has changed.
 
         Args:
-            note: What stays the same; the rest is filled in here.
-            waits: Whether the training thread is in a call of the crew. Called in this thread.
+            note: The record's constant fields, such as host and PID. The background thread adds the changing ones.
+            waits: Returns whether the training thread is waiting for other ranks. The background thread calls it.
         """
         self._note, self._waits = note, waits
 
     def belong_to(self, run_id: str) -> None:
-        """Bind the thread to a run: its store keys get that run's prefix. Call it before the first heartbeat."""
+        """Use the key prefix of the run (one launch of a job) `run_id` from now on. Call it before any heartbeat."""
         self._run_id, self._connection.prefix = run_id, prefix_of(run_id)
 
     def alive(self) -> None:
@@ -147,7 +147,10 @@ class Housekeeper:
             self.beat_now()
 
     def in_call(self) -> None:
-        """Suspend the stall timeout until `alive`: the training thread begins a wait that has its own deadline."""
+        """Suspend hang detection while the training thread is in a wait that has its own deadline.
+
+        Heartbeats then go on however long the wait takes. The next call of `alive` turns the detection on again.
+        """
         if self.stalled:
             self.beat_now()  # heartbeats that have ended begin again at once
         self._thread_of_loop = threading.get_ident()
@@ -166,7 +169,11 @@ class Housekeeper:
             self._wake.set()
 
     def sweep(self, before: int, participants: Sequence[Member]) -> None:
-        """Schedule the deletion of the keys that dead ranks have left behind (see `garbage`)."""
+        """Schedule the deletion of the store keys that dead ranks have left behind.
+
+        Those are the barrier keys of iterations below `before`, and the heartbeats of replaced processes that are not
+        among the present `participants`.
+        """
         self._sweep = (before, participants)
 
     def publish(self, key: str, value: str) -> None:
@@ -181,7 +188,7 @@ class Housekeeper:
         self._wake.set()
 
     def withdraw(self, key: str) -> None:
-        """Undo `publish`: stop rewriting this key after the store loses its data. Its value stays in the store."""
+        """Stop restoring this published key when the store loses its data. Its present value stays in the store."""
         self._published = {each: value for each, value in self._published.items() if each != key}
 
     def leave(self, *, patience: float) -> None:
@@ -214,14 +221,14 @@ class Housekeeper:
             logger.info("the store is gone: %s leaves without saying so", self._member)
 
     def await_the_others(self, others: Iterable[Member], *, patience: float) -> list[Member]:
-        """After `leave`: wait until these members have left or are marked dead.
+        """Wait, after this rank has left, until the store shows that these members have left too or are dead.
 
         Args:
             others: The members to wait for.
             patience: How long (s) to wait at most.
 
         Returns:
-            Those who have not left.
+            The members that were still there when the wait ended.
         """
         deadline = time.monotonic() + patience
         self._connection.deadline = deadline
@@ -268,11 +275,11 @@ class Housekeeper:
             COUNTS.share()
 
     def _renew_connection(self, deadline: float) -> None:
-        """Reconnect if the connection is broken, and drop the queued deletions if the store has lost its data.
+        """Reconnect if the connection is broken, and drop the queued key deletions if the store has lost its data.
 
-        After a data loss the queued keys may be in use again, and what was published is lost. If the store still has
-        this rank's last heartbeat, it has kept its data, and the deletions are kept. Without that check the garbage of
-        a run without faults would stay for ever: only a new epoch sweeps it.
+        After a data loss the queued keys may be in use again, so deleting them is unsafe. The store counts as intact if
+        it still has this rank's last heartbeat. Either way, the heartbeat and the published keys are due to be written
+        again.
         """
         if not self._connection.broken:
             return
@@ -287,7 +294,7 @@ class Housekeeper:
         self._told = ""
 
     def _forget_the_interrupted_deletion(self) -> None:
-        """Log, for COXLESS_TRACE, that the deletion which a broken connection interrupted may have taken effect."""
+        """Write to the trace (COXLESS_TRACE) that a key deletion cut off by a broken connection may have succeeded."""
         if self._recorder is not None and self._began and _is_of_the_protocol(self._deletions[0]):
             self._recorder.forgot([self._deletions[0]], self._began)
         self._began = 0
@@ -412,10 +419,11 @@ class Housekeeper:
         happened(event, logger, logging.WARNING, message, self._member, *arguments, rank=self._member.rank)
 
     def _delete_pending(self, deadline: float | None = None) -> None:
-        """Delete the queued keys from the store, and those of dead ranks if `sweep` has asked for that.
+        """Delete the queued keys from the store, and the keys left by dead ranks if their clean-up is scheduled.
 
         Args:
-            deadline: Given when this rank leaves. Then keys that seldom exist are deleted too, even if few are queued.
+            deadline: When to stop, on time.monotonic(); given only when this rank leaves. Without it, barrier keys that
+                seldom exist stay queued until there are enough for a batch.
         """
         if self._sweep is not None:
             (before, participants), self._sweep = self._sweep, None
@@ -434,9 +442,10 @@ class Housekeeper:
             self._began = 0
 
     def _skip_absent_keys(self) -> None:
-        """Drop the queued deletions of keys that do not exist, by listing the store's keys once.
+        """List the store's keys once, and drop the queued deletions of keys that do not exist.
 
-        This concerns only the keys that are seldom written (`keys.is_rare`). Those that exist join the main queue.
+        This covers only the separate queue for barrier keys that are seldom written without a fault. Those that do
+        exist move to the main deletion queue.
         """
         pending = len(self._rare)  # before asking: the training thread may add keys that are written after the answer
         began = now() if self._recorder is not None else 0
@@ -458,12 +467,15 @@ class Housekeeper:
 
 
 def replaced_of(rank: int) -> str:
-    """Return the name under which a process publishes its last status note if a newer process has taken its rank."""
+    """Return the store name for the final status of a process that a newer process of the same rank has replaced."""
     return f"replaced_of_rank_{rank}"
 
 
 def _tell_of_stragglers(me: Member, named: Sequence[Straggler]) -> None:
-    """Log one straggler event for each host, about its slowest rank: a slow host may have eight slow ranks."""
+    """Log a warning for each host that has stragglers (slow ranks), about its slowest rank.
+
+    `named` holds the stragglers, slowest first, and `me` is the process that logs. At most eight hosts are logged.
+    """
     by_host: dict[str, list[Straggler]] = {}
     for each in named:
         by_host.setdefault(each.host, []).append(each)
@@ -506,5 +518,5 @@ _NOT_THE_USERS = (
 
 
 def _is_of_the_protocol(key: str) -> bool:
-    """Whether the protocol's steps use this key. Heartbeats are not part of them."""
+    """Whether this store key belongs to the agreement protocol, which is true of any key but a heartbeat's."""
     return not key.startswith(keys.heartbeat(""))

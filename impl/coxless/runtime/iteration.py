@@ -38,7 +38,7 @@ class Iteration(NamedTuple):
 
     @property
     def world_size(self) -> int:
-        """How many ranks take part now. This is the world_size of the epoch's process group."""
+        """How many ranks take part in this iteration, which is the world size of its process group."""
         return len(self.participants)
 
     @property
@@ -53,9 +53,9 @@ class Iteration(NamedTuple):
 
     @property
     def source(self) -> int | None:
-        """The index in `participants` of the first one that holds the model state.
+        """The index in `participants` of the first rank that has the up-to-date model state, to copy it from.
 
-        None when nobody holds it: at the job's start, or when all ranks that had it were lost.
+        None when no rank has it: at the job's start, or when all ranks that had it were lost.
         """
         return self.holders.index(True) if True in self.holders else None
 

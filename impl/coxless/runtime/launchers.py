@@ -44,7 +44,7 @@ class RefusalError(Exception):
 
 
 class Ending(NamedTuple):
-    """A rank's latest report to `coxless run` about why it may exit."""
+    """The report that a rank leaves in a file for `coxless run`, to explain its exit: the cause and the error."""
 
     cause: str = OWN
     error: str = ""
@@ -58,9 +58,11 @@ class Ending(NamedTuple):
 
 
 def cause_of(error: BaseException | None) -> tuple[str, str]:
-    """Classify the exception that ends a rank, and return its cause (such as OWN or OTHERS) and its message.
+    """Return (whose fault it is, error message) for the exception that ends a rank.
 
-    It follows `raise … from`, and `sys.exit` in handlers. The message is "" for the cause OWN.
+    The fault is OTHERS (other ranks or the store), REPLACED (a newer process has taken the rank), REFUSED (a restart
+    would fail again), or else OWN, with an empty message. Chained exceptions are searched too: the cause of `raise …
+    from`, and the exception being handled when `sys.exit` was called.
     """
     for _ in range(_LONGEST_CHAIN):
         if error is None:
@@ -84,7 +86,10 @@ def read_ending(path: Path) -> Ending:
 
 
 def tell_ending(ending: Ending) -> None:
-    """Write why this process may exit to the file that `coxless run` reads. Does nothing under other launchers."""
+    """Write the reason for this process's exit, should it exit now, to the file that `coxless run` reads.
+
+    Does nothing under other launchers.
+    """
     if path := path_variable(END_FILE, os.environ):
         with contextlib.suppress(OSError):  # then the failure counts as this rank's own
             partial = Path(f"{path}.{os.getpid()}")
@@ -93,7 +98,11 @@ def tell_ending(ending: Ending) -> None:
 
 
 def tell_member(prefix: str, member: Member) -> None:
-    """Write this process's identity and its key `prefix` to the file that `coxless run` reads, if there is one."""
+    """Tell `coxless run`, through a file, this process's identity and the `prefix` of its store keys.
+
+    With them the launcher can mark the process as dead in the store when it exits. Any earlier report of an exit reason
+    is reset. Does nothing under other launchers.
+    """
     if path := path_variable(MEMBER_FILE, os.environ):
         try:
             with open(path, "a", encoding="ascii") as file:
@@ -119,26 +128,32 @@ _TWO_CREWS = (
 
 
 def refuse_member() -> None:
-    """Raise RuntimeError if this process has called `join` under `coxless run`, which rules out savepoints."""
+    """Raise RuntimeError if this process has called `coxless.join` under `coxless run`.
+
+    A process cannot both join by itself and use savepoints, since with savepoints its launcher joins for it.
+    """
     with contextlib.suppress(OSError):
         if os.path.getsize(path_variable(MEMBER_FILE, os.environ) or ""):
             raise RuntimeError(_TWO_CREWS)
 
 
 def be_represented() -> None:
-    """Mark this process as one with savepoints, whose launcher runs the protocol for it. A later `join` then raises.
+    """Record that this process uses savepoints, so that a later `coxless.join` raises: its launcher joins for it.
 
-    It also lets the launcher request stack dumps.
+    This also lets the launcher request stack dumps of the process.
     """
     _represented[:] = [True]
     print_stacks_on_request()
 
 
 def meet_launcher() -> None:
-    """Set up exit reports and stack dumps under `coxless run`, or warn under torchrun. Each is done only once.
+    """Prepare a joining process for its launcher, once.
+
+    Under `coxless run`, it enables stack dumps on request and the report of an uncaught exception at exit. Under
+    torchrun, it warns that the job will not survive a rank's death.
 
     Raises:
-        RuntimeError: This process has savepoints, so it cannot call `join`.
+        RuntimeError: This process uses savepoints, which cannot be combined with `coxless.join`.
     """
     if _represented:
         raise RuntimeError(_TWO_CREWS)

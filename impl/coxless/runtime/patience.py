@@ -26,23 +26,21 @@ RELAX_AFTER = 60.0
 
 
 class Patience:
-    """Adapts the timeout after which a rank that waits for the others checks who is missing.
+    """Adapts how long a rank waits at a barrier before it checks which ranks are missing.
 
-    At a barrier, a rank whose step worked waits for PERIODS times the usual time between two iterations. If that runs
-    out, or if its own step failed, something is wrong. Then it checks again and again, and the pauses in between double
-    up to the longest patience.
+    The timeout is a multiple (PERIODS) of the measured time per iteration, up to a configured limit. After it runs out,
+    or if this rank's own step failed, the rank polls with exponential backoff.
 
-    An unusual wait may also have a harmless reason: an evaluation, a checkpoint, a busy core. Then the others have come
-    late, but they have come, and the shortest patience doubles. So the checks that nobody needed are few: at first one
-    for each doubling from SHORTEST to the longest patience, and later one a minute. Each costs at most as many looks
-    at the store more than with the longest patience alone.
+    A long wait may be harmless: an evaluation, a checkpoint, a busy core. So each expiry doubles the timeout's lower
+    bound, and a minute without one halves it again. That keeps needless checks to about one a minute.
 
-    An epoch begins with the longest patience. All ranks then measure over the same iterations, so they come to nearly
-    the same result. The winner of an iteration relies on this when it wakes nobody (`unwoken`).
+    Measuring restarts from the limit whenever the membership list is renewed. All ranks so measure the same iterations
+    and get nearly the same timeout, which lets the rank that decides an iteration tell whether any other can have timed
+    out and needs waking.
     """
 
     def __init__(self, longest: timedelta) -> None:
-        """Start with the timeout `longest`, which is also the upper limit."""
+        """Start with `longest` as the barrier's timeout. Later adaptation never raises the timeout above that."""
         self.longest = longest
         self.at_barrier = longest
         """How long a rank whose step worked waits at the present barrier."""
@@ -61,7 +59,13 @@ class Patience:
         self._pause = 0.0
 
     def begin_epoch(self, epoch: str, size: int, iteration: int) -> None:
-        """Reset the measurements and the timeout for a new membership list, `epoch`. Does nothing if it is the same."""
+        """Restart the timing of iterations, and reset the barrier's timeout, when the membership list is a new one.
+
+        Args:
+            epoch: The ID of the membership list. Nothing happens if it is the same as in the last call.
+            size: How many ranks are in the list.
+            iteration: The present iteration, from which timing starts.
+        """
         if epoch == self._epoch:
             return
         self._epoch = epoch
@@ -72,11 +76,11 @@ class Patience:
         self.next_window = iteration + FIRST_WINDOW
 
     def end_window(self, iteration: int, now: float) -> None:
-        """End a measuring window, and adapt the barrier's timeout to the mean time per iteration in it.
+        """Adapt the barrier's timeout to the mean time per iteration since the last call, and start a new measurement.
 
         Args:
-            iteration: The one that this rank has reached.
-            now: When it came to the barrier before, on time.monotonic().
+            iteration: The iteration that this rank has just reached.
+            now: When this rank arrived at the barrier that led to it, on time.monotonic().
         """
         longest = self.longest.total_seconds()
         # Infinite at the end of the first window: an epoch begins slowly, with new process groups and a new state.
@@ -99,11 +103,11 @@ class Patience:
             self.at_barrier = timedelta(seconds=self._least)
 
     def begin_pauses(self) -> None:
-        """Reset the exponential backoff of `next_pause`, at the start of an advance."""
+        """Reset the exponential backoff between checks for missing ranks, as the wait for a new iteration begins."""
         self._pause = 0.0
 
     def after_no(self, size: int) -> timedelta:
-        """How long a rank whose step failed waits at the barrier, in a crew of this size."""
+        """Return the short barrier timeout of a rank whose training step failed, in a crew of `size` ranks."""
         return min(self.longest, timedelta(seconds=max(AFTER_NO, size * PER_RANK)))
 
     def next_pause(self, size: int) -> timedelta:

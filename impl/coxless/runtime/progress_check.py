@@ -41,7 +41,10 @@ class ProgressCheck:
 
 
 def moved_on(connection: Connection, iteration: Iteration) -> str | None:
-    """Return why the iteration cannot complete, judging by the store's latest decision and the votes; else None."""
+    """Return why this iteration cannot complete, according to the store, or None if the store shows no reason.
+
+    The reasons are: the others are at another iteration, a rank has reported a failed step, or a rank was restarted.
+    """
     text = connection.read(keys.REGISTER)
     if text is None:  # the store has lost its data, and nobody has restored it yet: each rank does so when it advances
         return None

@@ -99,7 +99,7 @@ class Recorder:
     def _end(self, why: str) -> None:
         """Stop recording, log a warning with `why`, and write a last line that marks the file as full.
 
-        If the disk has no room for that line, it replaces the one before.
+        If the disk has no room for that line, it overwrites the last recorded line.
         """
         logger.warning("nothing more is recorded to %s: %s", self.path, why)
         self._left = 0
@@ -113,7 +113,7 @@ class Recorder:
                 continue
 
     def close(self) -> None:
-        """Close the file. What comes later is not written."""
+        """Close the file. Later calls that would log a line do nothing."""
         with self._lock:
             if self._descriptor >= 0:
                 os.close(self._descriptor)
@@ -122,12 +122,12 @@ class Recorder:
     # --- what a rank does
 
     def start(self, state: RankState) -> None:
-        """Log the start of this process, with its rank, world size and clock."""
+        """Log the start of this process, with its rank, the world size, and an ID of its monotonic clock."""
         world = {"rank": state.rank, "world_size": state.world_size, "min_ranks": state.min_ranks, "nonce": state.nonce}
         self.write("start", **world, clock=clock_name(), b=now())
 
     def vote(self, state: RankState) -> None:
-        """Log this rank's vote on the present iteration, if it takes part in it."""
+        """Log this rank's vote (whether its training step worked) on the present iteration, if it takes part in it."""
         if state.is_member:
             planned = {"planned": True} if state.record.iteration == self.without_update else {}
             self.write("vote", k=state.record.iteration, flag=state.flag, **planned)
@@ -148,18 +148,18 @@ class Recorder:
         self.write("decision", record=str(record), members=encode_members(members), me=str(me))
 
     def fast(self, k: int, size: int, expected: str, desired: str, reply: str, began: int, *, spared: bool) -> None:
-        """Log, in one line, a move from iteration `k` to the next that needed only the barrier and one compare_set.
+        """Log, in one line, a move from iteration `k` to the next that needed only a barrier and a compare-and-swap.
 
-        The line is formatted by hand: these texts need no escapes.
+        For speed the JSON is formatted directly: these texts need no escapes.
 
         Args:
             k: The iteration that this rank left.
             size: How many members the barrier has.
-            expected: The register's value before.
-            desired: What this rank proposed.
-            reply: What the register holds now.
-            began: When the advance began, on CLOCK_MONOTONIC (ns).
-            spared: This rank won, and woke nobody.
+            expected: The value that this rank expected in the store key that holds the latest agreed iteration.
+            desired: The value that this rank proposed for that key.
+            reply: The value that the key holds now.
+            began: When the move began, on CLOCK_MONOTONIC (ns).
+            spared: Whether this rank won the compare-and-swap and skipped setting the key that wakes waiting ranks.
         """
         wake = '"wake":"spared",' if spared else ""
         self._put(
@@ -167,7 +167,10 @@ class Recorder:
         )
 
     def forgot(self, doomed: Sequence[str], began: int) -> None:
-        """Log queued deletions that were dropped after a broken connection. The first may have taken effect."""
+        """Log that the deletion of the store keys `doomed` was given up because the connection broke.
+
+        The first key may have been deleted all the same. `began` is when that attempt began, on CLOCK_MONOTONIC (ns).
+        """
         self.write("forgot", a=list(doomed), b=began, e=now())
 
     def deletion(self, key: str, began: int) -> None:
@@ -204,7 +207,9 @@ def _plain(argument: object) -> object:
 
 
 def recorder_from_env(name: str, environment: Mapping[str, str] = os.environ, *, below: str = "") -> Recorder | None:
-    """Make a recorder if COXLESS_TRACE names a folder. `below`: a folder inside of it to write to.
+    """Return a logger of this process's store operations if COXLESS_TRACE names a folder, else None.
+
+    Its file's name begins with `name`, and it goes into the subfolder `below` if that is given.
 
     Raises:
         CoxlessError: The folder cannot be written to, or COXLESS_TRACE_LIMIT is not a size.

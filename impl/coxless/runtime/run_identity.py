@@ -52,7 +52,7 @@ class Wanted(NamedTuple):
 
     @property
     def in_empty_store(self) -> str | None:
-        """The run name to write into a store that has none yet; None for a random name."""
+        """The run (job launch) name that this rank writes into an unused store; None means a random name."""
         return self.run
 
 
@@ -60,14 +60,14 @@ ANY_RUN = Wanted(None)
 
 
 def checked_run(run: str, source: str) -> str:
-    """Validate the name of a run, and return it.
+    """Validate the name of a run (one launch of a job), and return it.
 
     Args:
         run: The name.
-        source: Where it comes from, for the error message.
+        source: The argument or variable that the name comes from, for the error message.
 
     Raises:
-        ValueError: This cannot be the name of a run.
+        ValueError: The name is not 1 to 128 printable ASCII characters, or has a space at either end.
     """
     if not run.isascii() or not run.isprintable() or not 0 < len(run) <= LONGEST or run != run.strip():
         raise ValueError(
@@ -78,13 +78,13 @@ def checked_run(run: str, source: str) -> str:
 
 
 def wanted_run(argument: str | None, environ: Mapping[str, str] = os.environ) -> Wanted:
-    """Return the run that this process asks to join, from `argument` or else from the environment.
+    """Return the run (one launch of a job) that this process asks to join, and whether torchrun has restarted it.
 
-    COXLESS_RUN_ID is set by `coxless run`. TORCHELASTIC_RUN_ID is torchrun's --rdzv-id; its default `none` says
-    nothing. Then comes the job of SLURM, and then None.
+    The name is the first that is set of: `argument`, COXLESS_RUN_ID, TORCHELASTIC_RUN_ID (unless it is torchrun's
+    default, `none`) and the SLURM job's ID. If none is set, the name is None, and the ranks agree on one in the store.
 
     Raises:
-        ValueError: This cannot be the name of a run.
+        ValueError: The name is not valid.
     """
     restarted = variable("TORCHELASTIC_RESTART_COUNT", environ) not in ("0", None)
     return Wanted(_given(argument, environ), restarted)
@@ -117,9 +117,10 @@ def digest_of(run: str) -> str:
 
 
 def generation_of(run: str) -> str:
-    """Return a new ID (a generation) for the store's decision key: the hash of the run's name, and random digits.
+    """Return a new random ID that begins with the hash of the job's name, `run`, or has no hash if `run` is "".
 
-    `run` is "" for no run, which leaves the hash out.
+    The ID goes into the store key that holds the latest agreed iteration when that key is created. It shows which job
+    created the key, and tells a key recreated after a data loss from the original.
     """
     return (digest_of(run) if run else "") + os.urandom(4).hex()
 
@@ -133,12 +134,12 @@ def parse_run(text: str) -> str:
 
 
 def refuse_other(text: str, mine: str, where: str) -> None:
-    """Raise OtherRunError if another run than this rank's uses the store now.
+    """Raise OtherRunError if the store has been taken over by another run (another launch of a job).
 
     Args:
-        text: The run that uses the store.
-        mine: The run of this rank, which took part until now.
-        where: The store, for the message.
+        text: The name of the run that owns the store now, as read from the store.
+        mine: The name of this rank's run.
+        where: The store's address, for the error message.
     """
     if text != mine:
         raise OtherRunError(
@@ -148,7 +149,10 @@ def refuse_other(text: str, mine: str, where: str) -> None:
 
 
 def refuse_foreign_generation(generation: str, mine: str) -> None:
-    """Raise CorruptStoreError unless `generation`, the ID in the store's decision key, was made by the run `mine`."""
+    """Raise CorruptStoreError if another job has created the store key that holds the latest agreed iteration.
+
+    `generation` is the ID found in that key. It has to begin with the hash of this job's name, `mine`.
+    """
     if not generation.startswith(digest_of(mine)):
         raise CorruptStoreError(
             f"the store's key {prefix_of(mine) + keys.REGISTER!r} is of generation {generation!r}, "
@@ -157,19 +161,19 @@ def refuse_foreign_generation(generation: str, mine: str) -> None:
 
 
 class Claim:
-    """Claims the store for a joining rank's run, or finds out that another live run uses it."""
+    """Reserves the store for a joining rank's run (one launch of a job), or finds that another live run uses it."""
 
     def __init__(
         self, connection: Connection, wanted: Wanted, where: str, *, timeout: float, longest_gap: float
     ) -> None:
-        """Prepare the claim without using the store yet. `settle` makes it.
+        """Prepare to reserve the store for this rank's run (one launch of a job), without accessing the store yet.
 
         Args:
-            connection: One that does not belong to a run yet.
-            wanted: The run of this rank.
-            where: The store, for messages.
-            timeout: Another run is over after so long (s) without a sign of life.
-            longest_gap: The longest time (s) between two reads that counts as silence.
+            connection: A store connection that has no run's key prefix yet.
+            wanted: The run that this rank asks to join.
+            where: The store's address, for messages.
+            timeout: Another run counts as ended after so long (s) without a heartbeat.
+            longest_gap: The most seconds that one gap between two heartbeat reads counts towards `timeout`.
         """
         self._connection = connection
         self._wanted = wanted
@@ -182,10 +186,11 @@ class Claim:
         self._seen: dict[Member, str | None] | None = None
 
     def settle(self) -> str | None:
-        """Try once to claim the store for this rank's run, taking it over if the run that used it has ended.
+        """Try once to reserve the store for this rank's run (one launch of a job), taking over from an ended run.
 
         Returns:
-            The run of this rank, as soon as that uses the store. Else None: then ask again a little later.
+            The name of the run that this rank has joined. None while it is unclear who owns the store: call again a
+                little later.
 
         Raises:
             OtherRunError: Another run uses the store, and is alive.
@@ -230,9 +235,9 @@ class Claim:
                 )
 
     def _silent(self, theirs: str, values: dict[Member, str | None]) -> bool:
-        """Whether no rank of the other run has sent a heartbeat for the timeout.
+        """Record the heartbeats `values` of another job, `theirs`, and return whether all of them have timed out.
 
-        For a run without ranks: whether no rank has appeared in that time.
+        If that job has no ranks, return whether none has appeared for the length of the timeout.
         """
         now = time.monotonic()
         suspected = [self._failure_detector.observe(member, value, now) for member, value in values.items()]
@@ -265,9 +270,9 @@ class Claim:
             return {member: _heartbeat(connection, member) for member in sorted(members)}
 
     def _delete(self, run: str) -> None:
-        """Delete the keys of a run that is over, and the addresses of its process groups.
+        """Delete from the store the keys of an ended run (one launch of a job), and all process-group rendezvous keys.
 
-        This covers the keys that the store can list.
+        A store that cannot list its keys keeps them.
         """
         for key in self._connection.list_keys():
             if key.startswith((prefix_of(run), "process_group:")):

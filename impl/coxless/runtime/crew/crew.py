@@ -88,16 +88,16 @@ class Crew:
         run: Wanted = ANY_RUN,
         of_hosts: bool = False,
     ) -> None:
-        """Connect to the store and claim it for this rank's run. If any of this fails, close what was opened.
+        """Connect to the store and reserve it for this rank's run (one launch of a job); on failure, clean up.
 
         Args:
-            store: Where the crew meets. The crew uses clones of it.
-            world: Who this rank is.
-            timing: Every duration.
+            store: The store that all ranks share. The crew uses clones of it.
+            world: This process's rank, the world size, and the fewest ranks with which the job may go on.
+            timing: The heartbeat interval and the timeouts.
             limit: How long connecting to the store may take.
-            run: Which run this rank belongs to.
-            of_hosts: This member speaks for a host (`coxless.hosts`). Its supervisor watches another store and is not
-                told of it. It records in the folder `hosts`.
+            run: The run to join. By default, the one that the ranks on this store agree on.
+            of_hosts: Whether this is a crew with one member per host (`coxless.hosts`). Such a member is not reported
+                to `coxless run`, which watches another store, and its trace goes to the subfolder `hosts`.
         """
         began = time.monotonic()
         self.world = world
@@ -206,7 +206,7 @@ class Crew:
         """Read from the store the number of the latest iteration that the ranks have agreed on; 0 before the first.
 
         Raises:
-            StoreUnreachableError: Within a few seconds.
+            StoreUnreachableError: The store did not answer within a few seconds.
         """
         text = self._driver.ask(lambda connection: connection.read(keys.REGISTER))
         return 0 if text is None else parse_record(text).iteration
@@ -217,7 +217,7 @@ class Crew:
         This is only for information: another rank may get another answer.
 
         Raises:
-            StoreUnreachableError: Within a few seconds.
+            StoreUnreachableError: The store did not answer within a few seconds.
         """
         if self._iteration is None:
             return [self.rank]
@@ -240,11 +240,11 @@ class Crew:
         self._housekeeper.publish(*published_text(name, value))
 
     def published(self, name: str) -> str | None:
-        """The text that a rank has published under this name, or None.
+        """Read the text that any rank has stored under this name with `Crew.publish`; None if there is none.
 
         Raises:
-            StoreUnreachableError: Within a few seconds.
-            CorruptStoreError: No member wrote what is there.
+            StoreUnreachableError: The store did not answer within a few seconds.
+            CorruptStoreError: The stored value is not one that a rank could have written.
         """
         key, _ = published_text(name, "")
         text = self._driver.ask(lambda connection: connection.read(key))
@@ -260,7 +260,7 @@ class Crew:
         self._housekeeper.beat_now()
 
     def expect_no_update(self) -> None:
-        """Declare that this iteration is not meant to update the model, as after a `break`.
+        """Declare that this iteration is not meant to update the model, for example as the loop ends with `break`.
 
         The log and `coxless status` then do not count it as a failed update.
         """
@@ -282,18 +282,18 @@ class Crew:
     # --- iterations
 
     def iterations(self, *, until: int | None = None) -> Iterator[Iteration]:
-        """Yield every iteration that this rank takes part in, in order. `advance` is called after each loop body.
+        """Yield every iteration that this rank takes part in, and agree with the others on the next after each body.
 
-        A rank that was left behind comes back with `iteration.rejoined`. Called again after an error, it continues
-        where it stopped: with the iteration that was not voted on yet, or by finishing its advance.
+        If the others went on without this rank, its next iteration has `rejoined` set. After an error, call this again
+        to continue: it yields the interrupted iteration again, or, if the rank had already voted on it, the next one.
 
         Args:
-            until: End when iteration number `until` of the whole crew is decided upon. Whether its update was committed
-                is then in `crew.iteration.committed`. If the others have finished `until` and left, it ends as for
-                them; `crew.iteration` is None if this rank was too late for any.
+            until: The number of the last iteration to yield, counted for the whole job. Afterwards
+                `crew.iteration.committed` says whether its update counts. If the others have already finished it and
+                left, the loop just ends, and `crew.iteration` is None if this rank took part in no iteration.
 
         Raises:
-            CoxlessError: What `advance` raises.
+            CoxlessError: Any error of `Crew.advance`, such as a timeout.
         """
         if until is not None and until < 0:
             raise ValueError(f"until must be at least 0, not {until}")
@@ -312,15 +312,16 @@ class Crew:
             logger.warning("rank %d is too late: the others have finished iteration %d and left", self.rank, until)
 
     def vote(self, ok: bool, *, holds: bool | None = None) -> None:
-        """Report whether this rank's step worked, in a loop over `iterations`. Without a call it counts as ok.
+        """Report whether this rank's step worked, inside a loop over `Crew.iterations`. Without a call it counts as ok.
 
-        `holds` says whether this rank still has the model state: see `advance`.
+        `holds` says whether this rank still has a valid model state. By default it does if its step worked or it had
+        the state before.
         """
         self._vote = checked_vote(ok, holds)
         self._housekeeper.alive()
 
     def advance(self, ok: bool = True, *, holds: bool | None = None, timeout: timedelta | None = None) -> Iteration:
-        """Arrive at the barrier with this rank's vote on the present iteration, and return the next one.
+        """Vote on whether this rank's step worked, wait at the barrier for the others, and return the next iteration.
 
         The first call waits for the job to start, or joins one that runs. Its vote is not used.
 
@@ -328,7 +329,7 @@ class Crew:
             ok: This rank's step worked. The update is committed only if every member that goes on says so.
             holds: Whether this rank holds the model state now. By default it does if its step worked or it held the
                 state before.
-            timeout: How long this call may take, if not as long as `join` was told.
+            timeout: How long this call may take, by default the `timeout` that was given to `join`.
 
         Raises:
             IterationTimeoutError: Ranks were missing for `timeout`. The message names them. The call may be repeated:
@@ -337,8 +338,8 @@ class Crew:
             SupersededError: A newer process of this rank has taken over. This error is final, as are those below.
             CrewEndedError: Fewer than min_ranks are here, and nobody else will come.
             CorruptStoreError: The store holds a value that no member wrote.
-            ReleaseMismatchError: A rank of a release that cannot work with this one has come before the first
-                iteration, or while the store had lost its data.
+            ReleaseMismatchError: A rank with an incompatible coxless version has tried to join, before the first
+                iteration or after the store lost its data.
         """
         began = time.monotonic()
         if ok is not True or holds is not None:
@@ -373,7 +374,15 @@ class Crew:
         return iteration
 
     def _advance(self, ok: bool, holds: bool | None, began: float, seconds: float) -> Iteration:
-        """Agree on the next iteration with the full protocol, from where the fast path has stopped, and return it."""
+        """Agree on the next iteration by the full protocol, when the shortcut for fault-free steps does not apply.
+
+        Args:
+            ok: Whether this rank's step worked.
+            holds: Whether this rank has the model state. None means that it does if its step worked or it had it
+                before.
+            began: When the caller's `advance` began, on time.monotonic().
+            seconds: The timeout, counted from `began`.
+        """
         if self._over is not None:
             raise self._over
         if self._left:
@@ -469,10 +478,9 @@ class Crew:
     def trouble(self) -> str | None:
         """Return the reason why the present iteration cannot complete, such as a dead rank; None if none is known.
 
-        Ask now and then while waiting in a collective: not every backend notices that a peer has gone or given up. It
-        costs one round trip, and one more for each of a few participants, who are checked in turn. When the store does
-        not answer, it returns None within a few seconds, since that is no trouble of the collective. The next call then
-        connects again.
+        Poll this while waiting in a collective: not every backend notices that a peer has died or given up. A call
+        reads the latest decision and a few ranks' heartbeats from the store. If the store does not answer, it returns
+        None within a few seconds, and the next call reconnects.
         """
         if self._iteration is None:
             return None
@@ -483,12 +491,11 @@ class Crew:
             return None
 
     def await_return(self, ranks: Iterable[int], timeout: timedelta) -> frozenset[int]:
-        """Wait for ranks that are restarted or were left behind, so that they take part in the next iteration.
+        """Wait for restarted or dropped ranks to ask to rejoin, so that they take part in the next iteration.
 
-        Call it between two advances. It waits until each of these ranks has asked to join the next
-        iteration, or `coxless run` has said that it will not be started again. While the store does not answer, it
-        goes on waiting, and may overrun `timeout` by a few seconds. The time counts as `waited`. Two ranks that call
-        this may get different answers: only the next `advance` decides who takes part.
+        Call it between two calls of `advance`. It does not wait for a rank that `coxless run` will not restart. While
+        the store does not answer, it goes on waiting, and may overrun `timeout` by a few seconds. The metrics count the
+        time as waiting for others. Two ranks may get different answers: only the next `advance` decides who takes part.
 
         Args:
             ranks: The ranks to wait for.
@@ -523,7 +530,7 @@ class Crew:
         return away
 
     def _announce(self, member: Member) -> None:
-        """Start this process's heartbeats as `member`, publish its status note, and tell `coxless run` its identity."""
+        """Start sending heartbeats and status under this process's identity, `member`, and tell it to `coxless run`."""
         if not self._of_hosts:
             tell_member(prefix_of(self.run_id), member)
         timing = self.timing
@@ -544,7 +551,7 @@ class Crew:
         self._deaths.update(member)
 
     def _successor(self) -> str:
-        """Return a sentence for an error message on where this rank's newer process runs, or "" if that is unknown."""
+        """Return an error-message sentence with the PID and host of the process that replaced this one, or ""."""
         try:
             note = parse_as(ProcessNote, self._driver.ask(lambda store: store.read(keys.process_note(self.rank))))
         except CoxlessError:
@@ -562,16 +569,16 @@ class Crew:
     # --- the end
 
     def before_leave(self, callback: Callable[[BaseException | None], None]) -> None:
-        """Have `callback` called once before this rank leaves: on the leaving thread, while `advance` still works.
+        """Register `callback` to be called once before this rank leaves the crew, while `advance` still works.
 
-        Its argument is the exception that ends the `with` block, or the one that is being handled when `leave` is
-        called. It is None for a clean end, which includes SystemExit with code 0 or None. If the callback raises, the
-        rank leaves all the same, and the error propagates. Of several callbacks the last is called first. A forked
-        child calls none.
+        It runs on the thread that leaves. Its argument is the exception that ends the `with` block, or the one that is
+        being handled when `leave` is called. It is None for a clean end, which includes SystemExit with code 0 or None.
+        If the callback raises, the rank still leaves, and the error propagates. Callbacks run newest first, and never
+        in a forked child.
 
-        A launched rank (RANK is set) that has joined on the main thread and ends without leaving then leaves at the end
-        of the interpreter. The argument is the uncaught exception; after `sys.exit` it is None whatever the code, which
-        Python does not tell. If the callback raises there, the traceback is printed and the exit code is 1.
+        If the script never leaves the crew, the callbacks run at interpreter exit, provided that RANK is set and the
+        crew was joined on the main thread. The argument is then the uncaught exception, or None after any `sys.exit`.
+        If a callback raises there, the traceback is printed and the exit code is 1.
 
         Raises:
             CoxlessError: This rank has left.
@@ -625,7 +632,7 @@ class Crew:
 
 @contextmanager
 def in_call(crew: Crew) -> Iterator[None]:
-    """Mark the `with` block as a wait that has its own deadline, so that `stall_timeout` does not count it."""
+    """Suspend this rank's hang detection (`stall_timeout`) during the `with` block, a wait with its own deadline."""
     crew._housekeeper.in_call()
     try:
         yield
@@ -634,12 +641,12 @@ def in_call(crew: Crew) -> Iterator[None]:
 
 
 def limit_loop(crew: Crew, seconds: float) -> None:
-    """Tell `coxless run`, through the store, after how many seconds the others treat this rank's loop as hung."""
+    """Publish after how many `seconds` without progress this rank's training loop counts as hung, for `coxless run`."""
     crew._housekeeper.loop_timeout = seconds
 
 
 def watch_deaths(crew: Crew) -> DeathWatch:
-    """Turn on the detection of dead ranks by closed TCP connections, and return the crew's `DeathWatch`."""
+    """Turn on the detection of dead ranks by their closed TCP connections, and return the object that does it."""
     deaths = crew._deaths
     if not deaths.enabled and not crew._left:
         deaths.enabled = crew._driver.peers.reads_reports = True
@@ -649,18 +656,24 @@ def watch_deaths(crew: Crew) -> DeathWatch:
 
 
 def driver_of(crew: Crew) -> Driver:
-    """Return the crew's `Driver`, through which `coxless.training.health` uses the store and the failure detector."""
+    """Return the crew's private driver: the object that runs the protocol on the store and detects failed ranks."""
     return crew._driver
 
 
 def withdraw(crew: Crew, *names: str) -> None:
-    """Stop rewriting these published names after the store loses its data, so that another rank can take them over."""
+    """Stop restoring the texts that this rank has published under `names` when the store loses its data.
+
+    The present values stay in the store. Another rank can then publish under these names without being overwritten.
+    """
     for name in names:
         crew._housekeeper.withdraw(published_text(name, "")[0])
 
 
 def checked_vote(ok: bool, holds: bool | None) -> tuple[bool, bool | None]:
-    """Return the vote as `(bool(ok), holds)`. Raises ValueError for ok=True with holds=False."""
+    """Validate a rank's vote (`ok`: its step worked; `holds`: it has the model state), and return `(bool(ok), holds)`.
+
+    Raises ValueError for ok=True with holds=False, since a rank whose step worked has the state.
+    """
     if ok and holds is False:
         raise ValueError("ok=True with holds=False: a rank whose step worked holds the model state; vote ok=False")
     return bool(ok), holds

@@ -153,9 +153,9 @@ class JoinOptions(Durations, total=False):
 def join_within_host(
     store: Store | str | None, rank: int | None, world_size: int | None, **durations: Unpack[Durations]
 ) -> Crew:
-    """Join a crew that consists of one host's ranks, the lower level of `coxless.hosts`, and return it.
+    """Join a crew of only this host's ranks, and return it: `coxless.hosts` has one such crew on each host.
 
-    COXLESS_MIN_RANKS is ignored: the ranks of a host have to go on to notice that one of them is missing.
+    COXLESS_MIN_RANKS is ignored. If it applied, the ranks would block when one of them dies, instead of noticing it.
     """
     settings = Settings()
     settings.check()
@@ -164,5 +164,5 @@ def join_within_host(
 
 
 def join_from_env(**options: Unpack[JoinOptions]) -> Crew:
-    """Call `join` with the store that the launcher has put into the environment."""
+    """Join the job like `coxless.join`, on the store that COXLESS_STORE, or MASTER_ADDR and MASTER_PORT, name."""
     return join(None, **options)

@@ -12,7 +12,7 @@ from coxless.protocol.variables import variable
 
 
 class LeaveCallbacks:
-    """Holds the callbacks of `Crew.before_leave`, and leaves the crew at interpreter exit so that they still run."""
+    """The callbacks to run before a rank leaves its crew, also if the script exits without leaving explicitly."""
 
     def __init__(self) -> None:
         self.user = threading.current_thread()
@@ -37,9 +37,10 @@ class LeaveCallbacks:
                 atexit.register(self._at_exit, early=False)
 
     def call(self, error: BaseException | None, crew: AbstractContextManager[object]) -> None:
-        """Run each registered callback once, newest first, with the `error` that makes the rank leave.
+        """Run each registered callback once, newest first, with the `error` that makes the rank leave (None: no error).
 
-        If one raises, the remaining ones get that exception instead, the rank leaves `crew`, and it propagates.
+        If a callback raises, the remaining ones get its exception instead. Then the rank leaves `crew`, and that
+        exception propagates.
         """
         if os.getpid() != self._pid:
             return

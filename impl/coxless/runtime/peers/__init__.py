@@ -28,10 +28,7 @@ logger = logging.getLogger(__name__)
 
 
 class Peers:
-    """Answers the protocol's questions about other ranks: whether one seems dead, and whether joining timed out.
-
-    The questions are the operations `ReadHeartbeat` and `JoinTimedOut`.
-    """
+    """One rank's view of the others: whether one is dead or hung, and whether to keep waiting for them to join."""
 
     def __init__(
         self, connection: Connection, state: RankState, failure_detector: FailureDetector, *, join_timeout: float
@@ -41,7 +38,7 @@ class Peers:
         Args:
             connection: The training thread's connection.
             state: This rank's protocol state, with the iteration and its members. It is only read here.
-            failure_detector: Says who is silent for too long.
+            failure_detector: Decides whose heartbeat has timed out.
             join_timeout: How long (s) the job's first iteration waits for ranks that have not joined.
         """
         self._connection = connection
@@ -67,10 +64,10 @@ class Peers:
         """Who was present when this rank last checked whether it is a monitor, and the answer."""
 
     def join_timed_out(self, now: float) -> bool:
-        """Return whether the first iteration has waited long enough for the ranks that have not joined.
+        """Return whether the job's first iteration has waited long enough for the ranks that have not joined.
 
-        The wait ends early if no missing rank will be restarted. It begins anew if the store loses its data: the other
-        ranks need that time to write the job's iteration back, or this rank would start at 1 again.
+        It is True early if no missing rank will be restarted. The timer restarts if the store loses its data, which
+        gives running ranks time to restore their iteration before this rank starts the job again from 1.
         """
         generation, since = self._founding
         if generation != self._state.record.generation:
@@ -110,7 +107,8 @@ class Peers:
     def goes_on_without(self, member: Member) -> bool:
         """Return whether this rank may decide the next iteration without the member, because it is dead or evicted.
 
-        It evicts a member that has hung for too long. Raises ConnectionBroken.
+        If the member's training loop has hung for too long, this call evicts it, by a record in the store that tells
+        all ranks not to wait for it. Raises ConnectionBroken.
         """
         gone = self.is_dead(member) or (may_evict(self._state) and self._is_reported(member))
         return gone or self.evictions.evicts(member, time.monotonic())
@@ -124,7 +122,10 @@ class Peers:
         return True
 
     def is_dead(self, member: Member) -> bool:
-        """Read the member's heartbeat, and say whether this rank takes it for dead. Raises ConnectionBroken."""
+        """Read the member's heartbeat, and return whether it has timed out or says that the member died or left.
+
+        The reading also updates the heartbeat's history, and a new suspicion is logged. Raises ConnectionBroken.
+        """
         key = keys.heartbeat(member)
         value = self._connection.read(key)
         if value is not None:

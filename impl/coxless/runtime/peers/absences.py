@@ -25,7 +25,11 @@ logger = logging.getLogger(__name__)
 
 
 def long_silence(interval: float, timeout: float) -> float:
-    """After how long (s) without a heartbeat the wait for a rank is logged. One late heartbeat is not enough."""
+    """Return after how many seconds without a heartbeat a rank is logged as missing.
+
+    `interval` and `timeout` are those of the heartbeats. The result is at least two intervals, so that one late
+    heartbeat is not logged.
+    """
     return max(2 * interval, min(timeout / 3, WARN_AFTER))
 
 
@@ -53,7 +57,7 @@ class Absences:
         self._known: set[int] = set()
 
     def observe(self, member: Member, heartbeat: str | None, silence: float) -> None:
-        """Note a heartbeat that has not changed for `silence` seconds, and log the wait once it is long."""
+        """Record a member's heartbeat, unchanged for `silence` seconds, and warn once if the wait for it gets long."""
         self._follow_iteration()
         now = time.monotonic()
         if heartbeat in (DEAD, LEFT):
@@ -68,7 +72,11 @@ class Absences:
             self._log_wait(silent, silence, f"no heartbeat for {span(silence, fine=True)}")
 
     def announces_quiet_loop(self, member: Member, waited: float) -> bool:
-        """Record a member that sends heartbeats but whose training loop is late. Returns whether to log the wait."""
+        """Record that a member sends heartbeats but its training loop has kept this rank waiting for `waited` seconds.
+
+        Returns True if the caller should log a warning: only once for each wait, and only on the lowest rank that is
+        not missing itself.
+        """
         self._follow_iteration()
         self._quiet.add(member)
         if member in self._logged or not self._is_first():
@@ -77,12 +85,12 @@ class Absences:
         return True
 
     def decided(self, iteration: Iteration, *, first: bool) -> None:
-        """Log the membership changes of a newly decided iteration, and the end of each wait that was logged before.
+        """Log which ranks were dropped or are back in a newly agreed iteration, and which logged waits have ended.
 
         Args:
             iteration: The iteration that this rank has just reached.
-            first: Whether this rank is the lowest of those that also took part in the iteration before.
-                Only that rank logs the membership changes.
+            first: Whether this is the lowest rank that also took part in the iteration before. Only that rank logs who
+                was dropped or is back.
         """
         waits, self._logged = self._logged, {}
         named = self._log_changes(iteration) if first else set()
@@ -110,9 +118,9 @@ class Absences:
         return member not in self._logged and member.rank not in self.launched and self._is_first()
 
     def _is_first(self) -> bool:
-        """Return whether this rank is the one that logs a wait: it is if all lower ranks are missing.
+        """Return whether this rank is the one to log missing ranks, which it is if all lower ranks are missing.
 
-        A rank that is still joining counts as the highest.
+        A rank that is still joining does so only if all current members are missing.
         """
         state = self._state
         for member, _ in state.members or ():
@@ -160,9 +168,9 @@ class Absences:
         return {rank for ranks in news.values() for rank in ranks}
 
     def _cause_of_drop(self, member: Member, barrier: int) -> str | None:
-        """Why the crew went on without the member; None if it has left by itself.
+        """Return why the member was dropped at the end of iteration `barrier`, or None if it left voluntarily.
 
-        The store is asked, since another rank may have closed the barrier before this one read any heartbeat.
+        The reason is read from the store, since another rank may have dropped it before this one saw it missing.
         """
         with suppress(ConnectionBroken, CorruptStoreError):  # the next advance deals with both
             mark = parse_as(Eviction, self._connection.read(keys.eviction(member.rank)))

@@ -28,15 +28,17 @@ def cut_links(ranks: Collection[int], reports: Mapping[int, HealthReport]) -> di
 def culprits(ranks: Collection[int], holders: Collection[int], reports: Mapping[int, HealthReport]) -> frozenset[int]:
     """Return the ranks to drop so that the rest can train: those with broken links, or with errors of their own.
 
-    Two ranks conflict if their link is cut. Where no link is, they conflict if only one of them has errors of its own:
-    an error that all have is the script's. Ranks are kept one by one unless they conflict with one that is kept. First
-    come those that have reported, then holders, then those with most at stake, without errors, and with fewest
-    conflicts.
+    Two ranks conflict if one cannot reach the other. If all links work, a rank with local errors conflicts with every
+    rank without, so an error that all ranks have drops nobody.
+
+    Ranks are kept greedily, skipping any that conflicts with one already kept. The order of preference is: has reported
+    (if links are broken), has the model state, is furthest in training, has no errors, has fewest conflicts.
 
     Args:
         ranks: The participants.
-        holders: Those that hold the state.
-        reports: By rank, those about the present failure. A rank without one may be dead.
+        holders: The ranks that have the model state.
+        reports: Each rank's report on the present failure: whom it cannot reach, and its local errors. A rank without
+            one may be dead.
     """
     conflicts = cut_links(ranks, reports)
     cut = any(conflicts.values())

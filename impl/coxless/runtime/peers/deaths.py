@@ -42,9 +42,9 @@ _SECOND_REPORT_AFTER = 0.5
 
 
 def watched_by(me: Member, participants: Sequence[Member]) -> list[Member]:
-    """Return the participants whose death `me` watches for: the next one, and others spread evenly over the ranks.
+    """Return the participants whose death `me` watches for: the next rank, and others spread evenly over the ranks.
 
-    So the ranks of a machine have watchers on other machines, whether ranks are placed in blocks or in turn.
+    The spread gives each rank a watcher on another machine, whether ranks are placed in blocks or round-robin.
     """
     size, index = len(participants), participants.index(me)
     offsets = {max(1, step * size // WATCHED) for step in range(WATCHED)} if size > WATCHED + 1 else range(1, size)
@@ -62,11 +62,13 @@ class Contact(NamedTuple):
 
 
 def after(contact: Contact, end: End, lasted: float) -> Contact:
-    """Return the next retry delay and whether the peer seems dead, once a connection of `lasted` seconds has ended.
+    """Return the new state of the watch on a peer (retry delay, suspected dead or not) after a connection has ended.
 
-    The peer is suspected only if an established connection was closed gracefully (FIN), and the next one is not
-    answered. So a firewall causes no suspicion, since it sends no FIN. Nor does a proxy that closes idle connections,
-    since it lets the next one through.
+    `contact` is the previous state, `end` says how the connection ended, and `lasted` after how many seconds.
+
+    The peer is suspected only if an established connection was closed gracefully (FIN), and the next attempt gets no
+    answer. That rules out a firewall, which sends no FIN, and a proxy that closes idle connections, which lets the next
+    one through.
     """
     if end is not End.UNANSWERED:
         return Contact(end, max(0.0, _SHORTEST_LIFE - lasted))
@@ -74,14 +76,18 @@ def after(contact: Contact, end: End, lasted: float) -> Contact:
 
 
 class DeathWatch:
-    """Detects dead members through idle TCP connections, and accepts theirs. It is off until `enabled` is set."""
+    """Detects dead ranks by holding idle TCP connections to them, which close when their process dies.
+
+    It also accepts such connections from the other ranks. It is off until `enabled` is set.
+    """
 
     def __init__(self, housekeeper: Housekeeper, *, expects_others: bool) -> None:
-        """Create the watch, disabled and without any connection yet.
+        """Create the detector of dead ranks, disabled and without any TCP connection yet.
 
         Args:
-            housekeeper: Reads and writes the store for the watches.
-            expects_others: Listen before the first iteration, so that the others find the address when it begins.
+            housekeeper: The background thread that does this object's store reads and writes.
+            expects_others: Whether the job has other ranks. If so, the port is opened before the first iteration, so
+                that they find its address in time.
         """
         self.enabled = False
         self._housekeeper, self._expects_others = housekeeper, expects_others
@@ -92,7 +98,9 @@ class DeathWatch:
         self._reported: dict[int, Member] = {}
 
     def listen(self) -> links.Address | None:
-        """Open the port for the other ranks, and publish and return its address; None if the interface has none.
+        """Open the TCP port through which other ranks watch this one, publish its address in the store, and return it.
+
+        Returns None if Gloo's network interface has no usable IP address.
 
         Raises:
             PeerUnreachableError: GLOO_SOCKET_IFNAME names an interface that this host does not have.
@@ -108,7 +116,10 @@ class DeathWatch:
         return None if listener is None else listener.address
 
     def update(self, me: Member, participants: Sequence[Member] = ()) -> None:
-        """Listen as `me`, and connect to the participants to watch. Call it when either of them has changed."""
+        """Open this process's port, and connect to a few of the `participants` to notice their death, if enabled.
+
+        Call it whenever this process's identity, `me`, or the list of participants has changed.
+        """
         self._me = me
         if not self.enabled:
             return

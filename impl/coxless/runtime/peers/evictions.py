@@ -34,7 +34,8 @@ class EvictionPolicy(NamedTuple):
 def may_evict(state: RankState) -> bool:
     """Return whether this rank may drop a member that is still alive, without risking the last copy of the model.
 
-    It may if it takes part in the iteration, and either holds the model state or nobody did when the iteration began.
+    This rank must take part in the present iteration, and must have the model state itself, unless no rank had that
+    state when the iteration began.
     """
     began_now = epoch_start(state.record.epoch) == state.record.iteration
     nobody_holds = began_now and not any(holds for _, holds in state.listed)
@@ -42,12 +43,19 @@ def may_evict(state: RankState) -> bool:
 
 
 def is_hung(note: ProcessNote, waited: float, limit: float) -> bool:
-    """Return whether a member hangs: for `limit` seconds this rank has waited, and its loop has not called `Crew`."""
+    """Return whether another rank's training loop has made no progress for `limit` seconds while this rank waited.
+
+    `note` is the status that the other rank has published, and `waited` is how long (s) this rank has waited for it. A
+    rank that is itself waiting for the others is not hung.
+    """
     return not note.waits and min(waited, note.quiet) >= limit
 
 
 class Evictions:
-    """Finds hung or withdrawn members by their status notes, while this rank waits in a collective or barrier."""
+    """Finds live ranks that the crew should stop waiting for: those that hang, or have asked to be left out.
+
+    It reads the status that ranks publish in the store, while this rank waits in a collective or at a barrier.
+    """
 
     def __init__(self, connection: Connection, state: RankState, absences: Absences) -> None:
         self._connection, self._state, self._absences = connection, state, absences
@@ -64,8 +72,9 @@ class Evictions:
     def evicts(self, member: Member, now: float) -> bool:
         """Evict a live member if its training loop hangs, and return whether the iteration may go on without it.
 
-        That is also so if another rank has evicted it, or if it has asked to be left out. A rank that fails `may_evict`
-        writes nothing, and gets False. Raises ConnectionBroken.
+        The result is also True if another rank has evicted the member, or if the member has asked to be left out. If
+        this rank is still joining, or lacks the model state that another rank has, it evicts nobody and gets False.
+        Raises ConnectionBroken.
         """
         allowed = may_evict(self._state)
         mark = self.mark_of(member, now, may_write=allowed)
@@ -75,9 +84,10 @@ class Evictions:
         return True
 
     def tell(self, member: Member, mark: Eviction) -> None:
-        """Log that the member was evicted, once for each eviction.
+        """Log that the member was evicted (dropped while still alive), once for each eviction record, `mark`.
 
-        The level is WARNING for a rank of this launcher. For others it is INFO, since `Absences` warns of them.
+        The level is WARNING if the same `coxless run` started this rank and the member. Otherwise it is INFO, since the
+        log of membership changes has a warning already.
         """
         if self._told.get(member.rank) != mark[:2]:
             self._told[member.rank] = mark[:2]
@@ -93,9 +103,10 @@ class Evictions:
             )
 
     def mark_of(self, member: Member, now: float, *, may_write: bool = False) -> Eviction | None:
-        """Read from the store the record that evicts the member from the current iteration; None if there is none.
+        """Return the store's record that evicts the member (drops it while alive) from this iteration, or None.
 
-        With `may_write`, this call writes such a record if the member's training loop hangs. Raises ConnectionBroken.
+        With `may_write`, this call writes such a record if the member's training loop hangs. Store reads are
+        rate-limited, using the time `now`. Raises ConnectionBroken.
         """
         self._count(now)
         if member in self._marks or self._waited - self._looked.get(member, 0.0) < self.policy.look_every:

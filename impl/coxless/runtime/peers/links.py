@@ -51,12 +51,12 @@ class Address(NamedTuple):
 
     @property
     def is_loopback(self) -> bool:
-        """Whether only processes of the same host reach it."""
+        """Whether this is a loopback address, which only processes of the same host can reach."""
         return ipaddress.ip_address(self.host).is_loopback
 
 
 def address_in(report: HealthReport | None) -> Address | None:
-    """Return the address in a rank's report, or None if there is no valid one."""
+    """Return the IP address and port that a rank has published in its health report; None if missing or invalid."""
     with suppress(ValueError):
         if report is not None and ipaddress.ip_address(report.address) and 0 < report.port < 1 << 16:
             return Address(report.address, report.port)
@@ -64,13 +64,16 @@ def address_in(report: HealthReport | None) -> Address | None:
 
 
 def own_host() -> str | None:
-    """The IP address at which Gloo listens: that of GLOO_SOCKET_IFNAME, else of the host name, else the loopback.
+    """Return this host's IP address for traffic between ranks, chosen as Gloo chooses it.
+
+    That is the address of the interface in GLOO_SOCKET_IFNAME if the variable is set, else that of the host name, else
+    the loopback address.
 
     Returns:
-        None if the interface has no IPv4 address, or the system does not tell it.
+        The address, or None if the named interface has no IPv4 address or this is not Linux.
 
     Raises:
-        PeerUnreachableError: The variable names an interface that this host does not have.
+        PeerUnreachableError: GLOO_SOCKET_IFNAME names an interface that this host does not have.
     """
     names = variable(INTERFACE, os.environ)
     if names is None:
@@ -104,7 +107,10 @@ def _address_of_host_name() -> str:
 
 
 class Listener:
-    """A TCP server on a free port for other ranks' probes and idle connections. Raises OSError if it cannot listen."""
+    """A TCP server on a free port, to which other ranks connect to test that this rank is reachable and alive.
+
+    Raises OSError if it cannot listen.
+    """
 
     def __init__(self, host: str) -> None:
         server = socket.create_server((host, 0), family=_family(host), backlog=4096)
@@ -126,7 +132,7 @@ class Listener:
             self._server.shutdown(socket.SHUT_RDWR)  # wakes the thread
 
     def _drain(self) -> None:
-        """Accept and read connections until closed. Otherwise the backlog would fill, and the kernel drop probes."""
+        """Accept and read connections until the listener is closed, so that the kernel's backlog never fills up."""
         accepted = self._accepted
         self._server.setblocking(False)
         with self._server, selectors.PollSelector() as selector:
@@ -153,7 +159,11 @@ class Listener:
             each.close()
 
     def _ends(self, connection: socket.socket) -> bool:
-        """Read from an accepted connection, acknowledge it if it sent our `name`, and return whether it has ended."""
+        """Read from an accepted connection, and return whether it has been closed or has failed.
+
+        A peer that sends this process's name wants to watch for its death: it gets an acknowledgement, and its
+        connection is kept open.
+        """
         try:
             came = connection.recv(len(_PAYLOAD))
             if came and came == self.name.encode():
@@ -185,7 +195,7 @@ os.register_at_fork(before=_no_fork.acquire, after_in_parent=_no_fork.release, a
 
 
 class End(enum.Enum):
-    """How an idle connection to another rank (a `Line`) has ended."""
+    """How an idle TCP connection, held to notice another rank's death, has ended."""
 
     UNANSWERED = enum.auto()
     """It was never established: refused, dropped, or accepted by somebody else."""
@@ -196,7 +206,7 @@ class End(enum.Enum):
 
 
 class Line:
-    """An idle TCP connection to another rank's `Listener`, held to notice its death. `hold` may be called again."""
+    """An idle TCP connection to another rank, held to notice its death. It can reconnect after it has ended."""
 
     def __init__(self) -> None:
         self._socket: socket.socket | None = None
@@ -227,7 +237,7 @@ class Line:
         return end
 
     def close(self) -> None:
-        """Close the connection for good, which makes a blocked `hold` return. Any thread may call this."""
+        """Close the connection for good, and wake the thread that is blocked on it. Any thread may call this."""
         self._is_closed = True
         self._hang_up(close=False)
 
@@ -291,7 +301,7 @@ def _probe(addresses: Mapping[int, Address], timeout: float) -> dict[int, str]:
 
 
 def _unacknowledged(probe: socket.socket) -> int:
-    """How many of the bytes sent the peer has not acknowledged; 0 where the system does not tell."""
+    """Return how many bytes sent on this socket the peer's TCP stack has not acknowledged; always 0 outside Linux."""
     if sys.platform != "linux":
         return 0
     count: int = struct.unpack("i", fcntl.ioctl(probe, termios.TIOCOUTQ, bytes(4)))[0]

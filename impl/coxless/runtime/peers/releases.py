@@ -30,8 +30,8 @@ def agree_on_release(connection: Connection) -> None:
     """Write this rank's coxless version to the store, or check that it is compatible with the one that is there.
 
     Raises:
-        ReleaseMismatchError: The job belongs to a release that cannot work with this one.
-        CorruptStoreError: No rank wrote what is there.
+        ReleaseMismatchError: The job's other ranks have an incompatible version.
+        CorruptStoreError: The stored value is not a coxless version.
         ConnectionBroken: The store did not answer.
     """
     own = _MARK.format(__version__, OLDEST_PEER)
@@ -59,15 +59,18 @@ def heed_refusal(connection: Connection, signatures: str) -> None:
 
 
 def without_refusals(signatures: str) -> str:
-    """Return the text of a barrier's votes without the notices that ranks of incompatible versions have appended."""
+    """Return the store's list of arrivals at a barrier, `signatures`, with any version-mismatch notices removed.
+
+    A rank with an incompatible coxless version appends such a notice to the list, which then no longer parses.
+    """
     return _refusal.sub("", signatures)
 
 
 def _refuse(connection: Connection, theirs: str) -> ReleaseMismatchError:
-    """Return the error for a version mismatch, and make the other ranks fail too if the job has not started yet.
+    """Return the error for a mismatch with version `theirs`, and make the others fail too if the job has not started.
 
-    They would otherwise wait for this rank, and then start without it. They poll the first barrier's votes, and in
-    every release they raise an error at a text that is not a vote, so a notice is appended there.
+    They would otherwise wait for this rank, and then start without it. So a notice is appended to the store's list of
+    arrivals at the first barrier: every coxless version raises when it finds an invalid entry there.
     """
     register = connection.read(keys.REGISTER)
     if register is None or _FOUNDING.match(register):

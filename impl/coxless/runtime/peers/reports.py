@@ -10,7 +10,10 @@ from coxless.stores.connection import Connection
 
 
 def report_closed(connection: Connection, member: Member) -> None:
-    """Write a report that the member's connection was closed, unless it has left or is marked dead."""
+    """Write to the store that the member's TCP connection has closed, so that the other ranks suspect it is dead.
+
+    Nothing is written if the store already says that the member has left or is dead.
+    """
     heartbeat = connection.read(keys.heartbeat(member))
     if heartbeat not in (DEAD, LEFT):
         connection.set(report_key(member.rank), f"{member} {heartbeat}")
@@ -24,5 +27,5 @@ def is_reported(connection: Connection, member: Member) -> bool:
 
 
 def report_key(rank: int) -> str:
-    """Return the store key of the last report that a process of this rank has closed its connections."""
+    """Return the store key under which other ranks report that this rank's TCP connection has closed."""
     return keys.published(f"closed_of_rank_{rank}")

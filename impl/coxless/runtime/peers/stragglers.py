@@ -32,9 +32,10 @@ class Straggler(NamedTuple):
 
 
 def stragglers(members: Sequence[Member], notes: Mapping[int, ProcessNote]) -> list[Straggler]:
-    """Return the members that the others wait for, slowest first; none unless all members have measured a step.
+    """Return the slow members that the others wait for, slowest first.
 
-    A straggler is recognized by waiting much less than most others.
+    `notes` holds the step time and waiting time that each rank has published. A straggler is a member that waits much
+    less than most others. The list is empty unless every member has published its times.
     """
     known = [(note, m) for m in members if (note := notes.get(m.rank)) and note.member == str(m) and note.step > 0]
     if len(known) < max(2, len(members)):
@@ -48,11 +49,11 @@ def stragglers(members: Sequence[Member], notes: Mapping[int, ProcessNote]) -> l
 
 
 class StragglerWatch:
-    """Decides when this rank reads all members' status notes to find stragglers, and which of them it logs.
+    """Decides when this rank reads all ranks' step times from the store to find slow ranks, and which it logs.
 
-    Only the first and the last participant ever read, since one of them may be on the slow host. They do so only while
-    they wait much themselves. So a crew without a straggler costs the store nothing, or a read of each note in ten
-    minutes if its collectives take long.
+    Only the first and the last participant read them (two, in case one is on the slow host), and only while they spend
+    much of each step waiting. So a job without long waits costs the store nothing, and one with slow collectives costs
+    a round of reads every ten minutes.
     """
 
     def __init__(self) -> None:
@@ -68,9 +69,10 @@ class StragglerWatch:
         self._named: dict[Member, float] = {}
 
     def wants_notes(self, me: Member, members: Sequence[Member], step: Step, now: float) -> bool:
-        """Record this rank's latest step time, and return whether it has waited long enough to look for stragglers.
+        """Record this rank's latest step and waiting time, and return whether it should now look for slow ranks.
 
-        If so, the caller reads the step times that the members publish (their status notes), and calls `to_name`.
+        It should if it is the first or last of `members`, and has spent much of each step waiting for a while. The
+        caller then reads the step times that all ranks publish in the store.
         """
         much = step.waited > MUCH * step.taken
         if much:
@@ -91,7 +93,12 @@ class StragglerWatch:
     def to_name(
         self, me: Member, members: Sequence[Member], notes: Mapping[int, ProcessNote], now: float
     ) -> list[Straggler]:
-        """Return the stragglers to log: those found twice in a row. Each is logged once, and again if twice as slow."""
+        """Look for slow ranks in `notes`, the step times that the ranks have published, and return those to log now.
+
+        A rank is returned only if two calls in a row find it slow. It is then remembered, and returned again only if
+        the wait for it doubles. Of the two ranks that look (the first and last of `members`), one gets an empty list,
+        to avoid duplicate warnings.
+        """
         found = stragglers(members, notes)
         persistent = [each for each in found if each.member in self._suspects]
         self._since, self._samples = now, 0
