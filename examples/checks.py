@@ -15,7 +15,7 @@ from coxless_traces.validate.verdict import validate
 
 @dataclass(frozen=True)
 class Check:
-    """A claim about a run, whether it holds, and the evidence that is printed beside it."""
+    """One row of a demo's result table: a statement about the run, whether it is true, and the evidence for it."""
 
     claim: str
     holds: bool
@@ -34,7 +34,7 @@ def show(checks: Iterable[Check], console: Console) -> bool:
 
 
 def recorded(folder: Path) -> Check:
-    """Check a run's recording against the protocol's model, as `coxless validate FOLDER` does."""
+    """Check the store operations recorded in `folder` against the protocol's model, as `coxless validate` does."""
     began = time.perf_counter()
     verdict = validate(folder)
     shown = f"{verdict.explained} of {verdict.lines} lines explained in {time.perf_counter() - began:.1f} s"

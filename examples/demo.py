@@ -29,9 +29,9 @@ def explain(console: Console, title: str, text: str) -> None:
 
 
 def command(console: Console, folder: Path, line: str, *, shown: str = "", code: int = 0) -> str:
-    """Run a coxless command in `folder`, print the lines that match `shown`, and return all its output.
+    """Run `coxless` with the arguments in `line`, in `folder`, and return its standard output.
 
-    Any other exit code than `code` ends the demo.
+    The lines that match the regular expression `shown` are printed. An exit code other than `code` ends the demo.
     """
     console.print(f"  $ coxless {line}", style="cyan", soft_wrap=True)
     arguments = [sys.executable, "-m", "coxless", *line.split()]

@@ -57,7 +57,7 @@ class SqliteStore(Store):
         return rows[0][0] if rows else None
 
     def _change(self, key, change):
-        """Replace the value by change(value) in one transaction, and return it. None: the key is missing."""
+        """Atomically set the key to `change(old value)`, and return the new value. None stands for a missing key."""
         key = _bytes(key)
         with self._lock, self._file:  # commits at the end of the block
             self._file.execute("BEGIN IMMEDIATE")

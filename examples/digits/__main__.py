@@ -135,7 +135,7 @@ def run(
     store: str | None = None,
     member_kills: members.MemberKills | None = None,
 ) -> bool:
-    """Run the planned job and show its progress. Return whether it ended within `limit` seconds."""
+    """Run the training with the plan's kills, show its progress, and return whether it ended within `limit` seconds."""
 
     def restart(exited: Exited) -> timedelta | None:
         kill = plan.kill_of(exited.rank, exited.restarts)
@@ -242,7 +242,7 @@ def _progress(plan: Plan, console: Console) -> Iterator[_Show]:
 
 
 def timeline(history: History) -> Table:
-    """Return a table with a row for each membership epoch: who took part, and why it began."""
+    """Return a table with a row for each span of iterations with the same participants, and why they changed."""
     table = Table("iterations", "epoch", "participants", "what happened", title="Timeline")
     before: set[str] = set()
     faults, steps = history.faults(), history.plan.steps
@@ -268,7 +268,7 @@ def timeline(history: History) -> Table:
 
 
 def _name(member: str) -> str:
-    """Return a member's rank as text, with a prime for each restart."""
+    """Shorten a process's id (`rank.incarnation-nonce`) to its rank, with one ' for each restart, such as 1''."""
     rank, _, incarnation = member.partition(".")
     return rank + "'" * (int(incarnation.partition("-")[0]) - 1)
 
@@ -309,7 +309,7 @@ def verdict(
     *,
     member_kills: members.MemberKills | None = None,
 ) -> bool:
-    """Check the run, print a table of the checks, and return whether all hold."""
+    """Print the run's checks, such as that it `ended` in time and reached `accuracy`, and return whether all pass."""
     # These import torch, so they wait until the ranks have started.
     from examples.checks import Check, recorded, show
     from examples.digits.verdict import checks

@@ -29,7 +29,7 @@ SLOW_STEP = 0.5  # seconds
 
 
 class Drill:
-    """Logs the events of one process of `rank`, and kills the process where the plan says so."""
+    """Injects the demo's faults into one rank's process: logs its events, and SIGKILLs it at the planned point."""
 
     def __init__(self, plan: Plan, folder: Path, rank: int, restarts: int) -> None:
         self.plan = plan
@@ -37,7 +37,7 @@ class Drill:
         self._file = (folder / f"rank{rank}.{restarts}.jsonl").open("a", buffering=1, encoding="utf-8")
 
     def arm(self, environment: dict[str, str] | os._Environ[str]) -> None:
-        """Set up a planned kill that has to happen inside the library. Call this before `coxless.join`."""
+        """Before the rank joins, set up `environment` so that coxless kills it at the planned protocol step, if any."""
         if self.kill is None:
             return
         if self.kill.place == "barrier":
@@ -75,7 +75,7 @@ class Drill:
         self.write(name, **what)
 
     def before_step(self, step: Step) -> None:
-        """Slow a step down so that it can be watched. Near the end, slow it more while a rank has yet to come back."""
+        """Sleep, to make the demo slow enough to watch. Near the end, sleep longer while a rank has yet to rejoin."""
         waiting = step.position >= SLOW_END * self.plan.steps and step.size < self.plan.final_size
         time.sleep(SLOW_STEP if waiting else self.plan.step_time)
 

@@ -23,7 +23,7 @@ class Life:
 
     @property
     def members(self) -> frozenset[str]:
-        """The names (`rank.number-nonce`) under which the process took part in the job."""
+        """The ids under which this process took part in the job, each as `<rank>.<incarnation>-<random nonce>`."""
         return frozenset(line["me"] for line in self.lines if line["event"] == "decided")
 
     @property
@@ -37,9 +37,9 @@ class Life:
 
 @dataclass(frozen=True)
 class Decision:
-    """One iteration as the ranks agreed on it: its participants, and the rank whose proposal won.
+    """One iteration as the ranks agreed on it: its participants, and the `winner` of the race to write it to the store.
 
-    `committed` says whether its own update counts, which the ranks learn with the next iteration.
+    `committed` says whether the iteration's optimizer update was applied. It is None until the next iteration tells.
     """
 
     number: int
@@ -74,7 +74,7 @@ class Fault:
 
     @property
     def recovery(self) -> float | None:
-        """The seconds from the kill to the next committed update."""
+        """The seconds from the kill to the next committed optimizer update, or None if no update followed."""
         return None if self.recovered is None else self.recovered - self.at
 
 
@@ -93,7 +93,7 @@ class History:
 
     @property
     def last_update(self) -> int:
-        """The iteration of the last update. In those after it the ranks agree that the job has ended."""
+        """The iteration of the last committed optimizer update, or 0. Later iterations only serve to end the job."""
         return max((decision.number for decision in self.committed), default=0)
 
     @property
@@ -101,7 +101,7 @@ class History:
         return [life for life in self.lives if life.finished is not None]
 
     def epochs(self) -> list[list[Decision]]:
-        """Return the decisions in order, grouped by epoch: a run of iterations with one membership list."""
+        """Return the agreed iterations in order, split into a new group wherever the job's membership changes."""
         runs: list[list[Decision]] = []
         for _, decision in sorted(self.decisions.items()):
             if not runs or runs[-1][-1].epoch != decision.epoch:
@@ -134,7 +134,7 @@ class History:
         return sorted(found, key=lambda fault: fault.at)
 
     def _hit(self, kill: Kill, life: Life) -> bool:
-        """Return whether the process's last logged event shows that it died at the point that `kill` names."""
+        """Return whether the log of one process (`life`) ends at the point where the planned `kill` was to happen."""
         event, number = life.last["event"], life.last.get("iteration")
         if kill.place == "collective":
             return bool(event == "killed" and number == kill.iteration)
@@ -145,7 +145,7 @@ class History:
 
 
 def read(folder: Path, plan: Plan) -> History:
-    """Read a run's history from the ranks' logs in `folder`, and note where two processes disagree on an iteration."""
+    """Read the ranks' logs in `folder` into a history of the run, which also lists where two logs disagree."""
     lives = []
     for path in sorted(folder.glob("rank*.*.jsonl")):
         rank, restarts = path.stem.removeprefix("rank").split(".")

@@ -30,7 +30,7 @@ class MemberKills:
         self._tell = tell
 
     def look(self, updates: int) -> None:
-        """Kill or restart the etcd member that is due after this number of updates. Never blocks."""
+        """Kill or restart an etcd server if that is due after this many optimizer `updates`. Never blocks."""
         if self._away is not None:
             number, until = self._away
             if time.monotonic() < until:
@@ -56,7 +56,7 @@ class MemberKills:
 
 @contextmanager
 def etcd(steps: int, tell: Callable[[str], None]) -> Iterator[MemberKills]:
-    """Start an etcd cluster, and yield the object that kills its members. Raises CoxlessError without etcd."""
+    """Start a local etcd cluster, and yield a killer of its servers. Raises CoxlessError if etcd is not installed."""
     from coxless_traces.testkit.local_etcd import LocalEtcd
 
     with LocalEtcd(MEMBERS) as cluster:

@@ -24,7 +24,7 @@ RETURNS = {
 
 @dataclass(frozen=True)
 class Kill:
-    """A planned SIGKILL: the point and the iteration at which a rank dies, and when it comes `back`."""
+    """A planned SIGKILL of a rank: at which `place` in which iteration, and whether and when it restarts (`back`)."""
 
     place: str
     iteration: int
@@ -53,9 +53,9 @@ class Plan:
     """The shortest duration of a step, in seconds."""
 
     def kill_of(self, rank: int, restarts: int) -> Kill | None:
-        """Return the next kill that is planned for `rank`, or else the kill of an iteration's winner, or None.
+        """Return the kill planned for the process of `rank` after `restarts` restarts, or None if there is none.
 
-        `restarts` says how often `rank` was restarted before this process.
+        A rank with no kill of its own gets the one, if planned, that hits whichever rank decides a given iteration.
         """
         own = [kill for kill in self.kills if kill.rank == rank]
         return own[restarts] if restarts < len(own) else next((kill for kill in self.kills if kill.rank is None), None)
@@ -75,7 +75,7 @@ def load(path: Path) -> Plan:
 
 
 def parse(text: str) -> Kill:
-    """Parse a kill such as `collective@45:1:late`, `barrier@120:2:early` or `winner@220:never`. Raises ValueError."""
+    """Parse a planned kill, `PLACE@ITERATION[:RANK]:RESTART`, such as `barrier@45:1:late`, or raise ValueError."""
     match = re.fullmatch(r"(\w+)@(\d+)(?::(\d+))?:(\w+)", text)
     if match is None or match[1] not in PLACES or match[4] not in RETURNS:
         raise ValueError(
@@ -96,7 +96,7 @@ def parse(text: str) -> Kill:
 
 
 def check(plan: Plan) -> None:
-    """Raise ValueError if the plan cannot be carried out."""
+    """Raise ValueError if the plan's kills are impossible, such as out of order or leaving fewer than two ranks."""
     last = 0
     for kill in plan.kills:
         if kill.rank is not None and kill.rank >= plan.ranks:
@@ -117,7 +117,7 @@ def check(plan: Plan) -> None:
 
 
 def draw(seed: int, ranks: int, steps: int) -> tuple[Kill, ...]:
-    """Draw three kills from `seed`, one at each of PLACES. One rank comes back late, one early, and one never."""
+    """Plan three random kills at different protocol steps. One rank restarts late, one at once, and one never."""
     chance = random.Random(seed)
     first, second = chance.sample(range(ranks), 2)
     places = chance.sample(["collective", "barrier"], 2)

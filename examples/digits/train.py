@@ -62,9 +62,9 @@ def train(
     observer: Observer | None = None,
     before_step: Callable[[Step], None] = lambda step: None,
 ) -> tuple[nn.Module, Result]:
-    """Train as the rank that the environment names.
+    """Train the digit classifier as one rank of a job (`RANK` in the environment), and return the model and results.
 
-    With `observer` and `before_step` a caller can watch the training, or disturb it.
+    `observer` is called on each event of the trainer and `before_step` before each step, to log or to inject faults.
     """
     torch.set_num_threads(1)
     x, y, test_x, test_y = data()

@@ -18,7 +18,7 @@ ROUNDING = 1e-3  # sums in another order differ a little, and some hundred steps
 
 
 def checks(history: History, folder: Path, *, accuracy: float) -> Iterator[Check]:
-    """Yield each claim about the run, with whether it holds."""
+    """Yield the demo's pass/fail checks: the ranks survived the kills, agreed, and reached the test `accuracy`."""
     faults = {fault.kill: fault for fault in history.faults()}
     for kill in history.plan.kills:
         yield _killed(kill.in_words(), faults.get(kill))

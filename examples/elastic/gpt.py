@@ -26,7 +26,7 @@ splits = {"train": text[:1800], "val": text[1800:]}
 
 
 class GPT(nn.Module):  # type: ignore[misc]
-    """One block, with the embedding tied to the head."""
+    """A tiny GPT: one transformer block, with the token embedding's weights tied to the output layer."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -54,7 +54,7 @@ def get_batch(split: str) -> tuple[Tensor, Tensor]:
 
 
 def get_lr(it: int) -> float:
-    """A linear warm-up, and then a cosine."""
+    """Return the learning rate for iteration `it`: a linear warm-up, and then a cosine decay."""
     if it < warmup_iters:
         return learning_rate * (it + 1) / (warmup_iters + 1)
     done = (it - warmup_iters) / (max_iters - warmup_iters)

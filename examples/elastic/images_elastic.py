@@ -146,12 +146,12 @@ def save_checkpoint(state: dict[str, Any], is_best: bool, filename: str = "check
 
 
 def accuracy(output: Tensor, target: Tensor) -> float:
-    """The share of right answers, in percent."""
+    """Return the top-1 accuracy of the logits in `output`, in percent."""
     return float(100 * (output.argmax(1) == target).float().mean())
 
 
 class AverageMeter:
-    """The latest value and the mean."""
+    """Tracks a metric's latest value and its running mean."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -174,7 +174,7 @@ class AverageMeter:
 
 
 class ProgressMeter:
-    """Prints meters."""
+    """Prints a progress line: the batch number, and each metric's latest value and mean."""
 
     def __init__(self, batches: int, meters: list[AverageMeter], prefix: str) -> None:
         self.batches, self.meters, self.prefix = batches, meters, prefix
@@ -184,7 +184,7 @@ class ProgressMeter:
 
 
 class Patterns(Dataset):  # type: ignore[misc]
-    """One pattern of 8 by 8 pixels for each class, under noise."""
+    """A synthetic data set of 8x8 images, each a fixed pattern for its class plus random noise."""
 
     def __init__(self, numbers: range, *, augment: bool) -> None:
         self.numbers, self.augment = numbers, augment

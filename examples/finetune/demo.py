@@ -55,7 +55,7 @@ def run(plan: Plan) -> bool:
 
 
 def compared(usual: History, killed: History, kills: int) -> dict[str, bool]:
-    """Return the demo's claims about the two jobs, each with whether it holds. `kills` is how many were planned."""
+    """Compare the fault-free job (`usual`) with one that was to get `kills` SIGKILLs. Map each check to its result."""
     losses = killed.curve("eval_loss")[1]
     return {
         f"{kills} ranks were killed": len(killed.kills) == kills,

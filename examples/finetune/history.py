@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 
 class Kill(NamedTuple):
-    """A SIGKILL, sent when rank 0 has printed a certain line."""
+    """A planned SIGKILL of `rank`, which is sent once the job has logged a given optimizer `update`."""
 
     rank: int
     update: int

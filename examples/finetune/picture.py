@@ -10,7 +10,7 @@ JOB, USUAL, FAULT = "#1d4ed8", "#f59e0b", "#dc2626"
 
 
 def draw(usual: History, killed: History, model: str, path: Path) -> None:
-    """Draw the losses and the progress of both jobs. The extension of `path` chooses the format."""
+    """Plot loss and progress of the fault-free job (`usual`) and the `killed` one, in the format of `path`'s suffix."""
     import matplotlib
 
     matplotlib.use("Agg")

@@ -22,7 +22,7 @@ HELD_OUT = 8  # samples
 
 
 def read(model: str) -> tuple[list[dict[str, torch.Tensor]], list[dict[str, torch.Tensor]]]:
-    """Return the text of Python's help() about the language, as tokenized samples for training and for evaluation."""
+    """Return training and evaluation samples of Python's built-in help text, tokenized for the named `model`."""
     tokenizer = AutoTokenizer.from_pretrained(model, model_max_length=10**6)  # the text is cut into samples below
     paragraphs = list(dict.fromkeys("\n\n".join(topics.values()).split("\n\n")))  # some topics contain others
     tokens = [
@@ -44,7 +44,7 @@ class Report(TrainerCallback):  # type: ignore[misc]
 
 
 def main(options: argparse.Namespace, samples: list[Any], held_out: list[Any]) -> None:
-    """Train, and save the best adapter and the log."""
+    """Fine-tune a language model with LoRA on `samples`, and save the best adapter and the training log."""
     set_seed(0)
     lora = LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=32, lora_dropout=0.05, fan_in_fan_out=True)
     model = get_peft_model(AutoModelForCausalLM.from_pretrained(options.model), lora)

@@ -23,7 +23,7 @@ TIMEOUT = timedelta(minutes=5)
 
 
 def loop(store: Store, meet: Callable[[int], object]) -> Iterator[int]:
-    """Yield iteration numbers, with the barrier `meet` before each. A restarted rank reads the latest number."""
+    """Yield iteration numbers, calling the barrier `meet` before each. A restarted rank resumes from the store."""
     iteration = store.add("iteration", 0)
     while True:
         meet(iteration)

@@ -89,7 +89,7 @@ class Coordinator:
 
 
 class OwnKeys(Coordinator):
-    """Each iteration has its own keys, so no old signal wakes a rank. Two ranks can still win."""
+    """Repair 1: per-iteration store keys, so none is stale. Two ranks can still both increment the shared counter."""
 
     def advance(self, iteration: int) -> int:
         self.wait_for_active_ranks(f"{iteration}:arrived")
@@ -99,14 +99,14 @@ class OwnKeys(Coordinator):
 
 
 class OneWinner(OwnKeys):
-    """A compare-and-swap picks the winner. It can still die before it signals."""
+    """Repair 2: a compare-and-swap elects one rank to increment the counter. If that rank dies, the others can hang."""
 
     def wins(self, key: str) -> bool:
         return int(self.store.compare_set(key, "", str(self.rank))) == self.rank
 
 
 class OneWrite(Coordinator):
-    """One compare-and-swap both wins and advances, and every rank tries it."""
+    """Repair 3: every rank tries to increment the iteration counter by compare-and-swap, so no leader is needed."""
 
     def advance(self, iteration: int) -> int:
         self.wait_for_active_ranks(f"{iteration}:arrived")

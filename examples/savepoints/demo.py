@@ -36,7 +36,7 @@ def train(killed_at: int) -> str:
 
 
 def checks(calm: str, killed: str) -> list[Check]:
-    """Return the demo's claims, judged from the output of the job without a kill (`calm`) and with one."""
+    """Return the demo's pass/fail checks, judged from the job's output without a kill (`calm`) and with one."""
     shards, shards_after = (
         sorted(re.findall(r"\[rank (\d)\] holds (\d+) of (\d+) weights, with the digest (\w+)", each))
         for each in (calm, killed)

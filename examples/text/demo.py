@@ -45,7 +45,7 @@ class Plan:
 
 
 def run(plan: Plan) -> bool:
-    """Run the demo and print what happens. Return whether all its claims hold."""
+    """Run the demo, which trains a language model through kills and a full restart. Return whether all checks pass."""
     began = time.monotonic()
 
     def tell(line: str, colour: str | None = None) -> None:
@@ -96,8 +96,8 @@ def follow(job: Job, faults: Faults, log: Path, tell: Tell) -> list[Kill]:
 
     Args:
         job: the running job, which regularly prints its number of updates.
-        faults: the kills, each as (number of updates, rank).
-        log: the folder in which the ranks write about their updates.
+        faults: the kills, each as (number of updates after which it is due, rank). Rank None kills the whole job.
+        log: the folder in which the ranks log their optimizer updates.
         tell: prints a line.
     """
     kills: list[Kill] = []

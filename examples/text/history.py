@@ -30,7 +30,7 @@ class End(NamedTuple):
 
 
 class Kill(NamedTuple):
-    """A SIGKILL that was sent."""
+    """A SIGKILL that the demo sent to one rank or to the whole job, and how far the training was by then."""
 
     rank: int | None
     """None for the whole job."""
@@ -54,7 +54,7 @@ class History:
 
     @property
     def reached(self) -> int:
-        """The number of updates that the model has had."""
+        """The number of optimizer updates applied to the model so far, including those before a resume."""
         return max(self.updates, default=-1) + 1
 
     @property
@@ -64,7 +64,7 @@ class History:
 
 
 def read(folder: Path, kills: Sequence[Kill] = (), code: int = 0) -> History:
-    """Read the history of one `coxless run` from the ranks' logs in `folder`."""
+    """Build the history of one `coxless run` from the ranks' logs in `folder`, the `kills` sent and its exit `code`."""
     history = History(kills, code)
     for path in sorted(folder.glob("rank*.jsonl")):
         rank = int(path.name.removeprefix("rank").partition(".")[0])

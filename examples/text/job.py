@@ -28,7 +28,7 @@ class Job:
 
         Args:
             arguments: the arguments of `coxless run`.
-            recording: a new folder for the recording of the run.
+            recording: a new folder in which coxless records the job's events and store operations.
             limit: the seconds after which the whole job is killed.
         """
         self._recording = recording
@@ -62,7 +62,7 @@ class Job:
         return self._process.wait()
 
     def processes(self) -> dict[str, int]:
-        """Return the process ids of the running store and ranks by name, from the job's recording."""
+        """Return the pids of the job's running processes by name ("the store", "rank 0"), from the launcher's log."""
         running: dict[str, int] = {}
         for path in self._recording.glob("supervisor.*"):
             for event in map(json.loads, path.read_text(encoding="utf-8").rpartition("\n")[0].splitlines()):

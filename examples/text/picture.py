@@ -15,10 +15,10 @@ def draw(first: History, second: History, usual: History | None, path: Path) -> 
     """Draw the loss curves and the kills of the demo's runs, as SVG or PNG.
 
     Args:
-        first: the start that ended with the death of the whole job.
-        second: the start after it.
-        usual: the same job without faults.
-        path: where to write it. Its ending says in which format.
+        first: the first launch of the job, which ended when all its processes were killed.
+        second: the second launch, which resumed from the checkpoint.
+        usual: the same job without faults, or None if that was not run.
+        path: the image file to write. Its extension selects the format.
     """
     import matplotlib
 
@@ -77,7 +77,7 @@ def _spans(numbers: list[int]) -> list[tuple[int, int]]:
 
 
 def _held_out(history: History) -> tuple[list[int], list[float]]:
-    """The measurements on the held-out text, and after how many updates each was made."""
+    """Return the curve of the validation loss: the numbers of updates at which it was measured, and its values."""
     seen = {position: update.held_out for position, update in sorted(history.updates.items()) if update.held_out}
     if history.ends:
         seen[history.reached] = history.held_out

@@ -48,7 +48,7 @@ class Text(NamedTuple):
 
 
 def read() -> Text:
-    """Return the text of Python's help() about the language as a data set. Every twentieth paragraph is held out."""
+    """Return a character-level data set of Python's built-in help text. Every twentieth paragraph is held out."""
     paragraphs = list(dict.fromkeys("\n\n".join(topics.values()).split("\n\n")))  # some topics contain others
     characters = "".join(sorted(set("\n".join(paragraphs))))
     numbers = {character: number for number, character in enumerate(characters)}
@@ -110,13 +110,13 @@ def loss_of(model: Writer, windows: Tensor) -> Tensor:
 
 
 def evaluate(trainer: DataParallel, model: Writer, windows: Tensor) -> float:
-    """Return the mean loss of the windows. Each rank computes a part of it."""
+    """Return the model's mean loss on `windows`, a batch of text sequences. The ranks split the work between them."""
     total: float = trainer.evaluate(lambda part: loss_of(model, part) * len(part), windows, batch_size=64)
     return total / len(windows)
 
 
 def write(model: Writer, characters: str, length: int = 400) -> str:
-    """Sample `length` characters of text from the model."""
+    """Sample `length` characters of text from the model. `characters` is its vocabulary."""
     text, chance = torch.tensor([characters.index("\n")]), generator(0, "text")
     for _ in range(length):
         with torch.no_grad():

@@ -16,14 +16,14 @@ NEAR = 0.05  # fewer ranks add the same numbers in another order, and some hundr
 
 
 def checks(updates: int, every: int, first: History, second: History, usual: History | None) -> Iterator[Check]:
-    """Yield each claim about the demo's runs, with whether it holds.
+    """Yield the demo's pass/fail checks: that the job survived the kills, resumed, and learned as without faults.
 
     Args:
-        updates: how many were asked for.
+        updates: the number of optimizer updates that the job was to make.
         every: the number of updates from one checkpoint to the next.
-        first: the start that ended with the death of the whole job.
-        second: the start after it.
-        usual: the same job without faults.
+        first: the first launch of the job, which ended when all its processes were killed.
+        second: the second launch, which resumed from the checkpoint.
+        usual: the same job without faults, or None if that was not run.
     """
     yield from others_go_on(first)
     again = first.updates.keys() & second.updates.keys()
@@ -64,7 +64,7 @@ def checks(updates: int, every: int, first: History, second: History, usual: His
 
 
 def others_go_on(start: History) -> Iterator[Check]:
-    """Check for each killed rank that the others made updates without it."""
+    """Yield a check for each rank killed in one launch of the job (`start`): the other ranks trained on without it."""
     for kill in start.kills:
         if kill.rank is not None:
             later = [update for position, update in start.updates.items() if position >= kill.updates]
@@ -74,7 +74,7 @@ def others_go_on(start: History) -> Iterator[Check]:
 
 
 def same_bits(when: str, one: History, other: History) -> Check:
-    """Check that two launches have bit-identical losses, for as long as the same ranks make the updates."""
+    """Check that two launches have bit-identical losses until their ranks differ. `when` is part of the label."""
     both = sorted(one.updates.keys() & other.updates.keys())
     same = list(takewhile(lambda position: one.updates[position].ranks == other.updates[position].ranks, both))
     return Check(

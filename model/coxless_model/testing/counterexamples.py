@@ -22,13 +22,13 @@ SHOWN = 40
 
 
 class CounterexampleError(AssertionError):
-    """Raised when a run violates a property, or when the library behaves differently from the model.
+    """Raised when a run of the model violates a property, or when the real library behaves differently from the model.
 
     Attributes:
         property: The name of the violated property; empty if the library differs.
         steps: The length of the run.
-        path: The saved trace. For a variant it is a picture, since a trace cannot hold the variant's code. None if
-            nothing could be written.
+        path: The saved trace, or None if nothing could be written. If the user has changed a protocol step with
+            `variants`, it is an SVG picture, since a trace cannot hold the user's code.
     """
 
     def __init__(self, message: str, property: str = "", steps: int = 0, path: Path | None = None) -> None:
@@ -86,7 +86,11 @@ def headline(system: System, failure: Failure) -> str:
 
 
 def _save(system: System, failure: Failure, folder: Path, origin: str) -> tuple[Path | None, list[str]]:
-    """Save the failure as a trace or picture. Return its path, and the message lines that point to it."""
+    """Save a failed run to a file, and return the path and the lines of the error message that point to the file.
+
+    The file is a trace, or an SVG picture if the user has changed a protocol step. The path is None if that picture
+    cannot be drawn. `origin` is a sentence that says how the failure was found.
+    """
     name = _name(failure)
     if not entry_of(system).variants(system):
         path = folder if names_a_file(folder) else folder / f"{name}{itf.SUFFIX}"
@@ -107,13 +111,16 @@ def _save(system: System, failure: Failure, folder: Path, origin: str) -> tuple[
 
 
 def _name(failure: Failure) -> str:
-    """Return a file name for the current pytest test, so that shrinking overwrites that test's own file."""
+    """Return the file name for a failure's trace, made of the names of the running pytest test and of what failed.
+
+    The name stays the same while Hypothesis shrinks the failure, so each shorter trace overwrites the previous one.
+    """
     test = os.environ.get("PYTEST_CURRENT_TEST", "counterexample").rpartition("/")[2].removesuffix(" (call)")
     parts = (test.replace(".py::", "-"), failure.broken or "library")
     return "-".join(re.sub(r"[^\w.-]+", "_", part, flags=re.ASCII).strip("_")[-110:] for part in parts)
 
 
 def _meaning(system: System, failure: Failure) -> list[str]:
-    """Return the message line that explains the violated property, or no line if that has no docstring."""
+    """Return an error message line with the violated property's description, or an empty list if it has none."""
     meaning = claims.meaning(system, failure.broken, failure.trace.states[-1])
     return [files.printable(f"{failure.broken}: {meaning}")] if meaning else []

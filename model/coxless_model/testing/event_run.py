@@ -50,14 +50,14 @@ _MOST_ROUNDS = 200
 
 
 class EventRun:
-    """Drives a model run with the events of `ProtocolMachine`, such as a crash or an advance.
+    """Turns the events that a Hypothesis state machine draws, such as "crash rank 1", into steps of a model run.
 
-    The run continues after a violation, since a subclass may have switched that check off.
+    A violated property is recorded and the run continues, since the user's state machine may have disabled that check.
 
     Attributes:
         violations: For each property that has been violated, the run up to that state.
-        is_over: `run_without_faults` has come to an end.
-        rare_events: The events in `RARE` that the model allows.
+        is_over: Whether the run has ended: the job has finished or is stuck, or a violation has been reported.
+        rare_events: The names of the less common events that the model allows, such as "hang" or "cut_link".
         own_properties: The names of the user's properties.
     """
 
@@ -99,7 +99,10 @@ class EventRun:
     # --- Events. Each ends early at a new violation.
 
     def take_steps(self, rank: int, operations: int) -> None:
-        """Let the rank take up to `operations` steps. If it has two processes, they alternate from call to call."""
+        """Let one rank take up to `operations` protocol steps while the other ranks stand still.
+
+        If a fault has started a duplicate process of the rank, successive calls alternate between the two processes.
+        """
         self._begin(rank)
         checked_number("operations", operations, 1, MOST)
         second = rank in self._second_runs_next
@@ -116,9 +119,10 @@ class EventRun:
                 return
 
     def advance(self) -> None:
-        """Run the ranks in turn, except paused ones, until they reach the next iteration or are stuck.
+        """Run the ranks round-robin, except paused ones, until they reach the next iteration or are stuck.
 
-        Time passes only when nothing else helps: first the waits and heartbeats run out, then the join timeout.
+        Timeouts expire only when no rank can make progress: first those of store waits and heartbeats, and then the
+        one for which a new job waits for absent ranks.
         """
         self._begin()
         awake = [rank for rank in self.ranks if rank not in self._frozen]
@@ -156,9 +160,10 @@ class EventRun:
         self._frozen.add(rank)
 
     def inject(self, event: str, rank: int | None = None) -> bool:
-        """Apply the event now if the model allows that, and return whether it was applied.
+        """Apply an event such as "crash" to `rank` now, if it is possible in this state, and return whether it was.
 
-        An event that is the outcome of a rank's own step, such as a lost reply, needs `schedule`.
+        `rank` is None for the loss of the store. An event that happens during a store operation, such as a lost reply,
+        cannot be applied here: queue it with `schedule`.
         """
         self._begin(*(() if event == "lose_store" else (rank,)))
         budget, name = _EVENTS[event]
@@ -172,13 +177,16 @@ class EventRun:
         return False
 
     def schedule(self, event: str, rank: int) -> None:
-        """Let the event happen now, or else in the first step of the rank in which it can."""
+        """Apply an event such as "lose_reply" to the rank now, or queue it for the rank's first step that allows it."""
         event = event if event in _EVENTS else names.named(str(event), RARE, "event")
         if not self.inject(event, rank) and (event, rank) not in self._due:
             self._due.append((event, rank))
 
     def run_without_faults(self) -> None:
-        """Run to the next decision, or until the job has finished or is stuck. Only faults already scheduled happen."""
+        """Run the ranks, without new faults, until they agree on the next iteration, finish the job or are stuck.
+
+        Faults that are already queued may still happen.
+        """
         self._begin()
         if self._frozen or self._due:
             self.advance()
@@ -190,7 +198,10 @@ class EventRun:
     # --- Liveness
 
     def _run_fairly(self) -> bool:
-        """Run all processes in turn, with timeouts. Return whether that leads to a decision or a violation."""
+        """Run all processes round-robin, with timeouts, until they agree on a new iteration or violate a property.
+
+        Returns False if neither happens, because the job has finished or hangs. A hang is recorded as a violation.
+        """
         decided = self._decided
         seen: dict[State, int] = {}
         while self.run.state not in seen and len(seen) < _MOST_ROUNDS:
@@ -204,7 +215,10 @@ class EventRun:
         return False
 
     def _note_hang(self, loop: int | None) -> None:
-        """Record a hang if a liveness property is unmet. `loop` is the index of the state that the run repeats."""
+        """Record a hang as a violation, if the run makes no more progress and a liveness property is unmet.
+
+        `loop` is the index of the earlier state to which the run has cycled back, or None if no cycle was found.
+        """
         state = self.run.state
         missed = [goal for goal in self.system.goals if not goal.reached(state) and not goal.excused(state)]
         if missed and self.run.failure is None and not self._lacks_a_join_timeout():
@@ -213,7 +227,10 @@ class EventRun:
             self.violations.setdefault(HANG, hang._replace(loop=None if loop == len(self.run.actions) else loop))
 
     def _lacks_a_join_timeout(self) -> bool:
-        """Return whether a new job waits only because the model allows no more join timeouts, which is no real hang."""
+        """Return whether a starting job waits for absent ranks only because the model's limit on timeouts is used up.
+
+        A real job would time out and start without those ranks, so this does not count as a hang.
+        """
         waiting = (p for rank in self.running for p in self._processes(rank) if getattr(p, "record", None))
         return not self.has_left("join_timeouts") and any(p.k == 0 and not p.join_timeout for p in waiting)
 
@@ -239,13 +256,16 @@ class EventRun:
             raise ValueError(f"the model does not allow {event}: {way_out}")
 
     def _turn(self, rank: int, *, timeouts: bool) -> None:
-        """Let each process of the rank delete its old keys and take one step."""
+        """Let each process of the rank delete its old store keys and take one step, maybe a timeout if `timeouts`."""
         self._take_all(lambda action: action.name == "clean_up" and action.rank == rank)
         for second in range(len(self._processes(rank))):
             self._step(rank, bool(second), timeouts=timeouts)
 
     def _step(self, rank: int, second: bool, *, timeouts: bool) -> bool:
-        """Take the process's next step, or apply an event that is scheduled for it. Returns False if it cannot."""
+        """Let the rank take its next step, or suffer a fault that is queued for it. Return False if neither can happen.
+
+        `second` selects the rank's duplicate process, if a fault has started one. `timeouts` lets a wait time out.
+        """
         due = [event for event, struck in self._due if struck == rank]
         offered = self.run.options([*(_EVENTS[event][0] for event in due), *(_MISJUDGED if self._frozen else ())])
         own = [
@@ -302,7 +322,10 @@ def _is_time_passing(action: Action) -> bool:
 
 
 def _struck(action: Action) -> int | None:
-    """Return the rank that an action affects: the blamed end for a cut link, and None for a fault of the store."""
+    """Return the rank that a model action affects, or None for a fault of the store.
+
+    If the action cuts the network link between two ranks, this is the rank that is at fault.
+    """
     if isinstance(action.result, Cut):
         return action.result.culprit
     return None if action.rank == ENVIRONMENT else action.rank
@@ -315,7 +338,7 @@ def _asked_about(action: Action) -> object:
 
 
 def _iteration(p: Any) -> int:
-    """Return the latest iteration that the process knows."""
+    """Return the number of the latest iteration that the modelled process `p` knows of, or 0 if it knows none."""
     if hasattr(p, "iteration"):
         return int(p.iteration)
     return 0 if p.record is None else int(p.k)

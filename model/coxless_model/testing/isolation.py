@@ -35,7 +35,7 @@ def without_local_constants() -> Iterator[None]:
 
 @contextmanager
 def rare_collections() -> Iterator[None]:
-    """Run the garbage collector less often."""
+    """Run Python's garbage collector less often inside the `with` block, to speed up a search."""
     first, *others = gc.get_threshold()
     gc.set_threshold(first and max(first, _ALLOCATIONS))
     try:

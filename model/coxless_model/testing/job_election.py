@@ -16,9 +16,9 @@ _BALLOTS = 2
 def elect(
     crew: Sequence[int], lost: Collection[int], cut: Collection[int], leaving: Collection[int], least: int
 ) -> tuple[int, Run]:
-    """Run the election of a new store host after a fault, and return that machine and the model's run.
+    """Simulate, on the failover model, how the surviving machines elect the one that hosts the store after a fault.
 
-    The job is assumed to have a checkpoint folder.
+    The job is assumed to have a shared checkpoint folder.
 
     Args:
         crew: The machines before the faults, the store's host first. The run numbers them in this order.

@@ -16,15 +16,16 @@ _FAULTS = {MODELS[PROTOCOL].term(budget): budget for budget in Budgets._fields}
 
 
 class JobModel(Model):
-    """A bounded model of a job with savepoints (in-memory checkpoints). Check it with `run_hypothesis` or `search`.
+    """A bounded model of a job whose machines replicate savepoints (in-memory checkpoints) to each other.
 
-    Each machine has one rank. The guarantees of `coxless check mirrors` are always checked, and so are your own
-    `properties`.
+    Each machine has one rank. The method `run_hypothesis` tests random runs, and `search` visits every state. Both
+    check your own `properties` and the built-in guarantees, which are those of the command `coxless check mirrors`.
 
     Args:
         machines: The size of the job, from 1 to 8.
         iterations: The number of training iterations. Each may have a savepoint.
-        properties: Functions of a `JobSnapshot` that have to hold in every state, from before the first start.
+        properties: Predicates that have to hold in every state, even before the ranks have started. Each gets a
+            `JobSnapshot`, a read-only view of the state.
         **faults: How often each fault may happen in a run: `losses`, `replacements`, `stops`, `cuts`, `stalls`,
             `rank_failures`, `failed_copies` and `lost_aborts`. By default none does.
 

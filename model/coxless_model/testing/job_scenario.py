@@ -48,13 +48,14 @@ class JobScenario:
     changes the scenario and returns it, and the guarantees are checked after every step. A call that the job cannot
     carry out raises ValueError, and leaves the scenario as it was.
 
-    The store is on machine 0 at first. When machines go, or links are cut, `recover` holds an election on the
-    model of the failover. `Library.replay` replays the elections too, but a saved trace has only the savepoints' steps.
-    No fault strikes during an election, and the launchers of a replay keep one store, also across `resubmit`.
+    Machine 0 hosts the store at first. After machines are lost or disconnected, the method `recover` simulates how the
+    others elect the store's host. No fault happens during such an election, and a saved trace omits it. A replay on
+    the real code (`Library.replay`) checks the elections too, but runs the job itself on one store from start to end,
+    even across `resubmit`.
 
     Args:
         machines: The size of the job, from 1 to 8.
-        min_machines: With fewer machines the job waits for replacements, as below MIN of `--nnodes MIN:MAX`.
+        min_machines: With fewer machines the job waits for replacements. It is the MIN of `--nnodes MIN:MAX`.
         output: The folder for the trace of a counterexample.
     """
 
@@ -86,11 +87,14 @@ class JobScenario:
 
     @property
     def store(self) -> int:
-        """The machine that runs the job's store, as of the last `recover`."""
+        """The number of the machine that hosts the job's store. After a fault it changes only once the job recovers."""
         return self._crew[0]
 
     def savepoint(self) -> Self:
-        """Take a savepoint on all ranks, or complete a begun one: mirror it to other machines and commit it."""
+        """Take a savepoint on all ranks, copy it to other machines, and commit it.
+
+        If `begin_savepoint` has left a savepoint unfinished, this completes that one instead.
+        """
         with self._call("savepoint()"):
             self._require_health()
             if not any(own.round for own in self._job.machines):
@@ -121,20 +125,23 @@ class JobScenario:
         return self
 
     def begin_checkpoint(self) -> Self:
-        """Start writing the last savepoint as a checkpoint. It completes at `checkpoint`, or if recovery needs it."""
+        """Start writing the last savepoint to disk as a checkpoint, so that the next fault hits in mid-write.
+
+        The write completes when you call `checkpoint()`, or when the recovery from a fault has to wait for it.
+        """
         with self._call("begin_checkpoint()"):
             self._archive()
         return self
 
     def lose(self, machine: int) -> Self:
-        """Lose a machine and the savepoints in its memory. The other machines notice in `recover`."""
+        """Lose a machine and the savepoints in its memory. The others notice at the next `recover()` call."""
         with self._call(f"lose({machine!r})"):
             self._take("crash", self._machine(machine), "the job has had too many losses")
             self._spares -= {machine}
         return self
 
     def lose_store(self) -> Self:
-        """Lose the machine that hosts the store. The other machines elect a new host in `recover`."""
+        """Lose the machine that hosts the store. The others elect a new host at the next `recover()` call."""
         with self._call("lose_store()"):
             self._take("crash", self.store, "the job has had too many losses")
             self._spares -= {self.store}
@@ -143,7 +150,7 @@ class JobScenario:
     def cut(self, *machines: int) -> Self:
         """Disconnect these machines from the others and from the checkpoint folder. They keep their memory.
 
-        The others take them for lost, and go on in `recover`.
+        At the next `recover()` call, the other machines treat them as lost and continue without them.
         """
         with self._call(f"cut({', '.join(map(repr, machines))})"):
             for who in machines:
@@ -153,7 +160,7 @@ class JobScenario:
         return self
 
     def heal(self) -> Self:
-        """Restore all links that `cut` broke. The disconnected machines rejoin in `recover`."""
+        """End the network partition. The disconnected machines rejoin the job at the next `recover()` call."""
         with self._call("heal()"):
             if not (away := self._cut_off()):
                 raise ValueError("no link is cut: cut() some machines first")
@@ -190,7 +197,7 @@ class JobScenario:
         return self
 
     def replace(self, machine: int) -> Self:
-        """Add a spare machine to replace this one. The spare joins in `recover`, once the old machine is gone."""
+        """Add a spare to replace `machine`. It joins at the next `recover()` call, once the old machine is gone."""
         with self._call(f"replace({machine!r})"):
             own = self._job.machines[self._machine(machine)]
             if machine in self._spares:
@@ -205,7 +212,10 @@ class JobScenario:
         return self
 
     def stop(self, *machines: int) -> Self:
-        """Send SIGTERM to these machines, or to all if none is named. They hand over or end the job in `recover`."""
+        """Send SIGTERM to these machines, or to all if none is named.
+
+        At the next `recover()` call they leave the job to the remaining machines, or end it if none remain.
+        """
         with self._call(f"stop({', '.join(map(repr, machines))})"):
             running = [each for each in self._job.present if not self._job.machines[each].leaving]
             if not machines and not running:
@@ -215,18 +225,19 @@ class JobScenario:
         return self
 
     def fail_rank(self, machine: int) -> Self:
-        """Crash the rank on this machine. All ranks restart in `recover`."""
+        """Crash the rank on this machine. All ranks restart at the next `recover()` call."""
         with self._call(f"fail_rank({machine!r})"):
             self._take("fail_rank", self._machine(machine), "its rank does not run: recover() first")
         return self
 
     def stall(self, machine: int, wait: str = PULL) -> Self:
-        """Make an operation that the machine waits for hang, until it times out in `recover`.
+        """Make one of the machine's operations hang, until it times out at the next `recover()` call.
 
         Args:
             machine: The machine that waits.
-            wait: "mirror" after `begin_savepoint`, "checkpoint" after `begin_checkpoint`, "set-up" before the first
-                savepoint of a start, or "kill": its rank fails, and survives SIGKILL.
+            wait: Which operation hangs. "mirror" is the copy of a savepoint between machines (call `begin_savepoint`
+                first). "checkpoint" is the write to disk (call `begin_checkpoint` first). "set-up" is the rank's
+                start-up, which lasts until its first savepoint. With "kill", the rank fails and survives SIGKILL.
         """
         with self._call(f"stall({machine!r}, {wait!r})"):
             kind = names.named(str(wait), GUARD_OF, "wait")
@@ -237,8 +248,8 @@ class JobScenario:
         """Let the job handle all faults so far, until it trains, waits for machines, or ends. Timeouts may expire.
 
         Args:
-            copies: If False, recovery goes only as far as it can without completing a copy between machines, as over a
-                slow link.
+            copies: If False, no transfer of a savepoint between machines completes, as over a slow network, and the
+                recovery stops where it needs one.
         """
         if not isinstance(copies, bool):
             raise TypeError(f"copies is True or False, not {copies!r:.60}")
@@ -247,9 +258,9 @@ class JobScenario:
         return self
 
     def finish(self) -> Self:
-        """End the training, and write its last savepoint as a checkpoint, even one that was only begun.
+        """End the training normally, and write its last savepoint, committed or not, to disk as a checkpoint.
 
-        Savepoints that a fault has lost are repeated first.
+        If a fault has rolled the job back, the job first trains again up to the latest savepoint that it had reached.
         """
         with self._call("finish()"):
             self._require_health()
@@ -264,7 +275,9 @@ class JobScenario:
         return self
 
     def check(self, *properties: Callable[[JobSnapshot], bool | str | None]) -> Self:
-        """Check your own properties, which are functions of a `JobSnapshot`, in every state so far.
+        """Check your own predicates in every state so far. Each gets a `JobSnapshot`, a read-only view of one state.
+
+        A predicate is violated if it fails an `assert`, or returns False or an error message.
 
         Raises:
             CounterexampleError: A property is violated. The run up to that state is saved.
@@ -283,7 +296,7 @@ class JobScenario:
         """Write the scenario as a trace file for `coxless picture` and `replay`, and return its path.
 
         Raises:
-            ValueError: The path is that of a picture.
+            ValueError: The path ends in .svg, .html or .png.
         """
         return save_scenario(path, self._system, self._run.trace, repr(self))
 
@@ -358,7 +371,7 @@ class JobScenario:
         self._elect()  # a machine that cannot kill its rank has left meanwhile
 
     def _elect(self) -> None:
-        """Update the list of machines and the store's host, with an election if machines have gone."""
+        """Update the list of the job's machines. If some have gone, simulate how the rest elect the store's host."""
         job, host = self._job, self.store
         lost, cut = ([who for who in self._crew if job.machines[who].at == at] for at in (ABSENT, AWAY))
         staying = [who for who in job.present if not job.machines[who].leaving]
@@ -382,7 +395,10 @@ class JobScenario:
         raise ValueError(f"machine {who} cannot, since {otherwise}")
 
     def _take_all(self, steps: tuple[str, ...]) -> bool:
-        """Take steps with these names until none is possible, earlier names first. Return whether any was taken."""
+        """Take model steps whose names are in `steps` until none is possible, and return whether any was taken.
+
+        When several are possible, the one that comes first in `steps` is taken.
+        """
         count = len(self._run.actions)
         while options := [each for each in self._run.options() if each.action.name in steps and self._wants(each)]:
             before = self._job.present

@@ -11,7 +11,10 @@ from coxless_model.testing.snapshot import invariant_of
 
 
 class JobSnapshot(NamedTuple):
-    """A read-only view of one state of a `JobModel` or `JobScenario`. Savepoints count from 1; 0 means none."""
+    """A read-only view of one state of a modelled job: which machines train, and its latest savepoint and checkpoint.
+
+    Savepoints are numbered from 1, and 0 means that there is none.
+    """
 
     training: tuple[int, ...]
     """The machines whose rank runs."""
@@ -46,7 +49,10 @@ def job_snapshot(state: State) -> JobSnapshot:
 
 
 def job_invariant(system: System, function: JobProperty) -> Invariant:
-    """Wrap a user's property as an invariant. Raises TypeError for a non-function, ValueError for a reserved name."""
+    """Turn a user's predicate on a job's state into an invariant that the model checker tests in every state.
+
+    Raises TypeError if `function` is not callable, and ValueError if it has the name of a built-in property.
+    """
     return invariant_of(system, function, job_snapshot, _described)
 
 

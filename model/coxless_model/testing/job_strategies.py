@@ -42,16 +42,16 @@ _FAULTS: Mapping[str, tuple[_Call, ...]] = {
 def job_scenarios(
     machines: int = 3, *, max_rounds: int = 4, faults: Iterable[str] = tuple(_FAULTS), output: Folder = "."
 ) -> st.SearchStrategy[JobScenario]:
-    """Return a Hypothesis strategy of random `JobScenario`s, in each of which the job is still training at the end.
+    """Return a Hypothesis strategy of random scenarios in which a job takes savepoints and survives faults.
 
-    Each round may have a savepoint or checkpoint, whole or only begun. Then come up to two faults that the job
-    survives, and `recover`. A failing scenario shrinks, and prints as the code that builds it.
+    A scenario is a series of rounds. In each, the job may take or begin a savepoint or checkpoint, then suffers up to
+    two faults, and recovers. A failing scenario shrinks, and prints as the code that builds it.
 
     Args:
         machines: The size of the job.
         max_rounds: The most rounds of a scenario. The least is 1.
-        faults: The methods of `JobScenario` that may be called. `replace` comes with its loss, `resubmit` with its
-            stop, and `cut` may heal.
+        faults: The faults to draw from, as names of `JobScenario` methods. "replace" first loses the machine,
+            "resubmit" first stops the job, and "cut" (a network partition) is sometimes healed afterwards.
         output: The folder for the trace of a counterexample.
 
     Raises:
@@ -76,7 +76,11 @@ def job_scenarios(
 
 
 def _recovered(job: JobScenario, strikes: Iterable[tuple[_Call, int]]) -> JobScenario:
-    """Apply each fault that is possible and that the job survives, and return the recovered job."""
+    """Apply faults to a copy of the scenario, let the job recover, and return the result.
+
+    `strikes` has pairs of a function that injects a fault and the machine to hit. A fault is skipped if it is
+    impossible, or if the job would not train again after it.
+    """
     result = job
     for call, who in strikes:
         with suppress(ValueError):

@@ -27,7 +27,10 @@ from coxless_model.testing.snapshot import Snapshot, snapshot
 
 @runtime_checkable
 class Library(Protocol):
-    """The interface of `coxless_traces.Library`, which the model must not import."""
+    """A context manager that runs the real coxless library in lockstep with the model, to compare the two.
+
+    This is only the interface. `coxless_traces.Library` implements it, in a package that the model must not import.
+    """
 
     def __enter__(self) -> object: ...
 
@@ -42,7 +45,7 @@ _sampled_from = cache(st.sampled_from)
 
 @st.composite
 def _one_of(draw: st.DrawFn, choices: Callable[[EventRun], Sequence[Any]]) -> Any:
-    """Draw one of the values that `choices` returns for the machine's current run."""
+    """Draw one of the values that `choices` returns for the current run of the Hypothesis state machine."""
     return draw(_sampled_from(choices(draw(_MACHINE)._run)))
 
 
@@ -63,7 +66,7 @@ def allows(*budgets: str) -> Callable[["MachineBase"], bool]:
 
 
 class MachineBase(RuleBasedStateMachine):
-    """The base of `ProtocolMachine`: a state machine that holds one run of a model, without rules or invariants."""
+    """A Hypothesis state machine that holds one run of a model and reports failures. Subclasses add the rules."""
 
     model: ClassVar[Model]
     library: ClassVar[Library | None] = None
@@ -108,7 +111,10 @@ class MachineBase(RuleBasedStateMachine):
         return self._stack.enter_context(runs)()
 
     def check_invariants(self, profile: settings, output: Callable[[str], object], *more: Any) -> None:
-        """Check the invariants, but omit the passing built-in ones from the example that Hypothesis prints."""
+        """Override Hypothesis's invariant check, to omit coxless's passing invariants from a printed failing example.
+
+        `output` prints one line of that example. The other arguments are passed on to Hypothesis unchanged.
+        """
         lines: list[str] = []
         failed = True
         try:
@@ -120,7 +126,10 @@ class MachineBase(RuleBasedStateMachine):
                     output(line)
 
     def _check_invariants(self) -> None:
-        """Check the invariants without Hypothesis's runner: outside a rule, or in a pasted example."""
+        """Call each `@invariant` method whose preconditions hold.
+
+        Teardown needs this, since Hypothesis itself checks invariants only between rules.
+        """
         for each in _invariants(type(self)):
             if all(holds(self) for holds in each.preconditions):
                 each.function(self)
@@ -141,7 +150,10 @@ class MachineBase(RuleBasedStateMachine):
 
     @contextmanager
     def _ending(self) -> Iterator[bool]:
-        """Wrap `teardown`: yield whether the example has passed so far, and close the run afterwards."""
+        """Wrap the state machine's teardown: yield whether the Hypothesis example has passed, then close its run.
+
+        If an assertion in the user's code has failed, the run's steps are attached to that error.
+        """
         raised = sys.exception()  # Hypothesis calls `teardown` in a `finally`
         with self._stack:
             if raised is not self._handled:
@@ -153,7 +165,7 @@ class MachineBase(RuleBasedStateMachine):
                 raise
 
     def _explain(self, error: BaseException | None) -> None:
-        """Attach the steps of the run as a note to `error`, if it is a failed assertion in the user's code."""
+        """If `error` is a failed assertion in the user's code, save the run's trace and add its steps to the error."""
         if isinstance(error, AssertionError) and not isinstance(error, CounterexampleError) and _is_shown():
             name = traceback.extract_tb(error.__traceback__)[-1].name
             failure = violation(self._run.run.trace, name, str(error).partition("\n")[0] or "an assertion fails")
@@ -178,5 +190,8 @@ def _error_type(kind: str) -> type[CounterexampleError]:
 
 
 def _is_shown() -> bool:
-    """Whether this failure will be shown to the user. During shrinking it is not, so its report can be skipped."""
+    """Return whether a failure raised now would reach the user: in Hypothesis's final replay, or outside Hypothesis.
+
+    While Hypothesis searches or shrinks, it discards failures, so their reports need not be built.
+    """
     return not currently_in_test_context() or current_build_context().is_final

@@ -33,7 +33,10 @@ def protocol_named(protocol: str) -> str:
 
 
 def bounded(protocol: str, ranks: int, iterations: int, min_ranks: int, faults: Mapping[str, int]) -> Hardened | Naive:
-    """Build the protocol's model with these sizes and fault limits. Raises ValueError for a bad one."""
+    """Build a finite model of the "hardened" (coxless's own) or "naive" protocol. Raises ValueError for a bad argument.
+
+    `faults` says how often each kind of fault may happen in a run, such as `{"crashes": 1}`.
+    """
     least = {} if type(min_ranks) is int and min_ranks == 1 and protocol == "naive" else {"min_ranks": min_ranks}
     system = configured({"protocol": protocol, "ranks": ranks, "iterations": iterations, **least, "budgets": faults})
     assert isinstance(system, Hardened | Naive)
@@ -48,18 +51,18 @@ def listed(properties: Iterable[T]) -> Iterable[T]:
 
 
 class Model:
-    """A bounded model of the protocol, to check its guarantees and your `properties` with `search` or Hypothesis.
+    """A bounded model of the protocol, on which you check its guarantees and your own, exhaustively or by random runs.
 
     Args:
         ranks: The size of the job.
         iterations: A run ends when this iteration is decided.
         protocol: "hardened" is the library's protocol. "naive" is a flawed six-phase protocol, for you to repair.
         min_ranks: No iteration is decided with fewer participants.
-        properties: Functions of a `Snapshot` that have to hold in every state.
-        variants: For the name of a protocol step, a function that changes that step.
+        properties: Predicates that have to hold in every state. Each gets a `Snapshot`, a read-only view of the state.
+        variants: Your changes to the protocol: maps a step's name to a function that returns the modified step.
         **faults: How often each kind of fault may happen in a run, such as `crashes=1, restarts=1`. The kinds are the
-            options of `coxless check`. By default none happens, except that each process's join timeout may pass.
-            The naive protocol has `crashes`, `restarts` and `skews`.
+            options of `coxless check`. By default none happens, except that each process may time out while a new job
+            waits for absent ranks. The naive protocol has `crashes`, `restarts` and `skews` (clock skews).
 
     Raises:
         ValueError: A number is out of range, or a protocol, fault or step is unknown.
@@ -94,7 +97,8 @@ class Model:
     def run_hypothesis(self, *, max_examples: int = 100, seed: int | None = None, output: Folder = ".") -> Reach:
         """Search random runs with Hypothesis for one that violates a property, and return coverage statistics.
 
-        Finding none proves nothing. It warns if no run has decided an iteration, or taken a step that has a variant.
+        A search that finds no violation is not a proof. It warns if the ranks never agreed on an iteration, or if no
+        run took a protocol step that you changed with the model's `variants`.
 
         Args:
             max_examples: How many examples Hypothesis tries. Each has several runs.
@@ -119,10 +123,10 @@ class Model:
     def search(self, *, liveness: bool = False, timeout: timedelta = timedelta(minutes=2), output: Folder = ".") -> int:
         """Check the properties in every reachable state, as `coxless check` does, and return the number of states.
 
-        It also finds deadlocks. It warns if no run takes a step that has a variant.
+        It also finds deadlocks. It warns if no run takes a protocol step that you changed with the model's `variants`.
 
         Args:
-            liveness: Also check that every fair run makes progress (L1 and L2). This is a second search.
+            liveness: Also check that every fairly scheduled run makes progress. This is a second search.
             timeout: How long each search may take.
             output: The folder for the trace of a counterexample.
 

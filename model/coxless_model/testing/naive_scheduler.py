@@ -21,7 +21,11 @@ class NaiveScheduler:
     """Schedules the steps of the naive protocol for a scenario, until every running rank trains iteration `target`."""
 
     def __init__(self, run: Run, target: int, order: Sequence[int], strikes: Sequence[Strike] = ()) -> None:
-        """Prepare the advance. `order` lists the running ranks; the first of them that competes wins the race."""
+        """Prepare to extend `run`, a run of the naive protocol's model, until the ranks reach iteration `target`.
+
+        `order` lists the running ranks by priority: the earliest wins the race to increment the iteration counter.
+        `strikes` are the faults to inject on the way.
+        """
         self._run, self._target, self._order = run, target, order
         self._strikes = list(strikes)
         self._frozen = {each.rank for each in strikes if each.budget == "suspicions"}
@@ -31,7 +35,10 @@ class NaiveScheduler:
         """The polling ranks: those that have repeated a state since the store or a heartbeat last changed."""
 
     def run(self) -> None:
-        """Run the ranks to the target iteration, or to a violation such as a hang. May raise ImpossibleError."""
+        """Run the ranks until they reach the target iteration, or until a property is violated, as by a hang.
+
+        Raises ImpossibleError if a scheduled fault cannot happen, or if the ranks cannot get to that iteration.
+        """
         run = self._run
         most = self._start + 100 * len(run.state.ranks) ** 2
         while run.failure is None and self._behind() and len(run.actions) < most:
@@ -57,7 +64,7 @@ class NaiveScheduler:
         return [rank for rank, p in ranks if p != DOWN and (p.at != "train" or p.iteration < self._target)]
 
     def _next(self) -> Option | None:
-        """Return the next fault-free step of the rank that is in the earliest phase."""
+        """Return the next fault-free step of the rank that is furthest behind, or None if no rank can make progress."""
         free = set(self._behind()) - self._frozen - self._polling
         steps = (each for each in self._run.options(()) if each.action.op and each.action.rank in free)
         return min(steps, key=self._turn, default=None)
@@ -69,7 +76,7 @@ class NaiveScheduler:
         return _PHASE_OF[self._run.state.ranks[action.rank].at], -place if last_wins else place
 
     def _struck(self, step: Option) -> Option:
-        """Return the scheduled fault that replaces this step, or else the step itself."""
+        """Return the scheduled fault that is due in place of `step`, and unschedule it. If none is, return `step`."""
         action = step.action
         if action.name == "read_heartbeat" and action.op is not None and (read := action.op[1][1]) in self._frozen:
             self._strikes = [each for each in self._strikes if (each.budget, each.rank) != ("suspicions", read)]
@@ -92,7 +99,7 @@ class NaiveScheduler:
             self._polling.add(rank)
 
     def _hang(self) -> None:
-        """Fail the run with a hang, after one more polling round that shows the steps that repeat for ever."""
+        """Record that the run hangs. First let the ranks poll once more, so that the trace shows their endless loop."""
         run, loop = self._run, len(self._run.actions)
         self._seen.clear()
         self._polling.clear()

@@ -19,12 +19,12 @@ from coxless_model.testing.model import Model
 class ProtocolMachine(MachineBase):
     """A Hypothesis state machine of one job, whose ranks interleave, crash and restart.
 
-    Subclass it to set the attributes, or to add a `@rule` or an `@invariant`; these can read `self.job`, a `Snapshot`.
+    Subclass it to set the attributes, or to add a `@rule` or an `@invariant`; these can read the state in `self.job`.
     Set an inherited rule or invariant to None to switch it off. An event that cannot happen at the moment does nothing.
 
     Attributes:
-        model: A `Model`: the protocol, the ranks, how often each fault may happen, and your variants and properties.
-        library: With `Library("tcp")`, the library takes every step too, on a real TCPStore.
+        model: A `Model`, which sets the protocol and your changes to it, the ranks, the fault limits, and your checks.
+        library: Set it to `Library("tcp")` to run the real library in lockstep with the model, on a real TCPStore.
         output: The folder for the trace of a counterexample.
     """
 
@@ -41,7 +41,7 @@ class ProtocolMachine(MachineBase):
 
     @rule(rank=RUNNING, operations=st.integers(1, 12))
     def take_steps(self, rank: int, operations: int) -> None:
-        """Run `operations` store operations of one rank while the others are paused. If it waits, it times out."""
+        """Let one rank make up to `operations` store operations while the others pause. A blocking wait times out."""
         self._run.take_steps(rank, operations)
 
     @rule()
@@ -73,37 +73,43 @@ class ProtocolMachine(MachineBase):
     @precondition(lambda self: self._run.crashed)
     @rule(rank=CRASHED)
     def restart(self, rank: int) -> None:
-        """Start a new process of a crashed rank. It has no model state, and knows nothing of its predecessor."""
+        """Start a new process of a crashed rank. It has no weights, and remembers nothing of the crashed process."""
         self._run.inject("restart", rank)
 
     @precondition(allows("suspicions", "clock_skews", "skews"))
     @rule(rank=RUNNING)
     def freeze(self, rank: int) -> None:
-        """Pause the rank, so that others take it for dead, until the next decision. Only `take_steps` runs it."""
+        """Pause the rank until the next iteration is agreed on, so that the others wrongly take it for dead.
+
+        Meanwhile it runs only if Hypothesis picks it for the rule that steps a single rank, `take_steps`.
+        """
         self._run.freeze(rank)
 
     @precondition(allows("failed_votes"))
     @rule(rank=RUNNING)
     def fail_step(self, rank: int) -> None:
-        """Make the rank's next training step fail, so that it votes against the update."""
+        """Make the rank's next training step fail, so that the rank votes against committing that optimizer update."""
         self._run.schedule("fail_step", rank)
 
     @precondition(allows("lost_replies"))
     @rule(rank=RUNNING, applied=st.booleans())
     def lose_reply(self, rank: int, applied: bool) -> None:
-        """Break the rank's connection in its next store operation. The rank cannot tell whether it was `applied`."""
+        """Break the rank's connection during its next store operation, so that the rank gets no reply.
+
+        `applied` says whether the store has carried out the operation, which the rank cannot tell.
+        """
         self._run.schedule("lose_reply" if applied else "lose_request", rank)
 
     @precondition(allows("store_losses"))
     @rule()
     def lose_store(self) -> None:
-        """Restart the store without its data. The ranks must restore the latest decision from their memory."""
+        """Restart the store without its data. The ranks must restore the last agreed iteration from their memory."""
         self._run.inject("lose_store")
 
     @precondition(lambda self: self._run.rare_events)
     @rule(rank=RUNNING, event=RARE_EVENTS)
     def rare_event(self, rank: int, event: str) -> None:
-        """Inject a less common event that the model allows, such as "second_process", "leave", "hang" or "cut_link"."""
+        """Inject a less common fault: for example the rank starts twice, leaves, hangs, or loses a network link."""
         self._run.schedule(event, rank)
 
     # --- Safety: in every state, also between the operations of one rule

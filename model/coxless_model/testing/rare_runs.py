@@ -29,10 +29,16 @@ def follow_rare_runs(
     reach: Reach,
     watch: Watch,
 ) -> None:
-    """Generate random runs on the model alone, and replay on the library only those that hit a rare coverage target.
+    """Generate random runs of the model, and replay on the real library only the first few to hit each coverage goal.
 
-    `new_run` begins a run on the library. The arguments are those of `hypothesis_machine.check`. `reach` counts all
-    examples, but only the replayed runs.
+    Args:
+        system: The model.
+        profile: The Hypothesis settings.
+        folder: Where the trace of a counterexample is saved.
+        seed: The seed of the random runs.
+        new_run: Starts a run in which the library takes each step together with the model.
+        reach: Coverage statistics, updated in place. They count all Hypothesis examples, but only the replayed runs.
+        watch: The time limit and the progress callback of the search.
 
     Raises:
         CounterexampleError: A run has failed. It is shrunk and saved.
@@ -61,7 +67,7 @@ def follow_rare_runs(
 
 
 def rare(traces: Iterable[Trace], situations: Iterable[Situation]) -> Iterator[Trace]:
-    """Yield the first few traces that hit each of the coverage targets in `situations`."""
+    """Yield each trace that is among the first two to hit one of the coverage goals in `situations`."""
     wanted = dict.fromkeys(situations, _RUNS_EACH)
     for trace in traces:
         steps = trace.steps

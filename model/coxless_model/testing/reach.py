@@ -13,7 +13,10 @@ from coxless_model.testing.run import Run
 
 @dataclass
 class Reach:
-    """Coverage statistics of a Hypothesis test's runs. `print` shows all fields but `taken` and `situations`."""
+    """Coverage statistics of a Hypothesis test: how many runs it made, how far they got, and which faults they had.
+
+    Printing it gives a summary, without the counts per protocol step (`taken`) and the coverage goals (`situations`).
+    """
 
     examples: int = 0
     """The number of Hypothesis examples."""
@@ -58,7 +61,7 @@ def report(reach: Reach, *, verbose: bool = False) -> str:
 
 
 def nothing_yet(system: System) -> Reach:
-    """Return empty coverage statistics, with each fault and coverage target of the system marked as not reached."""
+    """Return empty coverage statistics for a model: each kind of fault and each coverage goal starts as not reached."""
     faults = Counter(entry_of(system).faults(system, Trace((system.initial(),), ())))
     reach = Reach(faults=faults, situations={each.name: False for each in system.situations})
     reach._model = entry_of(system)
@@ -66,7 +69,7 @@ def nothing_yet(system: System) -> Reach:
 
 
 def count(reach: Reach, run: Run) -> None:
-    """Add a finished run to the statistics."""
+    """Add a finished model run to the coverage statistics `reach`, in place."""
     model, steps = entry_of(run.system), run.trace.steps
     reach.runs += 1
     reach.steps += len(steps)

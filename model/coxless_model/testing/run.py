@@ -24,7 +24,10 @@ class Option(NamedTuple):
 
 
 class Failure(NamedTuple):
-    """A failed run of the model: its trace, and the violation or the difference from the library at its last step."""
+    """A failed run of the model: its trace, and what went wrong at the last step.
+
+    Either a property is violated, or the real library has behaved differently from the model.
+    """
 
     trace: Trace
     title: str
@@ -46,10 +49,10 @@ def violation(trace: Trace, name: str, wrong: str) -> Failure:
 class Run:
     """One execution of a model, in which the caller chooses each step and the properties are checked after it.
 
-    `coxless_traces` has a subclass in which the library takes each step too.
+    For conformance tests, a subclass in the package `coxless_traces` also runs each step on the real library.
 
     Attributes:
-        failure: What went wrong. Then the run is over.
+        failure: What went wrong, or None if nothing has. Once it is set, no further step is possible.
     """
 
     def __init__(self, system: System) -> None:
@@ -72,7 +75,8 @@ class Run:
         """Return the steps that are possible next, in a fixed order. There are none after a failure.
 
         Args:
-            paid_by: Include only faults of these budgets. Most steps are faults, so this saves most of the time.
+            paid_by: The kinds of fault to include besides the fault-free steps, such as `["crashes"]`; None for all.
+                Most possible steps are faults, so leaving them out is much faster.
         """
         if self.failure is not None:
             return ()
@@ -81,13 +85,13 @@ class Run:
         return _options_paid_by(self._key, self.state, frozenset(paid_by))
 
     def take(self, option: Option) -> None:
-        """Take one of the steps that `options` returned, and check the properties in the new state."""
+        """Take `option`, one of the run's possible next steps, and set `failure` if that violates a property."""
         self.actions.append(option.action)
         self.states.append(option.after)
         self._check()
 
     def branch(self) -> "Run":
-        """Return an independent copy of this run, on the model alone."""
+        """Return an independent copy of this run. The copy steps only the model, never the real library."""
         other = Run(self.system)
         other.states, other.actions, other.failure = [*self.states], [*self.actions], self.failure
         return other
@@ -138,7 +142,10 @@ def _options_paid_by(system: Any, state: State, paid_by: frozenset[str]) -> tupl
 
 
 def _separable(system: System, state: State) -> set[str]:
-    """Return the kinds of fault that can be switched off in this state without changing any other step."""
+    """Return the kinds of fault that can be disabled in this state without changing the model's other next steps.
+
+    A caller that does not want such faults can save the time of generating them.
+    """
     if isinstance(system, Hardened):  # while stale reads may happen, every write keeps the old value
         names = () if state.shared.budgets.stale_reads else Budgets._fields
     else:
@@ -154,7 +161,7 @@ _violations = lru_cache(maxsize=REMEMBERED, typed=True)(violations)
 
 
 def forget_states() -> None:
-    """Empty the caches, so that a measurement gains nothing from the one before it."""
+    """Clear the caches of each model state's next steps and violations, so that a benchmark starts cold."""
     _options.cache_clear()
     _options_paid_by.cache_clear()
     _violations.cache_clear()

@@ -31,15 +31,16 @@ class Scenario:
     """A run of the protocol's model, scripted by chained calls. It starts in iteration 0, before any decision.
 
     Each call changes the scenario and returns it. The protocol's guarantees are checked after every store operation. A
-    call that the job cannot carry out raises ValueError, and leaves the scenario as it was; a failed `advance` also
-    drops the faults that were to strike in it.
+    call that the job cannot carry out raises ValueError, and leaves the scenario as it was. The exception is `advance`,
+    which runs to the next iteration: if it fails, the faults that were scheduled for it are discarded.
 
     Args:
         ranks: The size of the job.
-        protocol: "hardened" or "naive". In the naive protocol the ranks take each phase together, and the only faults
-            are `crash`, `restart` and `suspect`. An endless wait violates the liveness property L1.
+        protocol: "hardened" is coxless's protocol, and "naive" a flawed one, for comparison. In the naive one the ranks
+            run in lockstep, the only faults are `crash`, `restart` and `suspect` (a live rank is taken for dead), and
+            an endless wait is reported as a violation of liveness (property L1).
         min_ranks: No iteration is decided with fewer participants.
-        variants: For the name of a protocol step, a function that changes that step.
+        variants: Your changes to the protocol: maps a step's name to a function that returns the modified step.
         output: The folder for the trace of a counterexample.
     """
 
@@ -87,8 +88,8 @@ class Scenario:
         Args:
             times: How many iterations to advance by. One by default.
             to: The iteration to advance to, in place of `times`.
-            first: The rank that runs whenever it can, and so wins the decision if it competes. By default it is the
-                lowest rank that a fault is to strike, or else the lowest rank.
+            first: The rank that is scheduled before all others, so that it wins any race to decide the iteration. By
+                default it is the lowest rank that has a fault scheduled, or else the lowest rank.
         """
         if to is not None and times is not None:
             raise ValueError(f"advance got both times={times!r} and to={to!r}: give one of them")
@@ -115,7 +116,10 @@ class Scenario:
         return self
 
     def crash(self, rank: int, *, before: str | None = None) -> Self:
-        """Kill the rank's process: now, or in the next `advance` just before the protocol step named by `before`."""
+        """Kill the rank's process now, or just before it takes the protocol step named by `before`, such as "arrive".
+
+        With `before`, the crash happens during the next `advance()` call, which runs the job to its next iteration.
+        """
         self._running(rank)
         if before is not None:
             return self._strike("crashes", rank, step_named(self._system, before), _call("crash", rank, before=before))
@@ -123,39 +127,42 @@ class Scenario:
         return self
 
     def restart(self, rank: int) -> Self:
-        """Start a new process of a crashed rank, which asks to join. It takes part after the next `advance`."""
+        """Start a new process of a crashed rank, which asks to rejoin. It takes part from the next iteration on."""
         if self._is_running(rank):
             raise ValueError(f"rank {rank} is running: crash({rank}) first; if that has `before`, then advance() too")
         self._inject("restarts", rank, _call("restart", rank))
         return self
 
     def lose_store(self) -> Self:
-        """Restart the store now, without its data. The ranks notice in the next `advance`."""
+        """Restart the store now, without its data. The ranks notice when they next try to agree on an iteration."""
         self._refuse_in_naive("lose_store")
         self._inject("store_losses", ENVIRONMENT, _call("lose_store"))
         return self
 
     def suspect(self, rank: int) -> Self:
-        """Freeze the rank in the next `advance`, so the others go on without it. It then wakes and asks to rejoin."""
+        """Pause the rank while the others agree on the next iteration, so that they take it for dead and drop it.
+
+        The rank then wakes up and asks to rejoin. All this happens during the next `advance()` call.
+        """
         return self._strike("suspicions", self._participant(rank), None, _call("suspect", rank))
 
     def fail_step(self, rank: int) -> Self:
-        """Make the rank's training step fail, so that the next `advance` commits no update."""
+        """Make the rank's training step fail, so that no rank applies this iteration's optimizer update."""
         self._refuse_in_naive("fail_step")
         return self._strike("failed_votes", self._participant(rank), "arrive", _call("fail_step", rank))
 
     def lose_reply(self, rank: int, *, of: str | None = None) -> Self:
-        """Break the rank's connection in the next `advance`, after the store has applied one of its operations.
+        """Make the rank lose the reply to a store operation that the store has applied, by breaking its connection.
 
-        The operation is the rank's next one, or that of the protocol step named by `of`. `sign`, `wake` and the steps
-        that write a list have no reply: their operation is lost instead.
+        This happens during the next `advance()` call, to the rank's next operation or to the protocol step named by
+        `of`. A step that only sets or appends to a key has no reply, so there the write itself is lost.
         """
         self._refuse_in_naive("lose_reply")
         step = None if of is None else step_named(self._system, of)
         return self._strike("lost_replies", self._running(rank), step, _call("lose_reply", rank, of=of))
 
     def check(self, *properties: Property) -> Self:
-        """Check your own properties in every state so far.
+        """Check your own predicates in every state so far. Each gets a `Snapshot`, a read-only view of one state.
 
         Raises:
             CounterexampleError: A property is violated. The run up to that state is saved.
@@ -173,12 +180,13 @@ class Scenario:
         """Write the scenario as a trace file for `coxless picture`, `replay` and `explore`, and return its path.
 
         Raises:
-            ValueError: The scenario has variants, whose code a trace cannot hold, or the path is that of a picture.
+            ValueError: The path ends in .svg, .html or .png, or you have changed a protocol step with `variants`,
+                whose code a trace cannot hold.
         """
         return save_scenario(path, *self._finished(), repr(self))
 
     def _finished(self) -> tuple[Hardened | Naive, Trace]:
-        """Return the system and its trace. Raises ValueError if a scheduled fault still awaits an `advance`."""
+        """Return the scenario's model and trace. Raises ValueError if a scheduled fault has yet to happen."""
         for strike in self._strikes:
             raise ValueError(f"{strike.call} strikes in the next advance, and none follows: call advance()")
         return self._system, self._run.trace
@@ -208,7 +216,10 @@ class Scenario:
         return self
 
     def _inject(self, budget: str, rank: int, call: str) -> None:
-        """Inject a fault of the kind `budget` now. A restarted rank then runs until it has to wait."""
+        """Inject a fault now, of the kind that `budget` names, such as "crashes" or "restarts".
+
+        A restarted rank then runs until it blocks. `call` is the user's method call as text, kept for messages.
+        """
         run = self._run.branch()
         run.take(faults_of(run, budget, rank)[0])
         self._schedule(run, 0, (rank,) if budget == "restarts" else (), (), [call])
@@ -231,7 +242,10 @@ class Scenario:
 
 
 def save_scenario(path: Folder, system: System, trace: Trace, calls: str) -> Path:
-    """Write a scenario's trace to a file and return the path. Raises ValueError for the path of a picture."""
+    """Write a scenario's trace to a file and return the path. Raises ValueError for a .svg, .html or .png path.
+
+    `calls` is the Python code that built the scenario. It is saved as the trace's description.
+    """
     if Path(path).suffix.lower() in (".svg", ".html", ".png"):
         raise ValueError(f"{str(path)!r} names a picture: save a *{itf.SUFFIX}, and draw it with `coxless picture`")
     itf.write(Path(path), itf.trace_file(system, trace, title=TITLE, prose=calls))

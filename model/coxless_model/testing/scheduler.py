@@ -14,7 +14,7 @@ BEGINNING = ("arrive", "read_arrived")
 
 
 class Strike(NamedTuple):
-    """A fault that is scheduled to happen during the next `advance`."""
+    """A fault that a scenario has scheduled for one rank, to happen on the way to the next iteration."""
 
     budget: str
     rank: int
@@ -29,7 +29,10 @@ class ImpossibleError(ValueError):
 
 
 def missed(strike: Strike, target: int, actions: Sequence[Action]) -> ImpossibleError:
-    """Return the error for a scheduled fault that never happened, because its rank did not take the named step."""
+    """Return the error for a scheduled fault (`strike`) that did not happen on the way to iteration `target`.
+
+    The message lists the protocol steps that the fault's rank did take in `actions`.
+    """
     taken = dict.fromkeys(each.name for each in actions if each.rank == strike.rank and each.op)
     return ImpossibleError(
         f"{strike.call} cannot happen on the way to iteration {target}. "
@@ -38,15 +41,21 @@ def missed(strike: Strike, target: int, actions: Sequence[Action]) -> Impossible
 
 
 def faults_of(run: Run, budget: str, rank: int) -> list[Option]:
-    """Return the possible next steps in which a fault of the kind `budget` hits this rank."""
+    """Return the run's possible next steps in which this rank suffers the fault named by `budget`, e.g. "crashes"."""
     return [each for each in run.options([budget]) if (each.budget, each.action.rank) == (budget, rank)]
 
 
 class Scheduler:
-    """Schedules a scenario's steps until iteration `target` is decided, and each live rank trains or waits to join."""
+    """Chooses the order of the ranks' protocol steps in a scenario, until they have agreed on a target iteration.
+
+    It stops once each live rank trains in that iteration or waits to join.
+    """
 
     def __init__(self, system: Hardened, run: Run, target: int, order: Sequence[int], strikes: Sequence[Strike] = ()):
-        """Prepare the advance. `order` lists the ranks that run, from the highest priority to the lowest."""
+        """Prepare to extend `run`, a run of the protocol's model `system`, until the ranks reach iteration `target`.
+
+        `order` lists the ranks that run, highest priority first. `strikes` are the faults to inject on the way.
+        """
         self._system, self._run, self._target, self._order = system, run, target, order
         self._strikes = [each for each in strikes if each.budget != "suspicions"]
         self._suspected = [each for each in strikes if each.budget == "suspicions"]
@@ -55,7 +64,10 @@ class Scheduler:
         self._rounds = 0
 
     def run(self) -> None:
-        """Run the ranks to the target iteration, or until a property is violated. May raise ImpossibleError."""
+        """Run the ranks until they reach the target iteration, or until a property is violated.
+
+        Raises ImpossibleError if a scheduled fault cannot happen, or if the ranks cannot get to that iteration.
+        """
         most = self._start + 200 * len(self._order) * (len(self._order) + TIMEOUT_ROUNDS)
         while self._run.failure is None:
             if self._run.state.shared.ghost.void:
@@ -80,7 +92,10 @@ class Scheduler:
         return any(p.record is None or p.k < self._target for p in self._run.state.ranks[rank].processes)
 
     def _next(self, ranks: Sequence[int], *, timeout: bool = False) -> Option | None:
-        """Return the first fault-free step of these ranks: a timeout if `timeout` is set, else any other step."""
+        """Return a fault-free next step of the first of `ranks` that has one, or None if none has.
+
+        With `timeout`, only steps in which a wait times out are considered. Without it, only the other steps are.
+        """
         frozen = () if self._decided() else [each.rank for each in self._suspected]
         for rank in ranks:
             if rank in frozen:
@@ -94,7 +109,10 @@ class Scheduler:
         return None
 
     def _struck(self, step: Option) -> Option:
-        """Return the scheduled fault that replaces this step, or else the step itself."""
+        """Return the scheduled fault that is due in place of `step`, or `step` itself if none is.
+
+        The fault is removed from the schedule, unless it pauses a rank, which lasts until the iteration is agreed on.
+        """
         action = step.action
         if any(_reads_heartbeat(action, each.rank) for each in self._suspected):
             return self._fault("suspicions", action) or step
@@ -116,7 +134,11 @@ class Scheduler:
         return min(faults, key=lambda each: "not applied" in each.action.note, default=None)
 
     def _time_out(self) -> None:
-        """Fire the next timeout, shortest first: each rank's wait, then the heartbeat and join timeouts."""
+        """Let the next timeout expire, because no rank can make progress.
+
+        First each rank's store wait times out, one per call. Then the heartbeats of dead ranks go stale. Last, a new
+        job stops waiting for absent ranks.
+        """
         if step := self._next([rank for rank in self._order if rank not in self._timed_out], timeout=True):
             self._timed_out.add(step.action.rank)
             self._run.take(self._struck(step))

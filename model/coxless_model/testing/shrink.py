@@ -18,8 +18,8 @@ def smallest(items: Sequence[T], fails: Callable[[tuple[T, ...]], bool], over: C
 
     Args:
         items: The list that has failed.
-        fails: Whether a part of it still fails.
-        over: Whether there is no more time. At least one part is tried.
+        fails: Returns whether a given sublist still fails.
+        over: Returns True once the time limit has passed. At least one sublist is tried anyway.
 
     Returns:
         The smallest list that was seen to fail.
@@ -51,8 +51,8 @@ def shrunk(failure: Failure, new_run: Callable[[], Run], over: Callable[[], bool
 
     Args:
         failure: The run that has failed.
-        new_run: Begins another run of the same kind.
-        over: Whether there is no more time.
+        new_run: Starts a fresh run of the same model, in which a shorter list of steps is tried.
+        over: Returns True once the time limit has passed.
     """
     best = failure
 
@@ -75,10 +75,10 @@ def shrunk(failure: Failure, new_run: Callable[[], Run], over: Callable[[], bool
 def in_a_smaller_job(
     system: System, failure: Failure, over: Callable[[], bool] = lambda: False
 ) -> tuple[System, Failure]:
-    """Return a smaller model and a shorter run in it that violates the same property, if a brief search finds one.
+    """Shrink a failure by searching a model with fewer machines or savepoints for a shorter run that fails alike.
 
-    Otherwise return `system` and `failure`. The smaller job has fewer machines or savepoints. Leaving steps out gains
-    little in such a job, since each decision needs a step of each machine.
+    Returns that model and run, or `system` and `failure` if a brief search finds none. `over` returns True once the
+    time limit has passed. Merely deleting steps gains little here, since every machine takes part in each agreement.
     """
     if not failure.broken:
         return system, failure
@@ -108,7 +108,11 @@ def _repeated(actions: Sequence[Action], new_run: Callable[[], Run]) -> Failure 
 
 
 def _again(options: Sequence[Option], wanted: Action) -> Option | None:
-    """Find the option that matches `wanted`. Its values may differ, since earlier steps were removed."""
+    """Return the possible next step that best matches `wanted`, an action of the run that is being shrunk, or None.
+
+    It must be the same kind of step by the same rank. The values that it reads or writes may differ, since shrinking
+    has removed earlier steps.
+    """
     alike = [option for option in options if _kind(option.action) == _kind(wanted)]
     return next((option for option in alike if option.action == wanted), alike[0] if alike else None)
 

@@ -19,11 +19,12 @@ from coxless_model.spec.values import genesis
 class Snapshot:
     """A read-only view of the modelled job between two store operations. Your properties get it as their argument.
 
-    The first four fields describe the latest decision: the store's, or after a store loss the latest that a running
-    process knows. Before the first decision they are 0, empty and False.
+    Four fields describe the latest agreed iteration: its number (`iteration`), its `participants`, those of them that
+    have the weights (`holders`), and whether the previous update was `committed`. Before the first agreement they are
+    0, empty and False. If the store has lost its data, they show the latest agreement that a running process knows.
 
-    In the naive protocol, `iteration` is the counter, and `participants` are the arrivals that its last winner had
-    read. That protocol has no `holders`, and nothing is `committed`.
+    In the naive protocol, `iteration` is the shared counter, and `participants` are the ranks that the last rank to
+    increment it had seen at the barrier. There, `holders` is always empty and `committed` is always False.
     """
 
     iteration: int
@@ -69,7 +70,10 @@ def snapshot(system: Hardened | naive.Naive, state: State) -> Snapshot:
 
 
 def invariant(system: Hardened | naive.Naive, function: Property) -> Invariant:
-    """Wrap a user's property as an invariant. Raises TypeError for a non-function, ValueError for a reserved name."""
+    """Turn a user's predicate on the protocol's state into an invariant that the model checker tests in every state.
+
+    Raises TypeError if `function` is not callable, and ValueError if it has the name of a built-in property.
+    """
     views = _VIEWS if isinstance(system, Hardened) else None
     return invariant_of(system, function, partial(snapshot, system), _described)._replace(views=views)
 
@@ -77,9 +81,9 @@ def invariant(system: Hardened | naive.Naive, function: Property) -> Invariant:
 def invariant_of(
     system: System, function: Callable[[Any], object], view: Callable[[State], Any], described: Callable[[Any], str]
 ) -> Invariant:
-    """Wrap a user's property as an invariant of any system.
+    """Turn a user's predicate, `function`, into an invariant that the model checker tests in every state of `system`.
 
-    `view` turns a state into the property's argument. `described` turns that argument into a failure message.
+    `view` turns a state into the predicate's argument. `described` turns that argument into a failure message.
     """
     if not callable(function):
         raise TypeError(f"a property is a function of the job's state, not {function!r:.60}")

@@ -30,16 +30,16 @@ def scenarios(
     faults: Iterable[str] = FAULTS,
     output: Folder = ".",
 ) -> st.SearchStrategy[Scenario]:
-    """Return a Hypothesis strategy of random `Scenario`s: series of `advance` calls, each after up to three faults.
+    """Return a Hypothesis strategy of random scenarios of the protocol, with up to three faults before each iteration.
 
     A failing scenario shrinks to fewer iterations and faults, and prints as the code that builds it. Only faults that
-    the job can survive are drawn: enough ranks stay for another advance, and a lost store can be restored.
+    the job can survive are drawn: enough ranks stay for another iteration, and a lost store can be restored.
 
     Args:
         ranks: The size of the job, or a strategy of sizes.
         min_ranks: No iteration is decided with fewer participants.
         max_iterations: The most iterations of a scenario. The least is 1.
-        faults: The methods of `Scenario` that may be called between the advances. A restart comes with its crash.
+        faults: The faults to draw from, as names of `Scenario` methods. If no rank is down, "restart" crashes one.
         output: The folder for the trace of a counterexample.
 
     Raises:
@@ -67,7 +67,11 @@ def scenarios(
 
 
 def _advanced(scenario: Scenario, faults: Sequence[_Fault], first: int, min_ranks: int) -> Scenario:
-    """Apply each fault that still lets the job advance, then advance once, and return the new scenario."""
+    """Return a copy of the scenario that has suffered `faults` and then run one more iteration.
+
+    A fault is skipped if the job could not go on after it, or if fewer than `min_ranks` ranks would stay alive. Rank
+    `first`, if it is alive and not 0, is scheduled before the others.
+    """
 
     def advanced(before: Scenario) -> Scenario:
         after = copy(before).advance(first=first if first and before._is_running(first) else None)

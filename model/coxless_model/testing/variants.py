@@ -34,13 +34,14 @@ def _unchanged(reply: Any) -> Any:
 
 @dataclass(frozen=True)
 class ProtocolStep:
-    """A store operation that a modelled process is about to make.
+    """A store operation that a modelled process is about to make, which you can modify to try out a protocol change.
 
-    A variant is your pure function that gets this step, and returns it unchanged or changed with `replace`. Take keys
-    and values from `operation`, since they are the model's objects. The library cannot follow a variant.
+    To do so, write a *variant*: a pure function that gets this step and returns it, or a copy from `step.replace(...)`.
+    Reuse the keys and values in `step.operation`, since the model has its own types for them. A variant changes only
+    the model, so it cannot be replayed on the real library.
 
-    A `read` replies with the value, or `"PROBE"` for a missing key, and a `compare_set` with the value that the key
-    then has. A wait replies with `"there"`, or None if the rank has to wait on.
+    The store's reply to a `read` is the value, or `"PROBE"` if the key is missing. Its reply to a `compare_set` is the
+    key's value afterwards. Its reply to a wait is `"there"`, or None if the rank has to keep waiting.
     """
 
     rank: int
@@ -96,7 +97,11 @@ def with_variants(system: AnyProtocol, variants: Mapping[str, Variant]) -> AnyPr
 
 
 def _changing(name: str, variant: Variant) -> Callable[[int, Any, Any], Any]:
-    """Wrap a user's step-changing function as the hook that a model calls with a rank, a process and a move."""
+    """Adapt `variant`, a user's function that modifies the protocol step `name`, to the hook that the model calls.
+
+    The hook gets a rank, its process's state, and its next store operation with the handler of the reply. It returns
+    the modified operation and handler, and raises TypeError or ValueError if the user's result is malformed.
+    """
     if not callable(variant):
         raise TypeError(f"the variant of {name} is {variant!r:.60}: give a function of a ProtocolStep")
 
@@ -124,9 +129,9 @@ def _changing(name: str, variant: Variant) -> Callable[[int, Any, Any], Any]:
 
 
 def _is_reply(usual: Operation, reply: object) -> bool:
-    """Return whether `reply` is a possible reply to the store operation `usual`.
+    """Return whether the store could give `reply` to `usual`, the operation of the unmodified protocol step.
 
-    Decisions and membership lists are checked only when the process reads them.
+    Structured values, such as lists of members, always pass here. A malformed one fails when the process uses it.
     """
     match usual:
         case ("read", ("heartbeat", _)):
@@ -143,7 +148,10 @@ def _is_reply(usual: Operation, reply: object) -> bool:
 
 
 def _writes_alike(changed: Operation, usual: Operation) -> bool:
-    """Return whether the operation `changed` writes a value of the same type as `usual`, which its readers expect."""
+    """Return whether a user's modified store operation, `changed`, writes the same type as the original, `usual`.
+
+    The processes that read the key expect that type.
+    """
     try:
         hash(changed)
     except TypeError:
@@ -159,7 +167,10 @@ def _kinds_written(operation: Operation) -> set[object]:
 
 
 def _can_hold(key: Key, value: object) -> bool:
-    """Return whether `value` has the right type for a key of the naive protocol: ranks for `arrived`, else an int."""
+    """Return whether `value` has the right type for this store key of the naive protocol.
+
+    The barrier's key of arrivals holds a tuple of ranks, and every other key an int.
+    """
     if key[:1] == naive.ARRIVED:
         return type(value) is tuple and all(type(each) is int for each in value)
     return type(value) is int

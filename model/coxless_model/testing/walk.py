@@ -28,7 +28,7 @@ PATIENT, EAGER_CLEAN_UP, LATE_CLEAN_UP = 0.3, 0.5, 0.3
 
 
 class Pace(Enum):
-    """Selects which processes run in a series of bursts. A burst is a short sequence of steps."""
+    """How a random run schedules processes: one at a time, one at a time while starving one, or all interleaved."""
 
     TURNS = auto()
     """Each burst runs one process, chosen at random."""
@@ -39,7 +39,7 @@ class Pace(Enum):
 
 
 def fault_kinds(system: System) -> tuple[str, ...]:
-    """The kinds of fault that the system allows."""
+    """Return the names of the kinds of fault that the model allows, such as "crashes"."""
     kinds = tuple(name for name, most in budgets(system.initial()).items() if most)
     return (*kinds, UNBUDGETED) if not isinstance(system, Hardened) or system.gray else kinds
 
@@ -65,9 +65,10 @@ class Walk:
         return self._stuck or self.run.failure is not None
 
     def bursts(self, pace: Pace, faults: Sequence[str | None]) -> None:
-        """Run one burst (a short series of random steps) per item of `faults`, and inject the fault that it names.
+        """Extend the random run by one burst, a short series of random steps, for each item of `faults`.
 
-        A fault that is not possible yet is injected in a later burst.
+        An item is a kind of fault to inject, or None for no new fault. The fault happens at a random step of that burst
+        or a later one, if it becomes possible. `pace` selects which processes run in a burst.
         """
         stalled = None
         for fault in faults:
@@ -112,7 +113,7 @@ class Walk:
         return AIMED_URGENCY if self._windows[kind](self.run.state.shared) else 0.0
 
     def _start_calmly(self, iterations: int) -> None:
-        """Run without faults, and without needless timeouts, until `iterations` iterations are decided."""
+        """Run without faults until the ranks have agreed on `iterations` iterations. Waits time out only if needed."""
         chance = Random(0)  # the same steps each time, which the run has cached
         while self.run.state.shared.ghost.decided < iterations:
             options = self._options()
@@ -135,9 +136,9 @@ class Walk:
         return preferences
 
     def _take(self, options: Sequence[Option], chance: Random) -> Action:
-        """Take a random one of `options`, and return its action.
+        """Extend the run by a random one of the possible steps in `options`, and return that step's action.
 
-        The process is chosen first, so that one with many choices gets no more turns than the others.
+        A process is drawn first and then one of its steps, so that a process with many possible steps is not favoured.
         """
         process = chance.choice(sorted({_process(each.action) for each in options}))
         taken = chance.choice([each for each in options if _process(each.action) == process])
