@@ -40,7 +40,7 @@ class Patience:
     """
 
     def __init__(self, longest: timedelta) -> None:
-        """Start with `longest` as the barrier's timeout. Later adaptation never raises the timeout above that."""
+        """Begin by waiting up to `longest` for the other ranks. That stays the limit once steps have been timed."""
         self.longest = longest
         self.at_barrier = longest
         """How long a rank whose step worked waits at the present barrier."""

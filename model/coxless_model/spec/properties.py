@@ -119,9 +119,9 @@ TRAINING = ("arrive", "wake", "done")
 def model_state(state: State) -> str | None:
     """A rank is listed as having the model state if, and only if, it has it.
 
-    A record that keeps the epoch says that every member has the state. Otherwise a rank with a fresh model averages its
-    gradients with the others, or has to send them its state. Or the state of a rank that has it is overwritten, and
-    perhaps no copy is left.
+    An iteration that keeps the membership list lists every member as having it. Otherwise a rank with a fresh model
+    averages its gradients with the others, or has to send them its state. Or the state of a rank that has it is
+    overwritten, and perhaps no copy is left.
     """
     for rank, local in enumerate(state.ranks):
         for p, truth in zip(local.processes, local.truths, strict=True):
@@ -155,10 +155,10 @@ def last_holder(state: State) -> str | None:
 
 
 def one_failure(state: State) -> str | None:
-    """A cut link fails no iteration after the one in which its culprit meets it.
+    """A cut link between two ranks fails no further iteration once the rank that is blamed has noticed it.
 
-    Unless the culprit has to vote after all, or is started anew. So updates count again. Otherwise
-    the iterations go on, and nothing is trained.
+    That rank stays out, unless it has to vote after all or is restarted. Otherwise the iterations go on, and nothing is
+    trained.
     """
     return ghost_violation(state, "L4")
 
@@ -175,7 +175,7 @@ def not_overlooked(state: State) -> str | None:
 def bounded_store(state: State) -> str | None:
     """The number of keys does not grow with the number of iterations.
 
-    A key may stay behind only while somebody has yet to delete it, or because a fault destroyed the intention to.
+    A key may stay behind only while somebody has yet to delete it, or if a fault made its process forget it.
     Otherwise a long job fills the memory of its store.
     """
     old = garbage_keys(state.shared)

@@ -1,4 +1,4 @@
-"""Saves and checks the training state that the script has not passed to `track`, one kind of state in each module.
+"""Saves and restores state that the script has not passed to `track`, such as its variables and progress bars.
 
 Each is a *part* of a savepoint: `tracking/parts/part.py` defines the interface. The *set-up* is the script's code
 before its training loop.

@@ -41,7 +41,7 @@ def join(
 
     This call does not wait for the other ranks: the first iteration does. Every call has a deadline, also if the store
     does not answer: `join` ends within 10 s, a query within 3.5 s, `leave` within 12.5 s, and a call that waits within
-    its `timeout` and 4.5 s more.
+    its `timeout` and 4.5 s more. Only in a store that another run has used, `join` may take a heartbeat timeout longer.
 
     These variables, which `coxless run` sets for its flags, win over the arguments: COXLESS_MIN_RANKS, and in seconds
     COXLESS_HEARTBEAT_INTERVAL, COXLESS_HEARTBEAT_TIMEOUT, COXLESS_JOIN_TIMEOUT, COXLESS_ADVANCE_TIMEOUT (for `timeout`)

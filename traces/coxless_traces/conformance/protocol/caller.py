@@ -541,7 +541,7 @@ class Caller:
         self.expect("a published text", text, self.crew.published(name))
 
     def _misuse(self) -> None:
-        """Check that calls with invalid arguments raise ValueError."""
+        """Call the methods of this rank's `Crew` with invalid arguments, and check that each raises ValueError."""
         crew = self.crew
         seconds: Any = 1  # instead of a timedelta
         for call in (
