@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from bench.goodput.analysis import MILESTONES
 from bench.goodput.estimates import Estimate, Interval, ratio
-from bench.goodput.settings import MINUTE, STRESS, STRESSES, settings
+from bench.goodput.settings import LARGE_STRESS, MINUTE, STRESS, STRESSES, settings
 from bench.goodput.systems import DEFAULT, SYSTEMS
 
 Cell = Mapping[str, Any]
@@ -202,7 +202,7 @@ def headline(results: Mapping[str, Any], page: str) -> str:
         f"{ranks} ranks is killed about every {first['gap']:.0f} s, {kills} times ({first['title']} of state, on "
         f"{cores} without a GPU).{command} Brackets hold 95 % intervals."
     )
-    return _joined([text, comparison(shown)])
+    return _joined([text, comparison(shown, measured(results, LARGE_STRESS))])
 
 
 def _figures(cell: Cell) -> tuple[str, str]:
@@ -211,13 +211,19 @@ def _figures(cell: Cell) -> tuple[str, str]:
     return spread(cell["with_kills"], digits=0, times=100), spread(Estimate(*cell["lost"]).interval(), digits=1)
 
 
-def comparison(cells: Sequence[Cell]) -> str:
-    """A table of the goodput and the cost of a kill, for cells of the stress."""
+def _with_large_state(cell: Cell | None) -> str:
+    return "-" if cell is None else _figures(cell)[0] + ", disturbed run" * bool(cell["disturbed"])
+
+
+def comparison(cells: Sequence[Cell], large: Sequence[Cell]) -> str:
+    """A table of the goodput and the cost of a kill in the stress, with a column for the `large` stress if it ran."""
+    head = ["system", "goodput, %", "seconds lost per kill"]
     rows = [
-        [
-            SYSTEMS[cell["system"]].title + " (disturbed run)" * bool(cell["disturbed"]),
-            *_figures(cell),
-        ]
+        [SYSTEMS[cell["system"]].title + " (disturbed run)" * bool(cell["disturbed"]), *_figures(cell)]
         for cell in cells
     ]
-    return "".join(_table(["system", "goodput, %", "seconds lost per kill"], rows))
+    if large:
+        first, by_system = large[0], {cell["system"]: cell for cell in large}
+        head.append(f"goodput, % ({first['title']}, {first['kills']} kills {first['gap']:.0f} s apart)")
+        rows = [[*row, _with_large_state(by_system.get(cell["system"]))] for row, cell in zip(rows, cells, strict=True)]
+    return "".join(_table(head, rows))

@@ -6,7 +6,7 @@ import textwrap
 from pathlib import Path
 
 from bench.goodput.report import comparison, measured, origin, spread
-from bench.goodput.settings import STRESS
+from bench.goodput.settings import LARGE_STRESS, STRESS
 from bench.goodput.systems import DEFAULT
 from bench.publish import RESULTS, column
 
@@ -65,13 +65,14 @@ def summary() -> str:
 
 def goodput() -> str:
     """The systems under frequent kills, with the date and the machine."""
-    cells = measured(json.loads(_read("goodput.json")), STRESS)
+    results = json.loads(_read("goodput.json"))
+    cells, large = measured(results, STRESS), measured(results, LARGE_STRESS)
     first, kills = cells[0], min(cell["kills"] for cell in cells)
     setting = (
         f"{first['title']} of state, {first['work']['ranks']} ranks, {kills} kills about {first['gap']:.0f} s apart."
     )
-    text = textwrap.fill(f"{origin(cells)} {setting}", 110, break_on_hyphens=False)
-    return f"{text}\n\n{comparison(cells)}"
+    text = textwrap.fill(f"{origin(cells + large)} {setting}", 110, break_on_hyphens=False)
+    return f"{text}\n\n{comparison(cells, large)}"
 
 
 def mutation() -> str:

@@ -189,6 +189,15 @@ def test_the_headline_shows_the_default_flags_beside_each_peer_and_needs_enough_
     assert "| DLRover | not back between two kills | a restart takes 13.0 |" in late
 
 
+def test_the_headline_has_a_column_for_the_systems_that_ran_with_a_large_state():
+    small = results(default=stalled(10, 10), **dict.fromkeys(PEERS, stalled(2, 2)))["cells"]
+    large = results(default=stalled(30, 30) | {"setting": "stress-1g", "title": "DDP, 1 GiB"})["cells"]
+    text = headline({"cells": [cell | {"kills": 20} for cell in small] + large}, "")
+    assert "| goodput, % (DDP, 1 GiB, 2 kills 30 s apart) |" in text
+    assert "| 75 (75 to 75) | 10.0 (10.0 to 10.0) | 50 (50 to 50) |" in text  # 30 steps in 60 s
+    assert text.count("| 2.0 (2.0 to 2.0) | - |") == 3
+
+
 def test_the_loss_per_failure_is_compared_with_the_peer_that_loses_least():
     peers = {"torchft_defaults": stalled(10, 10), "torchft": stalled(4, 4), "torchft_standby": stalled(2, 2)}
     text = " ".join(markdown(results(default=stalled(1, 1), **peers)).split())
