@@ -189,7 +189,8 @@ def nonces(setting: Setting, p: Process) -> Iterator[tuple[int, str]]:
     """Yield each nonce (random tie-breaker) that a new process's identity may get, with a remark for the trace.
 
     The nonce matters only after the store has lost its data, when two processes of a rank can get the same incarnation
-    number. The model then tries both a higher and a lower nonce than any before. Otherwise it yields 0.
+    number. The model assumes that nonces never repeat, and tries both a higher and a lower one than any before the
+    loss. Otherwise it yields 0.
     """
     if p.conn == 0 or not setting.guards("nonce"):
         yield 0, ""

@@ -259,12 +259,12 @@ def present(store: Store, wanted: Iterable[Key]) -> tuple[Key, ...]:
 
 
 def register_and_violations(shared: Any) -> Hashable:
-    """Return the part of the global state that the invariants read: the latest decision and the recorded violations."""
+    """Return what all invariants but L3 read of the global state: the latest decision and the recorded violations."""
     return shared.store.get(REGISTER), shared.ghost.wrong
 
 
 def parts_taken(local: Any) -> Hashable:
-    """Return the part of a rank's state, `local`, that the invariants read.
+    """Return the part of a rank's state, `local`, that all invariants but L3 read.
 
     For each process that takes part in an iteration, that is its identity, the decision and members that it knows,
     whether it really has the model state, and whether it is training.

@@ -28,7 +28,7 @@ def disconnected(setting: Setting, p: Process, move: Move, instance: int) -> Pro
     """Return the process's next state after its connection broke during the store operation `move`.
 
     If that operation reported a successful training step, the process remembers the success. It reconnects to the
-    server `instance`, which is the number of the store's restarts so far.
+    server `instance`, which is the number of the store's restarts so far. A failed deletion only empties its queue.
     """
     if move.name == "clean_up":
         return p._replace(queue=())

@@ -90,7 +90,10 @@ HEALTHY = Sickness()
 
 
 class Event(NamedTuple):
-    """A change in the health of a member or a network link, such as a hang, with the health state `after` it."""
+    """A change in the health of a member or a network link, such as a hang, with the health state `after` it.
+
+    It uses no store key of the protocol.
+    """
 
     name: str
     after: Sickness
@@ -112,7 +115,10 @@ def _not_of(entries: tuple[At, ...], member: Member | None) -> tuple[At, ...]:
 
 
 def _setting(entries: tuple[At, ...], entry: At) -> tuple[At, ...]:
-    """Return the (member, iteration) pairs in `entries` with `entry` added, replacing any pair of the same member."""
+    """Return the (member, iteration) pairs in `entries` with `entry` added, replacing any pair of the same member.
+
+    Each rank has only one eviction key in the store.
+    """
     return tuple(sorted((*_not_of(entries, entry.member), entry)))
 
 

@@ -14,7 +14,10 @@ Perm = tuple[int, ...]
 
 
 class Member(NamedTuple):
-    """The identity of one process of a rank: the rank, a number that grows with each restart, and a random nonce."""
+    """The identity of one process of a rank: the rank, a number that grows with each restart, and a random nonce.
+
+    The number starts over if the store loses its data.
+    """
 
     rank: int
     number: int

@@ -45,7 +45,8 @@ def job_scenarios(
     """Return a Hypothesis strategy of random scenarios in which a job takes savepoints and survives faults.
 
     A scenario is a series of rounds. In each, the job may take or begin a savepoint or checkpoint, then suffers up to
-    two faults, and recovers. A failing scenario shrinks, and prints as the code that builds it.
+    two faults, and recovers, so it is still training at the end. A failing scenario shrinks, and prints as the code
+    that builds it.
 
     Args:
         machines: The size of the job.

@@ -23,7 +23,7 @@ class NaiveScheduler:
     def __init__(self, run: Run, target: int, order: Sequence[int], strikes: Sequence[Strike] = ()) -> None:
         """Prepare to extend `run`, a run of the naive protocol's model, until the ranks reach iteration `target`.
 
-        `order` lists the running ranks by priority: the earliest wins the race to increment the iteration counter.
+        `order` lists the running ranks by priority: the first that competes wins the race to increment the counter.
         `strikes` are the faults to inject on the way.
         """
         self._run, self._target, self._order = run, target, order

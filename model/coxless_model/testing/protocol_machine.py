@@ -109,7 +109,7 @@ class ProtocolMachine(MachineBase):
     @precondition(lambda self: self._run.rare_events)
     @rule(rank=RUNNING, event=RARE_EVENTS)
     def rare_event(self, rank: int, event: str) -> None:
-        """Inject a less common fault: for example the rank starts twice, leaves, hangs, or loses a network link."""
+        """Inject a less common event that the model allows: say, the rank starts twice, hangs, or loses a link."""
         self._run.schedule(event, rank)
 
     # --- Safety: in every state, also between the operations of one rule

@@ -88,7 +88,7 @@ class Scenario:
         Args:
             times: How many iterations to advance by. One by default.
             to: The iteration to advance to, in place of `times`.
-            first: The rank that is scheduled before all others, so that it wins any race to decide the iteration. By
+            first: The rank that is scheduled before all others, so that it decides the iteration if it competes. By
                 default it is the lowest rank that has a fault scheduled, or else the lowest rank.
         """
         if to is not None and times is not None:

@@ -131,7 +131,7 @@ def _changing(name: str, variant: Variant) -> Callable[[int, Any, Any], Any]:
 def _is_reply(usual: Operation, reply: object) -> bool:
     """Return whether the store could give `reply` to `usual`, the operation of the unmodified protocol step.
 
-    Structured values, such as lists of members, always pass here. A malformed one fails when the process uses it.
+    Decisions, votes and membership lists always pass here. A malformed one fails when the process uses it.
     """
     match usual:
         case ("read", ("heartbeat", _)):
