@@ -312,7 +312,7 @@ def _etcd() -> Iterator[str]:
 
 
 def _patience_with_etcd() -> contextlib.AbstractContextManager[object]:
-    """Return a `mock.patch` that gives each etcd call a minute for its reply, so that a busy host fails no replay."""
+    """Return a `mock.patch` that gives each etcd call at least a minute, so that a busy host fails no replay."""
     from coxless.stores.etcd import cluster
 
     return mock.patch.object(cluster, "GRACE", PATIENCE.total_seconds())

@@ -47,7 +47,7 @@ class Effects:
         """Return `world`, with a violation recorded if the model state `copy` lacks an update or has one twice.
 
         `copy` must not be half overwritten, and must have seen one forward pass per update, plus one if the script left
-        its loop by `break`. This is property T1. `what` is the verb for the message, such as "saves" or "sends".
+        its loop by `break` on all ranks. This is property T1. `what` is the verb for the message, such as "saves".
         """
         process = world.of(rank)
         assert world.script is not None
@@ -72,6 +72,8 @@ class Effects:
         """Return `world`, flagged as having lost its training state if no crew member has an up-to-date model left.
 
         Called after a process has exited or left the crew. With this flag, the properties allow the job to fail.
+        The model is not lost while there is nothing to lose, or after the job has ended with an emergency checkpoint.
+        A script that stops early by a variable also loses its state with the last process that knows the value.
         """
         held = any(each.machine.holds and each.member for each in world.living().values())
         knows = any(each.veteran or each.journal for each in world.living().values())

@@ -13,6 +13,7 @@ class _OldPlan(NamedTuple):
     """A trimmed copy of the plan that the ranks made at a rendezvous, for the time after their state transfers.
 
     It keeps only the fields that are still read then, so that the model checker has fewer distinct states to visit.
+    Reading any other field raises.
     """
 
     verdict: Verdict

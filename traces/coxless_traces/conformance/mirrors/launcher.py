@@ -54,7 +54,7 @@ class _SteppedNode(Node):
 class SteppedLauncher:
     """One machine's real launcher (the logic of `coxless run`), which a replay drives on a virtual clock.
 
-    Each method makes the launcher take a step of the model, and raises Mismatch if the launcher does something else.
+    A method that makes the launcher take a step of the model raises Mismatch if the launcher does something else.
     """
 
     def __init__(

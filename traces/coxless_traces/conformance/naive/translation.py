@@ -53,7 +53,7 @@ def performed(issued: naive.NaiveOperation) -> Operation:
 
 
 def reply(op: tuple[Any, ...], result: Any) -> object:
-    """Convert the model's `result` of the store operation `op` to the reply that a real store would give."""
+    """Convert the model's `result` of the store operation `op` to the reply that the protocol's code expects."""
     if op[0] in ("set", "append", "delete_key") or result == PROBE:
         return None
     if op[0] == "wait":

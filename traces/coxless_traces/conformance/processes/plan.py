@@ -26,7 +26,7 @@ class Join(NamedTuple):
 
 
 class Kill(NamedTuple):
-    """A scenario event: the rank's process is killed during an iteration, while it is not in `Crew.advance`."""
+    """A scenario event: the rank's process is killed while it trains, waits to join, or has only just started."""
 
     rank: int
 
@@ -162,5 +162,8 @@ class _Planner:
 
 
 def _asks(p: Process, k: int) -> bool:
-    """Whether process `p` has asked to join during iteration `k`, and its request is fully written to the store."""
+    """Whether process `p` has asked to join during iteration `k`, and its request is fully written to the store.
+
+    From then on, no decision can miss the request.
+    """
     return not p.member and p.signed and p.record is not None and p.record.attention and p.k == k

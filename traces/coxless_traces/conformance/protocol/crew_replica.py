@@ -422,7 +422,8 @@ class CrewLockstep(Lockstep):
     def hurries(self, rank: int, k: int, caller: Caller) -> bool:
         """Whether `rank` should finish the training step of iteration `k` in zero simulated time.
 
-        After so short a step the library skips waking the other ranks, so this reproduces traces that skip the wake-up.
+        After so short a step nobody can be waiting, so the rank that decides the iteration does not wake the others.
+        This reproduces traces that skip the wake-up.
         If the trace is not known in advance, `caller`, the rank's simulated training loop, draws the answer at random.
         """
         if self._spared is not None:

@@ -69,7 +69,7 @@ class Silence:
 def iteration_of(process: Process, previous: Iteration | None) -> Iteration | None:
     """Return what `Crew.advance` must return to a process that is in the model's state `process`.
 
-    `previous` is the result of its last call. None means that the process takes no part in the iteration.
+    `previous` is the result of its last call. Returns None if the process takes no part in the iteration.
     """
     if not process.member or process.me is None or process.record is None or process.members is None:
         return None

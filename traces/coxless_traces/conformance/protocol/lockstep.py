@@ -406,7 +406,7 @@ class Lockstep:
     def _draw(self, replica: Replica, following: Process) -> None:
         """Copy the ids that the model chose for a process (its state is `following`) into the library's process.
 
-        In real use these ids are random: the nonce identifies a process, and the generation one start of the job.
+        In real use these ids are random: the nonce identifies a process, and the generation the job's initial record.
         """
         if following.me is not None:
             replica.state.nonce = translation.number_text(following.me.nonce)

@@ -162,7 +162,10 @@ class VirtualProcess(Scheduler):
             raise StuckError(f"a thread has ended with {self._process.error.splitlines()[-1]}")
 
     def skip(self, seconds: float) -> None:
-        """Advance the virtual clock by `seconds` without running any thread, as if the process were frozen."""
+        """Advance the virtual clock by `seconds` without running any thread, as if the process were frozen.
+
+        The threads catch up at the next `elapse`.
+        """
         self.freeze(self._process)
         self.run(self.now + seconds)
         self.thaw(self._process)

@@ -35,7 +35,7 @@ class Search:
         Args:
             system: The model, with its bounds.
             new_run: Begins a run with the library in lockstep. None: only the model runs.
-            seed: The random seed.
+            seed: The random seed. The same one makes the same runs.
             length: The most steps of a run.
             on_step: Is called after each step.
         """

@@ -176,6 +176,7 @@ class Lockstep:
         """Return the layout (names, shapes and offsets) of the small test tensors in the savepoint of `rank`.
 
         One tensor is private to the rank. The others are replicated, and each rank stores one of them for all.
+        Each tensor holds the savepoint's number and tick, and the rank that stores it.
         """
 
         def stored(name: str, owner: int, offset: int) -> slots.Stored:
@@ -186,7 +187,7 @@ class Lockstep:
         return slots.Index("", {each.name: each for each in (stored(OWN, rank, slots.DATA), *replicated)}, {})
 
     def _write(self, rank: int, tick: int, *, seal: bool) -> None:
-        """Write the first half of a rank's savepoint of training step `tick`, or with `seal` the second half.
+        """Write the first half of a rank's savepoint at step boundary `tick`, or with `seal` the second half.
 
         The first half erases the header that marks the savepoint as valid, and the second writes a new one. Each copies
         a tensor, so that a crash between them leaves a half-written savepoint.

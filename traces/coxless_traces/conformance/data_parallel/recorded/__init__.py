@@ -92,9 +92,9 @@ def check_updates(trainings: Sequence[RecordedLines], ranks: Sequence[RecordedLi
 def _unchecked(
     ranks: Mapping[tuple[int, str], RecordedLines], followed: Mapping[tuple[int, str], Decisions]
 ) -> Iterator[str]:
-    """Yield a message for each process that committed iterations for which it recorded no training events.
+    """Yield a message for each process whose training events lack more than `IN_FLIGHT` committed iterations.
 
-    Both arguments are keyed by rank and process id. `ranks` has each process's recorded protocol steps. `followed` has
+    Both arguments are keyed by rank and nonce. `ranks` has each process's recorded protocol steps. `followed` has
     the crew decisions of the processes whose training events were checked.
     """
     for process, file in ranks.items():

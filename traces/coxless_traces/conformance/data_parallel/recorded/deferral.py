@@ -12,7 +12,10 @@ from coxless.training.machine.text import event_of
 
 
 class Deferred(NamedTuple):
-    """An event in recordings of earlier releases: a joining rank gets the training state now, its parameters later."""
+    """An event in recordings of earlier releases: a joining rank gets the training state now, its parameters later.
+
+    The rank keeps that state aside until the parameters arrive.
+    """
 
 
 class Filled(NamedTuple):
