@@ -242,7 +242,7 @@ def _progress(plan: Plan, console: Console) -> Iterator[_Show]:
 
 
 def timeline(history: History) -> Table:
-    """Return a table with a row for each span of iterations with the same participants, and why they changed."""
+    """Return a table with a row for each epoch (iterations with one membership list): who took part, why it began."""
     table = Table("iterations", "epoch", "participants", "what happened", title="Timeline")
     before: set[str] = set()
     faults, steps = history.faults(), history.plan.steps

@@ -101,7 +101,7 @@ class History:
         return [life for life in self.lives if life.finished is not None]
 
     def epochs(self) -> list[list[Decision]]:
-        """Return the agreed iterations in order, split into a new group wherever the job's membership changes."""
+        """Return the agreed iterations in order, with a new group after each membership change or failed step."""
         runs: list[list[Decision]] = []
         for _, decision in sorted(self.decisions.items()):
             if not runs or runs[-1][-1].epoch != decision.epoch:

@@ -55,7 +55,7 @@ class Plan:
     def kill_of(self, rank: int, restarts: int) -> Kill | None:
         """Return the kill planned for the process of `rank` after `restarts` restarts, or None if there is none.
 
-        A rank with no kill of its own gets the one, if planned, that hits whichever rank decides a given iteration.
+        With no kill of its own left, a rank gets the one, if planned, that hits whichever rank decides an iteration.
         """
         own = [kill for kill in self.kills if kill.rank == rank]
         return own[restarts] if restarts < len(own) else next((kill for kill in self.kills if kill.rank is None), None)
@@ -117,7 +117,7 @@ def check(plan: Plan) -> None:
 
 
 def draw(seed: int, ranks: int, steps: int) -> tuple[Kill, ...]:
-    """Plan three random kills at different protocol steps. One rank restarts late, one at once, and one never."""
+    """Draw three kills from `seed`, one at each of PLACES. One rank restarts late, one at once, and one never."""
     chance = random.Random(seed)
     first, second = chance.sample(range(ranks), 2)
     places = chance.sample(["collective", "barrier"], 2)

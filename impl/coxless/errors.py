@@ -122,9 +122,9 @@ class NoProgressError(CoxlessError):
 
 
 class IncompleteSumError(CoxlessError):
-    """An all-reduce (`sum` or `mean`) cannot complete, because a rank has died and has not come back in time.
+    """An all-reduce (`sum` or `mean`) cannot complete, because a rank is gone and has not come back in time.
 
-    The message says how to go on without such a rank.
+    It is also raised on a rank that the others have dropped while it waited for a sum. The message says what to do.
     """
 
 

@@ -125,7 +125,7 @@ class Supervisor:
             host: the address on which the store server listens.
             port: its port; 0: any free one.
             restart: decides whether and when a failed rank is restarted; None: exponential backoff, with at most
-                3 restarts of a rank in an hour.
+                3 restarts of a rank in an hour, not counting failures that others caused.
             on_event: called with each event, such as a rank's start or exit. Events about the store, or about a dead
                 rank being announced in it, come from other threads.
             on_line: called with each line that a rank prints. The default prints it with a prefix.

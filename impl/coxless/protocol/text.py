@@ -24,7 +24,7 @@ def encode_text(text: str) -> str:
 def decode_text(stored: str) -> str:
     """Decode text from the store: a JSON string is unquoted, and any other text is returned as it is.
 
-    This is the inverse of `encode_text`, which writes non-ASCII text as a JSON string.
+    This is the inverse of `encode_text`, and also reads the plain text that earlier releases wrote.
     """
     if stored.startswith('"'):
         with contextlib.suppress(ValueError):

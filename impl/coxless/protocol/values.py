@@ -82,8 +82,8 @@ class Record(NamedTuple):
     """The ranks' agreement on one iteration, as the store holds it: its number, its members, and who proposed it.
 
     `epoch` is the ID of the membership list. `committed` says whether the previous iteration's update is to be applied.
-    `attention` is set when a rank has failed or wants to join, and makes all ranks read the votes before the next
-    iteration. `generation` is a random ID, chosen when the store key is created.
+    `attention` is set when a rank's step has failed or a rank wants to join, and makes all ranks read the votes before
+    the next iteration. `generation` is a random ID, chosen when the store key is created.
     """
 
     generation: str

@@ -324,7 +324,10 @@ class Settings:
         return [name for each in (self._text(RESET) or "").split(";") if (name := each.strip(" `"))]
 
     def exact(self) -> bool:
-        """Return whether `--exact` is on, which ends the job if a step repeated after a resume gives another result."""
+        """Return whether `--exact` is on, which ends the job if the first step after a resume gives another result.
+
+        It also ends the job if the replicas of DDP differ.
+        """
         return self._switch(EXACT)
 
     def drill(self) -> bool:

@@ -428,7 +428,7 @@ class Driver:
     def _arrive(self, operation: Barrier) -> bool:
         """Wait at the barrier, and return whether all members arrived before the timeout.
 
-        A rank whose training step failed uses a short timeout: probably a peer has died, and will never arrive.
+        A rank whose training step failed uses a short timeout: its vote is written already, and probably a peer died.
         """
         waits, worked = self.waits, self.state.flag == "o"
         wait = waits.at_barrier if worked else waits.after_no(operation.size)

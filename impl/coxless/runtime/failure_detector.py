@@ -40,7 +40,7 @@ def is_monitor(member: Member, present: Sequence[Member]) -> bool:
 def no_monitors(present: Sequence[Member]) -> set[Member]:
     """Return those of the members `present` at the barrier that do not poll the heartbeats of missing members.
 
-    Only about eight, evenly spread, do poll, which limits the load on the store.
+    In a large job only about eight, evenly spread, do poll, which limits the load on the store.
     """
     return set(present).difference(present[:: max(1, len(present) // _MONITORS)])
 

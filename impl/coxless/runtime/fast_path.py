@@ -35,7 +35,8 @@ def fast_path(
     protocol from that point. tests/impl/runtime/test_fast_path.py checks that both behave alike.
 
     The function caches the membership list, so it is invalid once the full protocol has run. Build the next one right
-    then: with a thousand members that is slow enough to make the others time out if they wait at a barrier.
+    then, not while the others wait at the next barrier: when a thousand ranks share two cores, building it takes longer
+    than the barrier's timeout.
 
     The rank that wins the compare-and-swap skips setting the key that wakes waiting ranks if it is too early for any
     barrier wait to have timed out. A rank that waits for that key anyway finds the decision at its next poll. See

@@ -65,7 +65,7 @@ def observers_of_training(
     """Return the callbacks that inject faults at the training events or collectives named by COXLESS_FAULT or a test.
 
     `with_steps` adds the faults planned at steps of the agreement protocol. That is for a rank that never runs those
-    steps itself, because `coxless run` does. Raises ValueError if COXLESS_FAULT is invalid.
+    steps itself, because its launcher does. Raises ValueError if COXLESS_FAULT is invalid.
     """
     plans, events = _all(environment), EVENTS + STEPS * with_steps
     observers = [

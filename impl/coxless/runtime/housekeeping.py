@@ -278,8 +278,8 @@ class Housekeeper:
         """Reconnect if the connection is broken, and drop the queued key deletions if the store has lost its data.
 
         After a data loss the queued keys may be in use again, so deleting them is unsafe. The store counts as intact if
-        it still has this rank's last heartbeat. Either way, the heartbeat and the published keys are due to be written
-        again.
+        it still has this rank's last heartbeat. The deletions are kept then, since only a new membership list would
+        sweep those keys. Either way, the heartbeat and the published keys are due to be written again.
         """
         if not self._connection.broken:
             return
@@ -472,7 +472,7 @@ def replaced_of(rank: int) -> str:
 
 
 def _tell_of_stragglers(me: Member, named: Sequence[Straggler]) -> None:
-    """Log a warning for each host that has stragglers (slow ranks), about its slowest rank.
+    """Log a warning for each host that has stragglers (slow ranks), about its slowest rank: all may be slow there.
 
     `named` holds the stragglers, slowest first, and `me` is the process that logs. At most eight hosts are logged.
     """

@@ -78,7 +78,7 @@ def checked_run(run: str, source: str) -> str:
 
 
 def wanted_run(argument: str | None, environ: Mapping[str, str] = os.environ) -> Wanted:
-    """Return the run (one launch of a job) that this process asks to join, and whether torchrun has restarted it.
+    """Return the run (one launch of a job) that this process asks to join, and whether the process is a restart.
 
     The name is the first that is set of: `argument`, COXLESS_RUN_ID, TORCHELASTIC_RUN_ID (unless it is torchrun's
     default, `none`) and the SLURM job's ID. If none is set, the name is None, and the ranks agree on one in the store.

@@ -72,8 +72,8 @@ class DataParallel:
     weights differ get DivergedError, and a weight that is NaN raises NoProgressError.
 
     A failed step, or an exception that leaves the loop, rolls back what the loop body has changed. A tensor above 1 MiB
-    is backed up only after a step was seen to write to it. If that first step fails, its change to the tensor stays,
-    and the log says so. State that is received or loaded is moved to the model's device.
+    is backed up only after a step was seen to write to it. If a step that writes it fails before that, the change
+    stays, and the log says so. State that is received or loaded is moved to the model's device.
 
     Buffers are copied from the lowest rank with samples, as in torch's DistributedDataParallel. The global random
     generators are seeded by the position, so a retried step draws the same numbers. The weights depend only on which
@@ -141,7 +141,7 @@ class DataParallel:
             on_error: What follows an error inside of `with step:`. "retry": the attempt fails on all ranks, and is made
                 again. "leave": this rank gets the error, and the others go on.
             checkpoint: A folder or URL, to which one rank writes checkpoints. When all ranks restart, the job resumes
-                from the newest one that any rank finds there. `coxless run --checkpoint` overrides it.
+                from the most advanced one that any rank finds there. `coxless run --checkpoint` overrides it.
             every: The most updates that are repeated after all ranks have died. A checkpoint is started every
                 `every / 2` updates, and the training waits if writing it takes longer than that many updates.
             keep: The number of checkpoints to keep.
@@ -315,11 +315,11 @@ class DataParallel:
         driver.together(Kind.ONCE, work)
 
     def sum(self, value: float) -> float:
-        """Returns the sum of a number over all ranks (an all-reduce). It is exact for integers below 2**53.
+        """Returns the sum of a number over the participants (an all-reduce). It is exact for integers below 2**53.
 
         All ranks call this at the same place: after `step.average()` has all-reduced the gradients, or after the
         training loop. If a rank has died, the call waits until that rank is back and has computed its number again, at
-        most for `coxless run --rejoin-timeout`. Once the script has used `sum`, `step.average()` waits for dead ranks
+        most for `coxless run --rejoin-timeout`. Once a loop body has used `sum`, `step.average()` waits for dead ranks
         too. Inside `with step:` nothing waits: the block is exited, and the step is retried.
 
         Raises:
@@ -328,10 +328,11 @@ class DataParallel:
         return float(self._sum(torch.tensor(float(value), dtype=torch.float64)))
 
     def mean(self, value: float, weight: float = 1.0) -> float:
-        """Returns the weighted mean of a number over all ranks, or NaN if the weights add up to 0.
+        """Returns the weighted mean of a number over the participants, or NaN if the weights add up to 0.
 
         It is an all-reduce, like `sum`: all ranks call it at the same place, after `step.average()` or after the
         training loop. It waits for a dead rank to come back, and raises IncompleteSumError if that takes too long.
+        Inside `with step:` it exits the block instead, and the step is retried.
         """
         part, whole = self._sum(torch.tensor([value * weight if weight else 0.0, weight], dtype=torch.float64)).tolist()
         return float(part / whole) if whole else math.nan
@@ -348,11 +349,11 @@ class DataParallel:
         return total.to(tensor.device, copy=True)
 
     def all_reduce(self, tensor: Tensor) -> Tensor | None:
-        """Returns the sum of a tensor over all ranks, as a new tensor on the same device.
+        """Returns the sum of a tensor over the participants, as a new tensor on the same device.
 
         All ranks call it at the same place: after `step.average()`, or after the training loop. If a rank has died, a
-        call inside the loop returns None without waiting, and the step is retried after the loop body. A call after the
-        loop waits for that rank to come back.
+        call inside the loop returns None without waiting, and the step is retried after the loop body. Inside
+        `with step:` it exits the block instead. A call after the loop waits for that rank, and raises, as `sum` does.
         """
         attempt = self._driver.in_body()
         return self._sum(tensor) if attempt is None else attempt.all_reduce(tensor, None)
@@ -364,7 +365,7 @@ class DataParallel:
 
         Use it for every variable that lasts from step to step. An ordinary variable is reset on a restarted rank, and
         is not rolled back after a failed step. Change the values in the same way on all ranks. If they differ, all
-        ranks take those of the rank that has been in the job longest.
+        ranks take those of the rank that has been in the job longest. Tensors are compared only by their shapes.
 
         Raises:
             TypeError: A value cannot be serialized for other ranks.

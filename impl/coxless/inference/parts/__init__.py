@@ -1,4 +1,4 @@
-"""Saves and restores state that the script has not passed to `track`, such as its variables and progress bars.
+"""Saves, restores and checks state that the script has not passed to `track`, such as its variables and progress bars.
 
 Each is a *part* of a savepoint: `tracking/parts/part.py` defines the interface. The *set-up* is the script's code
 before its training loop.

@@ -285,7 +285,7 @@ class Crew:
         """Yield every iteration that this rank takes part in, and agree with the others on the next after each body.
 
         If the others went on without this rank, its next iteration has `rejoined` set. After an error, call this again
-        to continue: it yields the interrupted iteration again, or, if the rank had already voted on it, the next one.
+        to continue: it yields the interrupted iteration again, or, if the error came from `advance`, the next one.
 
         Args:
             until: The number of the last iteration to yield, counted for the whole job. Afterwards
@@ -479,8 +479,8 @@ class Crew:
         """Return the reason why the present iteration cannot complete, such as a dead rank; None if none is known.
 
         Poll this while waiting in a collective: not every backend notices that a peer has died or given up. A call
-        reads the latest decision and a few ranks' heartbeats from the store. If the store does not answer, it returns
-        None within a few seconds, and the next call reconnects.
+        reads the latest decision and a few ranks' heartbeats from the store, taking the ranks in turn. If the store
+        does not answer, it returns None within a few seconds, and the next call reconnects.
         """
         if self._iteration is None:
             return None
@@ -576,9 +576,9 @@ class Crew:
         If the callback raises, the rank still leaves, and the error propagates. Callbacks run newest first, and never
         in a forked child.
 
-        If the script never leaves the crew, the callbacks run at interpreter exit, provided that RANK is set and the
-        crew was joined on the main thread. The argument is then the uncaught exception, or None after any `sys.exit`.
-        If a callback raises there, the traceback is printed and the exit code is 1.
+        If the script never leaves the crew, the rank leaves at interpreter exit, provided that RANK is set and the
+        crew was joined on the main thread. The argument is then the uncaught exception, or None after any `sys.exit`,
+        whose code Python does not tell. If a callback raises there, the traceback is printed and the exit code is 1.
 
         Raises:
             CoxlessError: This rank has left.

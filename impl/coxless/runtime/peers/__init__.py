@@ -87,7 +87,7 @@ class Peers:
     def monitors(self) -> bool:
         """Return whether this rank polls the heartbeats of the members that are missing at the barrier.
 
-        In a large job only a few ranks poll, and the others block until the iteration is decided. In case those few
+        In a large job only a few ranks poll, and the others wait until the iteration is decided. In case those few
         die, every rank polls once it has waited three heartbeat timeouts for the same iteration.
         """
         state = self._state

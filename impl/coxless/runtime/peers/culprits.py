@@ -29,7 +29,7 @@ def culprits(ranks: Collection[int], holders: Collection[int], reports: Mapping[
     """Return the ranks to drop so that the rest can train: those with broken links, or with errors of their own.
 
     Two ranks conflict if one cannot reach the other. If all links work, a rank with local errors conflicts with every
-    rank without, so an error that all ranks have drops nobody.
+    rank without, so an error that all ranks have drops nobody: it is the script's.
 
     Ranks are kept greedily, skipping any that conflicts with one already kept. The order of preference is: has reported
     (if links are broken), has the model state, is furthest in training, has no errors, has fewest conflicts.

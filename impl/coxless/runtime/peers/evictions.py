@@ -43,7 +43,7 @@ def may_evict(state: RankState) -> bool:
 
 
 def is_hung(note: ProcessNote, waited: float, limit: float) -> bool:
-    """Return whether another rank's training loop has made no progress for `limit` seconds while this rank waited.
+    """Return whether another rank's training loop has not called the crew for `limit` seconds while this rank waited.
 
     `note` is the status that the other rank has published, and `waited` is how long (s) this rank has waited for it. A
     rank that is itself waiting for the others is not hung.

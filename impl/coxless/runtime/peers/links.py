@@ -70,7 +70,7 @@ def own_host() -> str | None:
     the loopback address.
 
     Returns:
-        The address, or None if the named interface has no IPv4 address or this is not Linux.
+        The address, or None if an interface is named, and it has no IPv4 address or this is not Linux.
 
     Raises:
         PeerUnreachableError: GLOO_SOCKET_IFNAME names an interface that this host does not have.
@@ -132,7 +132,7 @@ class Listener:
             self._server.shutdown(socket.SHUT_RDWR)  # wakes the thread
 
     def _drain(self) -> None:
-        """Accept and read connections until the listener is closed, so that the kernel's backlog never fills up."""
+        """Accept and read connections until the listener is closed: with a full backlog the kernel drops probes."""
         accepted = self._accepted
         self._server.setblocking(False)
         with self._server, selectors.PollSelector() as selector:
