@@ -66,6 +66,8 @@ class Job:
         running: dict[str, int] = {}
         for path in self._recording.glob("supervisor.*"):
             for event in map(json.loads, path.read_text(encoding="utf-8").rpartition("\n")[0].splitlines()):
+                if event["t"] != "event":  # a job with savepoints records other kinds of lines too
+                    continue
                 name = STORE if event["rank"] is None else f"rank {event['rank']}"
                 if event["what"].endswith("started"):
                     running[name] = event["pid"]

@@ -6,6 +6,7 @@ import pytest
 from examples.finetune.demo import compared
 from examples.finetune.history import History, Kill
 from examples.finetune.picture import draw
+from examples.text.job import Job
 
 LOG = [{"step": 0, "eval_loss": 3.9}, {"step": 1, "loss": 4.0}, {"step": 2, "loss": 3.8}, {"step": 2, "eval_loss": 3.7}]
 USUAL = History({1: 1.0, 2: 2.0}, {}, LOG, "checkpoint-2", b"weights")
@@ -31,3 +32,20 @@ def test_the_picture_names_each_kill(tmp_path):
     pytest.importorskip("matplotlib", reason="matplotlib is not installed")
     draw(USUAL, KILLED, "a model", tmp_path / "picture.svg")
     assert "rank 0 killed" in (tmp_path / "picture.svg").read_text()
+
+
+TRACKED = """
+import os, time, coxless, torch
+torch.distributed.init_process_group("gloo")
+for step in coxless.track(torch.nn.Linear(1, 1)).range(10_000):
+    print("step", step, "in", os.getpid(), flush=True)
+    time.sleep(0.01)
+"""
+
+
+@pytest.mark.processes
+def test_the_demo_finds_the_process_of_a_rank_in_a_job_with_savepoints(tmp_path):
+    (script := tmp_path / "train.py").write_text(TRACKED)
+    with Job(["--ranks", "1", "--savepoints", str(script)], recording=tmp_path / "recording", limit=60) as job:
+        pid = next(int(line.split()[-1]) for line in job.lines() if "step 10 in" in line)
+        assert job.processes()["rank 0"] == pid
