@@ -126,7 +126,7 @@ bench: $(STAMP)
 	$(BIN)/python -m bench.recovery.mirrors
 	$(BIN)/python -m bench.launches
 	$(BIN)/python -m bench.data
-	$(BIN)/python -m bench.recovery.savepoints --state explicit --only range --only loader
+	$(BIN)/python -m bench.recovery.savepoints --name steps --state explicit --only range-alone --only loader-alone
 	$(BIN)/python -m bench.launches --state explicit
 	$(BIN)/python -m bench.data --state explicit --only boxes --only layers
 	$(BIN)/python -m bench.recovery.transfers

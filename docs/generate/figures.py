@@ -3,6 +3,7 @@
 import json
 import re
 import textwrap
+from collections.abc import Sequence
 from pathlib import Path
 
 from bench.goodput.report import comparison, measured, origin, spread
@@ -24,27 +25,27 @@ def _read(name: str) -> str:
     return (_RESULTS / name).read_text(encoding="utf-8")
 
 
-def _tracked(title: str) -> list[float]:
-    """A column of savepoints.md, without the rows of the control and the decorator."""
-    lines = _read("savepoints.md").splitlines()
+def _tracked(title: str, name: str = "savepoints.md") -> list[float]:
+    """A column of a result, without the rows of the control and the decorator."""
+    lines = _read(name).splitlines()
     kept = [line for line in lines if "unmodified twice" not in line and "@coxless.elastic" not in line]
     return column("\n".join(kept), title)
 
 
-def _range(values: list[float], digits: int) -> str:
+def _range(values: Sequence[float], digits: int) -> str:
     return f"{min(values):.{digits}f} to {max(values):.{digits}f}"
 
 
-def _overhead() -> str:
-    return _range([100 * (ratio - 1) for ratio in _tracked("times as long in all")], 0)
+def _overhead(name: str) -> str:
+    percent = [round(100 * (ratio - 1)) for ratio in _tracked("times as long in all", name)]
+    return f"{_range(percent, 0)} % longer with steps of {_range(_tracked('unmodified step', name), 0)} ms"
 
 
 def overhead() -> str:
     """The README's sentence on the cost without faults."""
-    steps = _range(_tracked("unmodified step"), 0)
     return (
-        f"Without faults, a script with savepoints takes {_overhead()} % longer in its first minutes, with steps of\n"
-        f"{steps} ms and no idle core."
+        f"In its first minutes without faults, a script with savepoints takes {_overhead('savepoints.md')},\n"
+        f"and {_overhead('steps.md')}."
     )
 
 
@@ -54,7 +55,8 @@ def summary() -> str:
     barrier = _range(column(_read("advance.md"), "times the torch elastic"), 2)
     percent = spread(cell["with_kills"], digits=0, times=100)
     rows = {
-        "Training with savepoints, without faults": f"{_overhead()} % longer, in the first minutes",
+        "Training with savepoints, without faults": f"{_overhead('savepoints.md')}, in the first minutes",
+        "The same with very short steps": _overhead("steps.md"),
         "The pause of a savepoint": f"{_range(_tracked('later pauses'), 1)} times a plain copy of the state",
         "A warm restart": f"{_range(_tracked('beyond the set-up'), 1)} s, plus the script's set-up",
         f"[Goodput](#goodput) with a kill every {cell['gap']:.0f} s": f"{percent} %",

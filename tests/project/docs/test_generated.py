@@ -32,15 +32,17 @@ def test_every_result_stands_in_the_manual_or_is_linked_from_its_method_once():
 
 
 def test_the_overhead_spans_the_tracked_scripts_without_the_control_and_the_decorator(tmp_path, monkeypatch):
-    (tmp_path / "savepoints.md").write_text(
-        "| script | unmodified step, ms | times as long in all |\n|---|---|---|\n"
-        "| DDP, unmodified twice | 1 | 1.000 (0.9 to 1.1) |\n"
-        "| DDP | 5.2 | 1.120 (1.1 to 1.3) |\n"
-        "| DDP, `@coxless.elastic` | 2 | 0.900 (0.8 to 1.0) |\n"
-        "| FSDP2 | 200 | 1.020 (1.0 to 1.1) |\n"
+    head = "| script | unmodified step, ms | times as long in all |\n|---|---|---|\n"
+    (tmp_path / "savepoints.md").write_text(f"{head}| DDP | 50.2 | 1.120 (1.1 to 1.3) |\n| FSDP2 | 200 | 1.020 |\n")
+    (tmp_path / "steps.md").write_text(
+        f"{head}| DDP, unmodified twice | 1 | 0.950 (0.9 to 1.1) |\n"
+        "| DDP | 3 | 0.999 (0.9 to 1.1) |\n"
+        "| DDP, `@coxless.elastic` | 9 | 0.900 (0.8 to 1.0) |\n"
+        "| one rank | 2 | 1.200 (1.1 to 1.3) |\n"
     )
     monkeypatch.setattr(figures, "_RESULTS", tmp_path)
-    assert "takes 2 to 12 % longer in its first minutes, with steps of\n5 to 200 ms" in figures.overhead()
+    assert "takes 2 to 12 % longer with steps of 50 to 200 ms," in figures.overhead()
+    assert "and 0 to 20 % longer with steps of 2 to 3 ms" in figures.overhead()
 
 
 def test_every_public_name_of_the_package_has_a_section():

@@ -51,7 +51,7 @@ def test_a_new_stress_needs_each_peer_and_leaves_the_other_settings_under_their_
     assert CliRunner().invoke(main, ["--out", "."]).exit_code == 0
     _, new, old = (RESULTS / "goodput.md").read_text().split("Measured on ", 2)
     assert new.startswith("2099-01-01 with") and "--standby" not in new and "no kill" not in new
-    assert "no kill" in old and "2099" not in old and "stress" not in old
+    assert "no kill" in old and "1 GiB, a kill each" in old and "108 MiB, a kill each" not in old and "2099" not in old
     assert "| coxless, default flags" in README.read_text()
 
 
