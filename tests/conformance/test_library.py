@@ -1,6 +1,7 @@
 """The Hypothesis machine and scenarios drive the library on a real TCPStore, and a planted bug becomes a trace."""
 
 import re
+from contextlib import contextmanager
 
 import pytest
 from click.testing import CliRunner
@@ -132,6 +133,19 @@ def test_a_store_that_dies_is_no_counterexample(tmp_path, monkeypatch):
     assert list(tmp_path.iterdir()) == []
     result = coxless("hypothesis", "--target", "memory")
     assert result.exit_code == 2 and "the store does not answer" in result.output
+
+
+def test_the_search_prints_nothing_into_its_progress_line(monkeypatch):
+    @contextmanager
+    def progress():
+        print("<spinner>", end="", flush=True)
+        yield lambda text: None
+        print("</spinner>", flush=True)
+
+    monkeypatch.setattr("coxless_traces.cli.hypothesis_command.progress", progress)
+    monkeypatch.setattr("coxless_traces.conformance.protocol.explicit_examples.follow_explicit_examples", lambda *_: 7)
+    output = coxless("hypothesis", "--target", "memory", "--seed", "1", "--seconds", "0.01").output
+    assert "<spinner></spinner>\nexplicit examples: 7 runs, no difference\n" in output
 
 
 @pytest.mark.parametrize(

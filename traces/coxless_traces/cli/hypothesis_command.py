@@ -76,7 +76,7 @@ def hypothesis(context: click.Context, /, what: str, seconds: float | None, **op
             return f"a run failed after {len(shrinking.trace.actions)} steps: looking for a shorter one"
         return f"{reach.examples} of {profile.max_examples + screened} examples, {reach.runs} runs, {reach.steps} steps"
 
-    code, verdict = 0, runs.nothing_found()
+    code, verdict, explicit = 0, runs.nothing_found(), ""
     try:
         with runs.begun() as new_run, progress() as show:
             limit = math.inf if seconds is None else seconds
@@ -85,7 +85,7 @@ def hypothesis(context: click.Context, /, what: str, seconds: float | None, **op
                 from coxless_traces.conformance.protocol.explicit_examples import follow_explicit_examples
 
                 followed = follow_explicit_examples(runs.store, options["output"], watch)
-                click.echo(f"explicit examples: {followed} runs, no difference")
+                explicit = f"explicit examples: {followed} runs, no difference\n"  # shown once the spinner is gone
             hypothesis_machine.check(
                 runs.system, profile, options["output"], seed=runs.seed, new_run=new_run, reach=reach, watch=watch
             )
@@ -106,5 +106,5 @@ def hypothesis(context: click.Context, /, what: str, seconds: float | None, **op
         code, verdict = 1, str(error)
     except KeyboardInterrupt:
         code, verdict = 130, "interrupted"
-    click.echo(f"\n{report(reach, verbose=options['verbose'])}\n\n{verdict}")
+    click.echo(f"{explicit}\n{report(reach, verbose=options['verbose'])}\n\n{verdict}")
     context.exit(code)
