@@ -49,6 +49,7 @@ def test_a_recording_with_a_kill_is_admitted_line_by_line_and_gets_its_report(st
     done = CliRunner().invoke(main, ["report", str(stored), "-o", str(tmp_path / "report.html")])
     assert done.exit_code == 0, done.output
     assert done.output.startswith("Rank 1 was gone")
+    assert done.stderr == f"Wrote {tmp_path / 'report.html'}.\n"
 
 
 @pytest.mark.slow

@@ -67,6 +67,8 @@ def report(folder: Path, output: Path | None, perfetto: Path | None, quick: bool
     except MemoryError:
         raise click.UsageError(printable(NO_MEMORY.format(folder))) from None
     click.echo("\n".join(told))
+    written = " and ".join(printable(str(path)) for path in (output, perfetto) if path is not None)
+    click.echo(f"Wrote {written}.", err=True)
 
 
 def _write(path: Path, text: str) -> None:

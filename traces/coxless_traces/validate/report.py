@@ -37,15 +37,15 @@ def _of_run(verdict: Verdict, took: str, replay: str) -> Iterator[str]:
         return
     if not verdict.one_clock:
         yield "the processes had different clocks: the order is found from the replies, and no time is checked"
-    effort = f"{took}{verdict.steps_back} backtracks in the search"
     if verdict.faults:
         yield f"{verdict.lines} lines: whether the crew did as it should is not claimed"
     elif verdict.admitted:
-        suspected = f", {verdict.wrong_suspicions} wrong suspicions inferred" if verdict.wrong_suspicions else ""
+        suspected = f" ({verdict.wrong_suspicions} wrong suspicions inferred)" if verdict.wrong_suspicions else ""
         recorded = " that was recorded" if verdict.undetermined else ""
         lines = "lines of the protocol" if verdict.launchers else "lines"
-        yield f"{verdict.explained} {lines}: the model could have done all of it{recorded} ({effort}{suspected})"
+        yield f"{verdict.explained} {lines}: the model allows every step{recorded}{suspected}"
     else:
+        effort = f"{took}{verdict.steps_back} backtracks in the search"
         yield f"{verdict.explained} of {verdict.lines} lines explained ({effort}): {verdict.why}"
         yield from _unexplained(verdict, replay)
     yield from (f"the run broke {each}" for each in verdict.broken)
