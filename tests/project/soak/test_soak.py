@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -39,4 +40,6 @@ def test_a_rank_whose_transfers_keep_failing_is_evicted_and_ends_with_the_others
     Schedule(seed=7, minutes=0.01, faults=(Fault(0.0, "kill", 0, 0.0, "marked"),)).write(tmp_path / "schedule.json")
     table = soak(tmp_path, "--schedule", tmp_path / "schedule.json")
     assert int(table["evictions"]) >= 1
-    assert "rank 0 is evicted" in (tmp_path / "run" / "output.txt").read_text()
+    output = (tmp_path / "run" / "output.txt").read_text()
+    assert re.search(r"rank 0 is dropped: .*the soak has cut this connection\. Iteration \d+ has ranks 1, 2, 3", output)
+    assert "rank 0 is in quarantine" in output
