@@ -8,6 +8,8 @@ import os
 import re
 import shlex
 import sys
+from collections.abc import Iterable
+from pathlib import Path
 
 from coxless.launcher.torch_environment import LOGS
 
@@ -39,3 +41,13 @@ def provenance(command: str) -> str:
 def result_name(stem: str, state: str) -> str:
     """The file of a result. Each mode of state has its own."""
     return f"{stem}.md" if state == "inferred" else f"{stem}-{state}.md"
+
+
+def print_and_save(lines: Iterable[str], path: Path) -> None:
+    """Print each line of a result as soon as it is measured, and write the whole result to `path`."""
+    printed = []
+    for line in lines:
+        print(line, flush=True)
+        printed.append(line)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text("\n".join(printed) + "\n", encoding="utf-8")

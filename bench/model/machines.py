@@ -19,7 +19,7 @@ from hypothesis import Phase, Verbosity, settings
 from hypothesis.errors import Flaky
 from hypothesis.stateful import run_state_machine_as_test
 
-from bench import command_line, provenance
+from bench import command_line, print_and_save, provenance
 from bench.model.strength import by_hypothesis
 from coxless_model import CounterexampleError, Model, ProtocolMachine
 from coxless_model.spec.mutants import MUTANTS, by_name
@@ -130,12 +130,7 @@ def measured(seeds: int, seconds: float, workers: int) -> Iterator[str]:
 @click.option("--workers", type=click.IntRange(1), default=2, show_default=True)
 @click.option("--out", type=click.Path(path_type=Path, file_okay=False), default=Path("out/bench"), show_default=True)
 def main(seeds: int, seconds: float, workers: int, out: Path) -> None:
-    lines = []
-    for line in measured(seeds, seconds, workers):
-        click.echo(line)
-        lines.append(line)
-    out.mkdir(parents=True, exist_ok=True)
-    (out / "machines.md").write_text("\n".join(lines) + "\n", encoding="utf-8")
+    print_and_save(measured(seeds, seconds, workers), out / "machines.md")
 
 
 if __name__ == "__main__":

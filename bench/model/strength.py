@@ -19,7 +19,7 @@ from typing import NamedTuple
 import click
 from hypothesis import settings
 
-from bench import command_line, provenance
+from bench import command_line, print_and_save, provenance
 from coxless_model import CounterexampleError, Model, Snapshot, hypothesis_machine
 from coxless_model.checker.results import Limits
 from coxless_model.checker.search import explore
@@ -180,12 +180,7 @@ def measured(seeds: int, seconds: float, workers: int) -> Iterator[str]:
 @click.option("--workers", type=click.IntRange(1), default=2, show_default=True)
 @click.option("--out", type=click.Path(path_type=Path, file_okay=False), default=Path("out/bench"), show_default=True)
 def main(seeds: int, seconds: float, workers: int, out: Path) -> None:
-    lines = []
-    for line in measured(seeds, seconds, workers):
-        click.echo(line)
-        lines.append(line)
-    out.mkdir(parents=True, exist_ok=True)
-    (out / "strength.md").write_text("\n".join(lines) + "\n", encoding="utf-8")
+    print_and_save(measured(seeds, seconds, workers), out / "strength.md")
 
 
 if __name__ == "__main__":
