@@ -11,7 +11,7 @@ def test_an_error_counts_as_a_failure():
     assert counted(f"<testsuites><testsuite>{cases}</testsuite></testsuites>") == (2, 3, 1)
 
 
-def test_a_run_replaces_its_own_row_and_those_of_other_hardware():
+def test_a_run_replaces_only_its_own_row():
     text = ""
     for torch, failed, date in (("2.6.0", 1, "first"), ("2.16.0+cpu", 0, "second"), ("2.6.0", 0, "third")):
         text = updated(text, (torch, "3.11.7", "all", 9, failed, 2, date), "2 cores (A)")
@@ -22,7 +22,9 @@ def test_a_run_replaces_its_own_row_and_those_of_other_hardware():
         "| 2.16.0+cpu | 3.11.7 | all | 9 | 0 | 2 | second |",
         "| 2.6.0 | 3.11.7 | all | 9 | 0 | 2 | third |",
     ]
-    assert "2.6.0" not in updated(text, ("2.7.0", "3.11.7", "all", 9, 0, 2, "fourth"), "8 cores (B)")
+    elsewhere = updated(text, ("2.5.0", "3.11.7", "all", 9, 0, 2, "fourth"), "8 cores (B)").splitlines()
+    assert elsewhere[0].endswith(" on 8 cores (B).")
+    assert elsewhere[4:] == [*text.splitlines()[4:], "| 2.5.0 | 3.11.7 | all | 9 | 0 | 2 | fourth |"]
 
 
 def test_an_interpreter_with_another_checkout_is_refused(tmp_path, capsys):

@@ -58,9 +58,9 @@ def counted(junit: str) -> tuple[int, int, int]:
 
 
 def updated(text: str, cells: Sequence[object], hardware: str) -> str:
-    """The report with this row. Rows from other hardware are dropped, since the first line names only one."""
+    """The report with this row. Its first line describes only this run, and each row has its own date."""
     old = [line for line in text.splitlines() if line.startswith("|") and line not in HEAD]
-    rows = {tuple(line.strip("| ").split(" | ")[:3]): line for line in old if f" on {hardware}." in text}
+    rows = {tuple(line.strip("| ").split(" | ")[:3]): line for line in old}
     rows[tuple(map(str, cells[:3]))] = f"| {' | '.join(map(str, cells))} |"
     newest_first = sorted(rows, key=lambda key: ([int(part) for part in key[0].split(".")[:2]], key), reverse=True)
     first = f"Last measured on {cells[-1]} with `python -m tests.project.tiers.versions PYTHON` on {hardware}."
