@@ -19,6 +19,7 @@ import torch
 
 L = pytest.importorskip("lightning", reason="lightning is not installed")
 
+from lightning.pytorch.plugins.environments import SLURMEnvironment  # noqa: E402
 from lightning.pytorch.plugins.io import AsyncCheckpointIO  # noqa: E402
 from lightning.pytorch.strategies import FSDPStrategy  # noqa: E402
 
@@ -382,7 +383,7 @@ def test_slurms_warning_saves_and_requeues_unless_the_script_forbids_it(alone, m
                 signal.raise_signal(signal.SIGUSR1)
 
     def script(*_):
-        plugins = None if requeues else L.pytorch.plugins.environments.SLURMEnvironment(auto_requeue=False)
+        plugins = None if requeues else SLURMEnvironment(auto_requeue=False)
         trained(Trainer(max_epochs=1, callbacks=[Warned()], plugins=plugins, **BARE), line_of(L))
 
     commands = []
