@@ -21,8 +21,8 @@ FIRST_OF_A_FORMAT = ("1f5d0ec", "1943258", "5e4cb2d")
 
 
 @cache
-def traces_of(release):
-    with tarfile.open(HERE / release / "traces.tar.xz") as archive:
+def traces_of(release, name="traces"):
+    with tarfile.open(HERE / release / f"{name}.tar.xz") as archive:
         return {each.name.removesuffix(".itf.json"): archive.extractfile(each).read().decode() for each in archive}
 
 
@@ -68,6 +68,35 @@ def test_replay_and_picture_take_a_trace_of_a_release(release, name, tmp_path):
         done = CliRunner().invoke(main, words)
         assert done.exit_code == 0, done.output
     assert "</svg>" in (tmp_path / "a.svg").read_text(encoding="utf-8")
+
+
+def lost_number(whose):
+    """A violation of L2 that 0.6.0 has found with `coxless check hardened --ranks 1 --iterations 2 --crashes 1
+    --restarts 1 --store-losses 1 --lost-replies 1`. For "other", it also had `--second-processes 1`.
+    """
+    return traces_of("8998f5e", "lost_number_traces")[f"{whose}_number_lost"]
+
+
+def test_a_run_in_which_a_process_gave_way_to_its_own_number_opens_as_a_run_of_that_mutant():
+    trace = itf.loads(lost_number("own"))
+    run = itf.executed(trace.system, trace)
+    assert (len(run.actions), trace.broken, trace.system.setting.missing) == (17, "L2", ("renew_again",))
+    assert "L2" in dict(violations(trace.system, run.states[-1]))
+
+
+def test_giving_way_to_a_process_that_has_lost_its_number_is_no_violation_any_more():
+    trace = itf.loads(lost_number("other"))
+    run = itf.executed(trace.system, trace)
+    assert (len(run.actions), trace.broken, trace.system.setting.missing) == (14, "", ())
+    assert not dict(violations(trace.system, run.states[-1]))
+    assert trace.prose.endswith("An earlier model took this run for a violation of L2. Today's model does not.")
+
+
+@pytest.mark.parametrize("whose", ["own", "other"])
+def test_a_trace_with_a_lost_number_is_still_refused_once_it_is_changed(whose):
+    changed = json.loads(lost_number(whose))
+    changed["states"][-1]["store"]["instance"] += 1
+    assert "this is no run of the model" in run_in(json.dumps(changed))
 
 
 def process(state):

@@ -75,7 +75,8 @@ def renew(state: RankState, rival: Member) -> Steps[None]:
     """Give this process a higher start number than `rival`, a process of the same rank that seems to be newer.
 
     Each process takes its start number from its rank's counter in the store. If that counter has not passed this
-    process's number, `rival` is an old process, numbered before the store lost its data.
+    process's number, `rival` is an old process, numbered before the store lost its data. A process that has found
+    that out does not give way until it has its new number: if a reply is lost, it has raised the counter itself.
 
     Raises:
         SupersededError: The counter has passed this process's number, so a newer process really has started.
@@ -83,10 +84,12 @@ def renew(state: RankState, rival: Member) -> Steps[None]:
     key = keys.incarnation(state.rank)
     text = yield from read("check_incarnation", key)
     counter = 0 if text is None else parse_counter(key, text)
-    if counter > state.me.number:
+    if counter > state.me.number and not state.renewing:
         raise superseded(state.me, rival)
-    number = yield from add("renew_incarnation", key, rival.number - counter + 1)
+    state.renewing = True
+    number = yield from add("renew_incarnation", key, max(rival.number - counter + 1, 1))
     state.me = Member(state.rank, number, state.nonce)
+    state.renewing = False
 
 
 def superseded(me: Member, newer: Member) -> SupersededError:

@@ -106,6 +106,8 @@ class RankState:
     seen: tuple[Member, ...] = ()
     """The members that were at the barrier at that read. They decide which ranks monitor the missing ones, whether
     founding still misses a rank, and whether all others have left this rank alone."""
+    renewing: bool = False
+    """This joiner has asked for a new incarnation number without getting the reply, so the counter may include it."""
 
     @property
     def listed(self) -> tuple[Listed, ...]:
@@ -167,7 +169,7 @@ class RankState:
             members: Its membership list.
             text: The decision as the store has it, if that is at hand.
         """
-        before = self.record
+        before, self.renewing = self.record, False
         if text is not None:
             self.known_text = (record, text)
         if record.winner == self.me:

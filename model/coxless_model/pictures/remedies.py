@@ -55,6 +55,7 @@ GUARDS: Mapping[str, str] = {
     "stand_down": "In the library a process ends when the counter of its rank says that there is a newer one.",
     "ask_counter": "In the library a process reads the counter of its rank before it gives way to another.",
     "renew": "In the library a process whose counter was lost takes a new number, and joins with it.",
+    "renew_again": "In the library a process that has lost the reply with its new number takes another one.",
     "outnumber": "In the library it takes a number above that of the other process, and counts as the newer one.",
     "keep_name": "In the library a rank that takes part keeps its name when the store is lost, and restores what it "
     "knows.",

@@ -59,7 +59,10 @@ _SINCE_2 = _SINCE_1 | _shapes("processes highest floors gone truths", "went hold
 SHAPES = {1: _SINCE_1 | _shapes("processes highest floors gone"), 2: _SINCE_2, 3: _SINCE_2}
 """The records of each version. Released versions never change."""
 
-UNLESS_USUAL = frozenset(
+_AFTER_LOST_NUMBERS = frozenset({"renewing", "overtaken_on"})
+"""Fields that are set when the reply with an incarnation number is lost. Files up to 0.6.0 never have them."""
+
+UNLESS_USUAL = _AFTER_LOST_NUMBERS.union(
     {"stale_reads", "monotonic_stale_reads", "past", "kept"}
     | {"hangs", "link_faults", "wrong_blames", "sickness", "evicted"}
 )
@@ -91,7 +94,8 @@ def restricted(value: Any, shapes: frozenset[Shape]) -> Any:
             own = frozenset(value) - UNLESS_USUAL
             fitting = (shape for shape in shapes if shape and shape <= own)
             kept = own if own in shapes else max(fitting, key=len, default=own)
-            return {name: restricted(part, shapes) for name, part in value.items() if name in kept or name not in own}
+            kept |= UNLESS_USUAL - _AFTER_LOST_NUMBERS
+            return {name: restricted(part, shapes) for name, part in value.items() if name in kept}
     return value
 
 

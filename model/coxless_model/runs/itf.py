@@ -27,6 +27,8 @@ from coxless_model.runs import files, formats
 from coxless_model.runs.configuration import configuration, configured
 from coxless_model.runs.formats import UNLESS_USUAL, in_order
 from coxless_model.spec.environment import Hardened
+from coxless_model.spec.ghost import BREAKING
+from coxless_model.spec.process import NAMING
 
 SUFFIX = ".itf.json"
 FORMAT = "https://apalache-mc.org/docs/adr/015adr-trace.html"
@@ -251,7 +253,9 @@ def loads(text: str, name: str = "trace") -> TraceFile:
     if loop is not None and not 0 <= loop < len(states):
         take.wrong(f"it goes back to state {loop}, which there is not")
     trace = TraceFile(title, prose, settings, broken, wrong, tuple(variables), tuple(states), tuple(actions), loop)
-    return trace if version == formats.VERSION else _migrated(system, trace, version, name)
+    if isinstance(system, Hardened) and any(_loses_a_number(each) for each in actions):
+        trace = _with_corrected_exit(trace, version)
+    return trace if version == formats.VERSION else _migrated(trace.system, trace, version, name)
 
 
 def _canonical(value: dict[str, Any]) -> Any:
@@ -275,9 +279,45 @@ def _migrated(system: System, trace: TraceFile, version: int, name: str) -> Trac
         system, run, title=trace.title, prose=trace.prose, broken=trace.broken, wrong=trace.wrong, loop=trace.loop
     )
     if trace.broken in formats.reported(trace.states[-1]) - formats.reported(today.states[-1]):
-        note = f"An earlier model took this run for a violation of {trace.broken}. Today's model does not."
-        return today._replace(prose=f"{trace.prose} {note}".lstrip(), broken="", wrong="")
+        return _without_violation(today)
     return today
+
+
+def _without_violation(trace: TraceFile) -> TraceFile:
+    note = f"An earlier model took this run for a violation of {trace.broken}. Today's model does not."
+    return trace._replace(prose=f"{trace.prose} {note}".lstrip(), broken="", wrong="")
+
+
+def _loses_a_number(action: Mapping[str, Any]) -> bool:
+    return action["name"] in NAMING and any(word in str(action["note"]) for word in BREAKING)
+
+
+def _with_corrected_exit(trace: TraceFile, version: int) -> TraceFile:
+    """Migrate a trace up to 0.6.0 in which a process exits after the reply with an incarnation number was lost.
+
+    If the reply was its own, the trace is a run of today's mutant `without_renew_again`. If it was that of another
+    process, the exit is right, and no violation of L2. Any other trace is returned as it is.
+    """
+
+    def deviates(other: TraceFile) -> bool:
+        return isinstance(execute(other.system, other, version), Deviation)
+
+    if not deviates(trace):
+        return trace
+    missing = list(dict.fromkeys((*trace.configuration.get("missing", ()), "renew_again")))
+    of_mutant = trace._replace(
+        configuration={**trace.configuration, "missing": missing},
+        prose=f"{trace.prose} An earlier protocol made this run. It lacked the guard `renew_again`.".lstrip(),
+    )
+    if not deviates(of_mutant):
+        return of_mutant
+    match trace.states[-2:]:
+        case ({"ghost": {"wrong": before}}, {"ghost": dict(ghost)} as last) if trace.broken == "L2":
+            states = (*trace.states[:-1], {**last, "ghost": ghost | {"wrong": before}})
+            for each in (trace, of_mutant):
+                if not deviates(corrected := each._replace(states=states)):
+                    return _without_violation(corrected)
+    return trace
 
 
 class _Reader:

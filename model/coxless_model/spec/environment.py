@@ -34,11 +34,12 @@ from coxless_model.spec.ghost import (
     given_up,
     heard,
     observe,
+    overtaken,
     truth_after,
     voted,
     with_violations,
 )
-from coxless_model.spec.process import BROKEN, RUN_OVER, Move, Process, Setting, start
+from coxless_model.spec.process import BROKEN, NAMING, RUN_OVER, Move, Process, Setting, start
 from coxless_model.spec.properties import INVARIANTS, OF_EVICTIONS, expected, goals, leak, present, situations
 from coxless_model.spec.recovery import disconnected
 from coxless_model.spec.stale_reads import (
@@ -397,7 +398,10 @@ class Hardened(NamedTuple):
         if after.at == "stopped":
             shared = self._ended(shared, before, "silent")
             successors = (*(other.me for other in local.processes), local.gone)
-            if after.me is not None and not any(other is not None and newer(other, after.me) for other in successors):
+            has_successor = 0 < truth.overtaken_on == shared.store.instance or any(
+                other is not None and after.me is not None and newer(other, after.me) for other in successors
+            )
+            if after.me is not None and not has_successor:
                 shared = shared._replace(
                     ghost=with_violations(
                         shared.ghost, Violation("L2", "{} gave up, and nobody has taken its place", after.me)
@@ -412,6 +416,9 @@ class Hardened(NamedTuple):
             shared = shared if ghost is shared.ghost else shared._replace(ghost=ghost)
             if self.gray and after.member and after.k != before.k:
                 shared = shared._replace(sickness=sick.entering(self.setting, shared.sickness, after))
+        if action.name in NAMING and "reply lost" in action.note:  # the acting process's account is replaced below
+            accounts = zip(local.truths, local.processes, strict=True)
+            local = local._replace(truths=tuple(overtaken(each, p, shared.store) for each, p in accounts))
         return shared, with_process(local, i, after, truth_after(truth, before, after, action, told))
 
     def _starts(self, rank: int, shared: Shared, local: Rank) -> Iterator[Step]:

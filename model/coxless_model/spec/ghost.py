@@ -24,7 +24,8 @@ What each property reads, and in brackets the mutants that would pass if it beli
   one has died and is in no list; S5 holds for it.
 - S7: whether a step of the process has worked, and it has missed no iteration since (`outdated_state`).
 - S8: how each step went, not what was signed (`keep_vote`).
-- L1, L2: whether the record that a finished process saw is the last one (`end_of_run`).
+- L1, L2: whether the record that a finished process saw is the last one (`end_of_run`); whose increment of
+  the counter made a process stop (`renew_again`).
 - L3: every key but the register and the counters. Only deletions lost with a process or a connection are excused
   (`keep_queue`).
 
@@ -36,7 +37,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from coxless_model.checker.system import Action
-from coxless_model.spec.process import Move, Process, Setting, arrived_key
+from coxless_model.spec.process import RUN_OVER, Move, Process, Setting, arrived_key
 from coxless_model.spec.store import REGISTER, Operation, Store
 from coxless_model.spec.values import Member, Record, Signature, Signatures, names, newer, worst
 
@@ -67,6 +68,11 @@ class GroundTruth(NamedTuple):
     """
     waited: bool = False
     """Whether the process's join timeout has passed while it waits for the job's first iteration."""
+    overtaken_on: int = 0
+    """The restarted store on which another process of the rank has taken a higher number and lost the reply; else 0.
+
+    That process is the newer one, although it does not know its number.
+    """
 
     @property
     def flag(self) -> str:
@@ -122,8 +128,9 @@ def truth_after(
     The account says whether its training step worked, whether it has the model state, and what the store last sent it.
     `before` and `after` are the process's states, and `told` is the iteration decision in the store's reply, if any.
     """
+    overtaken_on = truth.overtaken_on if after.me == before.me and after.at not in RUN_OVER else 0
     if after.record is None:
-        return GroundTruth()
+        return GroundTruth(overtaken_on=overtaken_on)
     went, holds = truth.went, truth.holds
     if accepts_other_record(before, after):
         goes_on = before.member and after.member and after.k == before.k + 1
@@ -131,7 +138,18 @@ def truth_after(
     latest = told or (None if broke(action) else truth.told)
     kept = latest.lowered() if latest is not None and latest.iteration > after.k else None
     same_founding = before.record is not None and before.record.generation == after.record.generation
-    return GroundTruth(went, holds, kept, truth.waited and same_founding and not after.member)
+    return GroundTruth(went, holds, kept, truth.waited and same_founding and not after.member, overtaken_on)
+
+
+def overtaken(truth: GroundTruth, p: Process, store: Store) -> GroundTruth:
+    """Return `truth`, the model's account of process `p`, after another process of its rank has lost its new number.
+
+    That is: the other process has raised the rank's counter in `store`, and the reply was lost. Before a store loss
+    this does not matter, since `p` reads the counter only after it has seen a process that is really newer.
+    """
+    if p.me is None or store.get(("incarnation", p.me.rank)) <= p.me.number:
+        return truth
+    return truth._replace(overtaken_on=store.instance)
 
 
 def contradictions(

@@ -127,6 +127,12 @@ MUTANTS: tuple[Mutant, ...] = (
         "L2", 1, 2, {"store_losses": 1, "crashes": 1, "restarts": 1},
     ),
     Mutant(
+        "renew_again",
+        "forget having asked for a new number when the reply is lost",
+        "The rank takes its own increment of the counter for the start of a newer process, and ends.",
+        "L2", 1, 2, {"store_losses": 1, "crashes": 1, "restarts": 1, "lost_replies": 1},
+    ),
+    Mutant(
         "outnumber",
         "after a store loss take the next number, not one above that of the other incarnation",
         "The rank still counts as older than its dead predecessor, and takes a number once more when "

@@ -72,6 +72,8 @@ class Process(NamedTuple):
     join_timeout: bool = False
     kept: tuple[Kept, ...] = ()
     """Outdated values that the store may return to this process, oldest first. Only stale_reads.py looks at them."""
+    renewing: bool = False
+    """Whether the connection broke while the process took a new number, so that the counter may include that number."""
 
     @property
     def k(self) -> int:
@@ -82,6 +84,8 @@ class Process(NamedTuple):
 
 BROKEN = -1
 RUN_OVER = ("done", "stopped", "left")
+NAMING = ("take_incarnation", "renew_incarnation")
+"""The steps in which a process takes a number from its rank's counter."""
 
 
 class Move(NamedTuple):

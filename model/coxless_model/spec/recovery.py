@@ -27,11 +27,14 @@ def reconnected(setting: Setting, p: Process, instance: int) -> Process:
 def disconnected(setting: Setting, p: Process, move: Move, instance: int) -> Process:
     """Return the process's next state after its connection broke during the store operation `move`.
 
-    If that operation reported a successful training step, the process remembers the success. It reconnects to the
-    server `instance`, which is the number of the store's restarts so far. A failed deletion only empties its queue.
+    The process remembers if that operation reported a successful training step, or asked for a new incarnation number.
+    It reconnects to the server `instance`, which is the number of the store's restarts so far. A failed deletion only
+    empties its queue.
     """
     if move.name == "clean_up":
         return p._replace(queue=())
+    if move.name == "renew_incarnation" and setting.guards("renew_again"):
+        return reconnected(setting, p._replace(renewing=True), instance)
     voted = p._replace(flag="o", holds=True) if p.at == "arrive" and move.name == "arrive" else p
     return reconnected(setting, voted, instance)
 

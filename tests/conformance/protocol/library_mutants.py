@@ -139,6 +139,7 @@ MUTANTS = (
     mutant("stand_down", (RENEW, "counter > state.me.number", "False")),
     mutant("ask_counter", (CLOSE, "newer is not None and state.is_member", "newer is not None")),
     mutant("renew", (RENEW, "counter > state.me.number", "True")),
+    mutant("renew_again", (RENEW, "state.renewing = True", "pass")),
     mutant("outnumber", (RENEW, "rival.number - counter + 1", "1")),
     mutant(
         "keep_name",

@@ -7,6 +7,7 @@ import pytest
 
 from coxless.errors import CorruptStoreError, SupersededError
 from coxless.protocol import Phase, RankState, barrier, closing, joining, learning, recovery
+from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.values import Listed, Member, Record, Signature, encode_members, epoch_of, genesis, parse_record
 
 ME, OTHER = Member(1, 1, "b"), Member(0, 1, "a")
@@ -126,6 +127,26 @@ def test_after_a_store_loss_a_process_takes_the_number_after_its_rival_s(counter
     next(steps)
     add = steps.send(counter and str(counter))
     assert (counter or 0) + add.amount == rival + 1
+
+
+@pytest.mark.parametrize(("counter", "number"), [(1, 4), (4, 5), (9, 10)], ids=["not applied", "applied", "raced"])
+def test_a_process_that_has_lost_the_reply_with_its_new_number_takes_another_one(counter, number):
+    state, rival = rank(member=False), Member(1, 3, "c")
+    state.me = Member(1, 1, "b")
+    steps = joining.renew(state, rival)
+    next(steps)
+    steps.send("1")
+    with pytest.raises(ConnectionBroken):
+        steps.throw(ConnectionBroken())
+
+    steps = joining.renew(state, rival)
+    next(steps)
+    add = steps.send(str(counter))
+    with pytest.raises(StopIteration):
+        steps.send(counter + add.amount)
+    assert state.me.number == number
+    with pytest.raises(SupersededError):
+        answered(joining.renew(state, Member(1, number + 1, "c")), str(number + 1))
 
 
 def test_a_process_ends_if_the_counter_of_its_rank_has_passed_it():
