@@ -104,18 +104,18 @@ def test_a_false_property_is_refuted_within_50_examples_with_any_seed(seeds, tmp
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_it_kills_60_of_the_63_safety_mutants_with_short_counterexamples(tmp_path):
+def test_it_kills_61_of_the_64_safety_mutants_with_short_counterexamples(tmp_path):
     """bench.model.strength measures the CPU time. The corpus has a shortest counterexample of each mutant."""
     mutants = [each for each in MUTANTS if not each.liveness]
     ratios = {}
     for mutant in sorted(mutants, key=lambda each: each.guard in ("outnumber", "void_eviction", "clean_up_late")):
-        if len(ratios) == 60:  # the three that take longest come last, and run only if another has survived
+        if len(ratios) == 61:  # the three that take longest come last, and run only if another has survived
             break
         try:
             check(mutant.system, settings(CI, max_examples=1000), tmp_path)
         except CounterexampleError as error:
             ratios[mutant.guard] = error.steps / len(open_trace(mutant.name).run.actions)
-    assert (len(mutants), len(ratios)) == (63, 60), {each.guard for each in mutants} - ratios.keys()
+    assert (len(mutants), len(ratios)) == (64, 61), {each.guard for each in mutants} - ratios.keys()
     assert statistics.median(ratios.values()) <= 2
 
 
