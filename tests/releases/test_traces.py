@@ -71,8 +71,10 @@ def test_replay_and_picture_take_a_trace_of_a_release(release, name, tmp_path):
 
 
 def lost_number(whose):
-    """A violation of L2 that 0.6.0 has found with `coxless check hardened --ranks 1 --iterations 2 --crashes 1
-    --restarts 1 --store-losses 1 --lost-replies 1`. For "other", it also had `--second-processes 1`.
+    """A violation of L2 that 0.6.0 has found, with the lost reply of the process that exits ("own") or of another.
+
+    The command was `coxless check hardened --ranks 1 --iterations 2 --crashes 1 --restarts 1 --store-losses 1
+    --lost-replies 1`. For "other", it also had `--second-processes 1`.
     """
     return traces_of("8998f5e", "lost_number_traces")[f"{whose}_number_lost"]
 
