@@ -80,8 +80,9 @@ class S3:
 
     def _serve(self, environ, respond):
         if (serve := self._interceptor) is None:
-            return self._answer(environ, respond)
-        body = serve(f"{environ['REQUEST_METHOD']} {environ['RAW_URI']}", environ, respond, self._answer)
+            body = self._answer(environ, respond)
+        else:
+            body = serve(f"{environ['REQUEST_METHOD']} {environ['RAW_URI']}", environ, respond, self._answer)
         return [] if environ["REQUEST_METHOD"] == "HEAD" else body  # the client would take it for the next answer
 
     def _answer(self, environ, respond):
