@@ -149,6 +149,18 @@ def test_a_process_that_has_lost_the_reply_with_its_new_number_takes_another_one
         answered(joining.renew(state, Member(1, number + 1, "c")), str(number + 1))
 
 
+def test_once_it_has_taken_part_a_process_that_lost_that_reply_gives_way_again():
+    state, rival = rank(member=False), Member(1, 2, "c")
+    steps = joining.renew(state, rival)
+    next(steps)
+    steps.send("1")
+    with pytest.raises(ConnectionBroken):
+        steps.throw(ConnectionBroken())
+    state.decide(parse_record(register(K + 1)), BOTH)
+    with pytest.raises(SupersededError):
+        answered(joining.renew(state, rival), "2")
+
+
 def test_a_process_ends_if_the_counter_of_its_rank_has_passed_it():
     with pytest.raises(SupersededError):
         answered(joining.renew(rank(member=False), Member(1, 2, "c")), "2")

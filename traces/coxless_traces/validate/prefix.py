@@ -12,7 +12,7 @@ from coxless_model.checker.results import Trace
 from coxless_model.checker.system import Action, State, successors
 from coxless_model.runs import itf
 from coxless_model.spec.environment import GRAY, STALE, Budgets, Hardened
-from coxless_model.spec.process import RUN_OVER, Setting
+from coxless_model.spec.process import NAMING, RUN_OVER, Setting
 from coxless_model.spec.values import Member, Record
 from coxless_traces.validate.search import KEPT, Result
 
@@ -92,7 +92,7 @@ class _Translation:
         self.actions.append(action)
 
     def _fits(self, action: Action) -> Iterator[tuple[Action, State]]:
-        drawing = action.name in ("take_incarnation", "renew_incarnation")
+        drawing = action.name in NAMING
         result, op = self._named(action.result), self._named(action.op)
         for candidate, after in successors(self.system, self.state):
             if (candidate.rank, candidate.name) != (action.rank, action.name):
