@@ -222,7 +222,8 @@ class Hardened(NamedTuple):
             Component(f"budgets.{name}", left.bit_length()) for name, left in self.budgets._asdict().items() if left
         )
         return (
-            Component("pulse", 8),
+            # After a store loss, two processes of a rank outbid each other, which makes many more members.
+            Component("pulse", 12 if self.budgets.store_losses and self.budgets.second_processes else 8),
             Component("ghost.arrivals", 12),
             Component("ghost.promised", 8),
             Component("ghost.silent", 10),
