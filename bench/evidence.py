@@ -54,7 +54,7 @@ def run(arguments: str, **environment: str) -> tuple[str, bool]:
 
 def short(bounds: str) -> str:
     """The bounds of a search in fewer words: "2x3: crash, 2 hangs"."""
-    text = re.sub(r"(\d+) ranks x (\d+) iterations;", r"\1x\2:", bounds)
+    text = re.sub(r"(\d+) ranks? x (\d+) iterations;", r"\1x\2:", bounds)
     return re.sub(r"clean-up may lag (\d+) deletions", r"lag \1", re.sub(r"(?<=[:,] )1 ", "", text))
 
 

@@ -55,7 +55,7 @@ class Job(NamedTuple):
             return f"two-phase commit, {self.ranks} managers" + (", symmetry" if self.symmetry else "")
         faults = ", ".join(_counted(number, name.replace("_", " ")) for name, number in self.budgets.items())
         late = "" if self.lag == 0 else f"; clean-up may lag {self.lag} deletions"
-        return f"{self.ranks} ranks x {self.iterations} iterations; {faults or 'no fault'}{late}"
+        return f"{_counted(self.ranks, 'ranks')} x {self.iterations} iterations; {faults or 'no fault'}{late}"
 
 
 def _counted(number: int, faults: str) -> str:
@@ -92,6 +92,8 @@ JOBS: tuple[Job, ...] = (
     Job(2, 2, {"store_losses": 1, "suspicions": 1, "join_timeouts": 1}),
     Job(2, 2, {"store_losses": 1, "failed_votes": 1, "lost_replies": 1}),
     Job(2, 2, {"store_losses": 1, "lost_replies": 1, "join_timeouts": 1}),
+    Job(1, 2, {"store_losses": 1, "lost_replies": 1, "crashes": 1, "restarts": 1}),
+    Job(1, 2, {"store_losses": 1, "lost_replies": 1, "second_processes": 1}),
     Job(2, 2, {"store_losses": 2}),
     Job(2, 2, ONE_OF_MANY),
     Job(2, 2, {**COMING_AND_GOING, "join_timeouts": 3}),
