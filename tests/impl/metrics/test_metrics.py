@@ -272,21 +272,26 @@ def test_status_and_metrics_name_the_slowest_rank_of_a_loop_without_data_paralle
     """A step of rank 1 takes five times as long as it has just waited, however slow this machine is."""
 
     def body(rank: int) -> None:
+        nonlocal named, last
         with crew_of(address, rank, 3) as crew:
-            while not named:
+            while True:
                 began = time.monotonic()
                 iteration = crew.advance()
+                if iteration.number == last:
+                    break
                 if rank == 1:
                     time.sleep(0.02 + 5 * (time.monotonic() - began))
                 elif rank == 0 and iteration.number % 10 == 0:
                     slowest = report_on(observe(None, source.ask(look_at), 0.0), address).slowest
-                    named.extend([] if slowest is None else [slowest.rank])
+                    if slowest is not None:
+                        # Rank 1 has waited for this status. One more step makes the others wait five times as long.
+                        named, last = slowest.rank, iteration.number + 2
 
-    named: list[int] = []
+    named = last = None
     source = Source(address)
     in_threads(3, body)
     source.close()
-    assert named == [1]
+    assert named == 1
     totals, _ = COUNTS.copy()
     assert min(range(3), key=lambda rank: totals[Key("coxless_waiting_seconds", rank)]) == 1
 
