@@ -21,8 +21,10 @@ from torch.distributed import TCPStore
 
 from coxless.launcher.drivers.cluster.bulletin import IDENTITY
 from coxless.launcher.failover.board import BEAT
+from coxless.stores.server import start_server
 from tests.project.tiers.polling import until
 from tests.releases import unpack
+from tests.releases.job import UPDATES
 from tests.releases.programs import running
 
 HERE = Path(__file__).parent
@@ -51,6 +53,8 @@ COUNTEREXAMPLES = ("savepoints:await_unpin", "mirrors:mirror_first", "failover:a
 """Mutants whose traces are stored: the corpus has none of these models."""
 IDENTITIES = (IDENTITY, BEAT)
 """The keys of the store that tell one job from another."""
+OWN_CODE = ("naive.py:train", "naive.py:own_keys", "naive.py:one_winner --crashes 1 --restarts 1")
+"""Searches in `examples/own_code` that fail: without a fault, after a delay, and after a crash."""
 
 
 def public_names(tree):
@@ -154,6 +158,34 @@ def capture_counterexamples(archive: Path, work: Path, environment: dict[str, st
             traces.add(path, path.name)
 
 
+def capture_own_code(archive: Path, examples: Path, environment: dict[str, str]) -> None:
+    """Store the failures that `coxless hypothesis --code` saves, and the program that it has run."""
+    for search in OWN_CODE:
+        words = [sys.executable, "-m", "coxless", "hypothesis", "--seed=1", "--code", *search.split()]
+        assert subprocess.run(words, cwd=examples, env=environment).returncode == 1, search
+    with tarfile.open(archive, "w:xz") as files:
+        for path in (examples / "naive.py", *sorted(examples.glob("*.trace.json"))):
+            files.add(path, path.name)
+
+
+def capture_leased_folder(archive: Path, work: Path, environment: dict[str, str]) -> None:
+    """Store the folder of two ranks of `DataParallel` that were killed while each held a lease, and their state."""
+    work.mkdir()
+    folder = work / running.CHECKPOINTS
+    with ExitStack() as stack:
+        address = stack.enter_context(start_server()).address
+        job = environment | {"COXLESS_STORE": address, "COXLESS_RUN_ID": "leased", "WORLD_SIZE": "2"}
+        for rank in range(2):
+            words = [sys.executable, HERE / "leased_job.py"]
+            process = stack.enter_context(subprocess.Popen(words, cwd=work, env=job | {"RANK": str(rank)}))
+            stack.callback(process.kill)
+        until(lambda: (work / "state_dict.pt").exists() and (folder / f"position-{UPDATES:09}.pt").exists())
+        until(lambda: len(list(folder.glob(".lease-" + "?" * 16))) == 2)  # and not their temporary files
+    with tarfile.open(archive, "w:xz") as files:
+        for name in (running.CHECKPOINTS, "state_dict.pt"):
+            files.add(work / name, name)
+
+
 def capture(commit, tree):
     folder = HERE / commit
     folder.mkdir()
@@ -176,6 +208,8 @@ def capture(commit, tree):
         for path in sorted((tree / "traces").rglob("*.itf.json")):
             traces.add(path, path.relative_to(tree / "traces"))
     capture_counterexamples(folder / "savepoint_traces.tar.xz", tree / "counterexamples", environment)
+    capture_own_code(folder / "own_code.tar.xz", tree / "examples/own_code", environment)
+    capture_leased_folder(folder / "leased_folder.tar.xz", tree / "leased", environment)
     capture_programs(folder, tree / "out", environment)
 
 
