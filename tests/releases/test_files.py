@@ -1,8 +1,9 @@
-"""The recordings, state dicts, checkpoints, events and store records that a release wrote open whole."""
+"""The recordings, traces, state dicts, checkpoints, events and store records that a release wrote open whole."""
 
 import copy
 import json
 import shutil
+from xml.etree import ElementTree
 
 import pytest
 import torch
@@ -10,6 +11,7 @@ from click.testing import CliRunner
 from torch.distributed import HashStore
 
 import coxless
+from coxless._internal.processes import ProcessId
 from coxless.cli import main
 from coxless.events import EVENTS
 from coxless.launcher.command_line import script_of
@@ -22,7 +24,7 @@ from coxless.savepoints import identity
 from coxless.savepoints.checkpoints import Folder, listing, ownership
 from coxless.training import DataParallel
 from coxless_model.checker.system import violations
-from coxless_model.runs import itf
+from coxless_model.runs import code_trace, itf
 from coxless_traces.validate.verdict import validate
 from tests.project.docs.test_formats import check
 from tests.releases import RELEASES, job, unpack, version_of
@@ -107,11 +109,48 @@ def test_a_jobs_identity_still_names_its_store_and_its_command(stored, tmp_path)
     unpack(stored.with_name("killed_job.tar.xz"), tmp_path)
     term, beat = Witness(tmp_path / "checkpoints").latest(), board.parsed(board.Beat, records[board.BEAT])
     assert is_store_of(term, beat) and not is_store_of(term._replace(job="another"), beat)
-    known = board.parsed(Announcement, records[IDENTITY]).identity
+    known = board.parsed(Announcement, records[IDENTITY]).of_the_lines
     # The job ran in a temporary folder, so its own command differs in the two paths, and in nothing else.
     for script, differing in (("savepoints_frozen.py", ""), ("other.py", "the script, ")):
         line = identity.line_of("/elsewhere", script_of([script]), [], "/elsewhere/checkpoints")
         assert f"in the checkpoint folder, {differing}the script's folder. " in identity.refusal(known, line)
+
+
+@pytest.mark.slow
+@each_stored("own_code.tar.xz")
+def test_the_traces_of_own_code_open_and_are_drawn_with_their_steps_and_their_violation(stored, tmp_path):
+    unpack(stored, tmp_path)
+    kinds = set()
+    for file in tmp_path.glob("*.trace.json"):
+        written, trace = json.loads(file.read_text(encoding="utf-8")), code_trace.read(str(file))
+        del written["format"]
+        assert {name: code_trace.plain(getattr(trace, name)) for name in written} == written
+        kinds |= {each.kind for each in trace.events}
+        done = CliRunner().invoke(main, ["picture", str(file), "-o", str(picture := file.with_suffix(".svg"))])
+        assert done.exit_code == 0, done.output
+        drawn = " ".join(" ".join(ElementTree.parse(picture).getroot().itertext()).split())
+        steps = [each.what for each in trace.events if each.kind in ("blocks", *code_trace.FAULTS)]
+        assert [each for each in (*steps, trace.wrong) if each not in drawn] == []
+    assert kinds >= {"call", "blocks", "wakes", "enters", "delay", "crash", "restart"}
+
+
+@pytest.mark.long_after_first
+@pytest.mark.processes
+@pytest.mark.usefixtures("loopback")
+@each_stored("own_code.tar.xz")
+def test_the_traces_of_own_code_replay_on_a_real_store_and_their_faults_still_break_the_program(
+    stored, tmp_path, monkeypatch
+):
+    unpack(stored, tmp_path)
+    monkeypatch.chdir(tmp_path)
+    traces = {file.name: json.loads(file.read_text(encoding="utf-8")) for file in tmp_path.glob("*.trace.json")}
+    assert len(traces) == 3
+    for name, written in traces.items():
+        for code in ([], ["--code", written["code"]]):
+            done = CliRunner().invoke(main, ["replay", name, *code])
+            assert done.exit_code == 0, done.output
+            assert f"The property '{written['broken']}' is violated: {written['wrong']}." in done.output
+            assert "has given the same reply to each call" in done.output and "other store calls" not in done.output
 
 
 def assert_goes_on_as_plain_torch(trainer, saved):
@@ -160,6 +199,37 @@ def test_a_checkpoint_opens_in_a_script_that_has_since_begun_to_keep_values(stor
         assert_goes_on_as_plain_torch(trainer, torch.load(stored.parent / "state_dict.pt"))
     assert (kept.best, kept.losses) == (9.0, [])
     assert torch.load(max(folder.glob("position-*.pt")))["values"] == {"best": 9.0, "losses": []}
+
+
+@each_stored("leased_folder.tar.xz")
+def test_the_leases_of_killed_ranks_are_read_with_all_their_fields(stored, tmp_path):
+    unpack(stored, tmp_path)
+    owner, leases = ownership.read_owner(folder := tmp_path / "checkpoints"), ownership.read_leases(folder)
+    assert owner.job and owner.crew and (owner.run, owner.ended) == ("leased", False)
+    assert len({each.process.pid for each in leases.values()}) == 2
+    for name, lease in leases.items():
+        job_name, crew, run, host, process, place, store, timeout, stage, renewals = lines_of(folder / name)[0]
+        assert (lease.job, lease.crew, lease.run) == (job_name, crew, run) == (owner.job, owner.crew, owner.run)
+        assert (lease.host, lease.folder, lease.store) == (host, place, store)
+        assert [lease.process.pid, lease.process.scope, lease.process.started] == process
+        assert (lease.timeout, lease.stage, lease.renewals) == (timeout, stage, renewals)
+        assert lease.stage is ownership.Stage.RUNNING
+
+
+@pytest.mark.long_after_first
+@pytest.mark.slow
+@each_stored("leased_folder.tar.xz")
+def test_a_new_job_waits_out_the_leases_of_killed_ranks_and_trains_on(stored, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(ProcessId, "is_alive", lambda _: None)  # also on the machine of the capture
+    unpack(stored, tmp_path)
+    old = ownership.read_leases(folder := tmp_path / "checkpoints")
+    with coxless.join(HashStore(), rank=0, world_size=1, run_id="next") as crew:
+        trainer = DataParallel(crew, *job.build(), checkpoint=folder)
+        assert_goes_on_as_plain_torch(trainer, torch.load(tmp_path / "state_dict.pt"))
+    assert any(f"{lease} holds a lease on {folder}: waiting up to 4 s" in caplog.text for lease in old.values())
+    assert not old.keys() & ownership.read_leases(folder).keys()
+    assert ownership.read_owner(folder).run == "next"
+    assert max(folder.glob("position-*.pt")).name == f"position-{job.UPDATES + 3:09}.pt"
 
 
 @pytest.mark.slow
