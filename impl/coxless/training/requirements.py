@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from torch.amp import GradScaler
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
-from torch.utils.hooks import RemovableHandle
 
+from coxless._internal.pytorch.gradient_hooks import GradientHook
 from coxless._internal.pytorch.private import has_scheduler, notes_of
 
 _WRAPPERS = {
@@ -102,7 +102,7 @@ class OwnSteps:
         self._optimizers, self._schedulers, self._scaler = list(optimizers), list(schedulers), scaler
         self._had_gradients = False
         self._before: tuple[object, object] = None, None
-        self._hooks: list[RemovableHandle] = []
+        self._hooks: list[GradientHook] = []
         me = weakref.ref(self)
 
         def refuse(*_: object) -> None:
@@ -116,13 +116,15 @@ class OwnSteps:
     def watch(self, *, first: bool = False) -> None:
         """The loop body begins. first: whether it is that of the first update."""
         self._refusing, self._had_gradients, self._before = True, False, (self._made(), notes_of(self._scaler))
-        self._hooks = [each.register_post_accumulate_grad_hook(self._look) for each in self._trained()] if first else []
+        self._hooks = [GradientHook(each, self._look, _says_something) for each in self._trained()] if first else []
 
     def release(self) -> None:
         """The loop body has ended, or was left."""
         self._refusing = False
         while self._hooks:
-            self._hooks.pop().remove()
+            hook = self._hooks.pop()
+            hook.remove()
+            self._had_gradients = self._had_gradients or bool(hook.traced)
 
     def check(self) -> None:
         """Raise RuntimeError if the loop body has made a step of a scheduler, or an update of the scaler."""
@@ -149,12 +151,12 @@ class OwnSteps:
         return [parameter for parameter in parameters if parameter.requires_grad]
 
     def _look(self, parameter: Tensor) -> None:
-        self._had_gradients = self._had_gradients or _says_something(parameter)
+        self._had_gradients = self._had_gradients or bool(_says_something(parameter))
 
     def _made(self) -> object:
         return [getattr(scheduler, "last_epoch", None) for scheduler in self._schedulers]
 
 
-def _says_something(parameter: Tensor) -> bool:
+def _says_something(parameter: Tensor) -> Tensor | bool:
     """Whether a parameter has a gradient, and not only zeros."""
-    return parameter.grad is not None and (parameter.grad.is_sparse or bool(parameter.grad.any()))
+    return parameter.grad is not None and (parameter.grad.is_sparse or parameter.grad.any())

@@ -6,6 +6,7 @@ c10d.py         the state of `torch.distributed`, and the check that this torch 
 error_texts.py  classifies the errors of torch, Gloo and NCCL by their text
 numa.py         the CPUs near a GPU
 compiled.py     what `torch.compile` needs of a process group in Python
+gradient_hooks.py gradient hooks that `torch.compile` stays out of
 ddp_buckets.py  the layout of DDP's gradient buckets
 native_store.py the TCPStore without the rest of torch
 serialization.py `torch.save` without the memory leak of older versions

@@ -1,0 +1,42 @@
+"""Gradient hooks that `torch.compile` stays out of."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+from torch import Tensor
+from torch.compiler import is_dynamo_compiling
+
+
+class GradientHook:
+    """Calls a function, as plain Python, whenever autograd has accumulated the gradient of a parameter.
+
+    Compiled autograd puts hooks into its graph. There the function is left out, since it would break the graph at each
+    parameter. `traced` then gets the result of `instead`, which has to be traceable.
+    """
+
+    def __init__(
+        self,
+        parameter: Tensor,
+        function: Callable[[Tensor], None],
+        instead: Callable[[Tensor], Tensor | bool] = lambda _: True,
+    ) -> None:
+        self._function, self._instead = function if _CAN_SKIP else torch.compiler.disable(function), instead
+        self.traced: Tensor | bool = False
+        self.remove: Callable[[], None] = parameter.register_post_accumulate_grad_hook(self._call).remove
+
+    def _call(self, parameter: Tensor) -> None:
+        if is_dynamo_compiling():
+            self.traced = self._instead(parameter)
+        else:
+            self._function(parameter)
+
+
+# An ordinary backward pass within a compiled function would have the hook compiled as a frame of its own, with all that
+# it calls. `torch.compiler.disable` imports the compiler and adds to each call, so it is only for an older torch.
+_frames = torch._C._dynamo.eval_frame
+_CAN_SKIP = hasattr(_frames, "set_code_exec_strategy")
+if _CAN_SKIP:
+    _skip = _frames._FrameAction.SKIP
+    _frames.set_code_exec_strategy(GradientHook._call.__code__, _frames._FrameExecStrategy(_skip, _skip))
