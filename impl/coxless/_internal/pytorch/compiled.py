@@ -13,16 +13,23 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+CAN_SKIP_FRAMES = hasattr(torch._C._dynamo.eval_frame, "set_code_exec_strategy")
+
+
+def skip_frames(function: Callable[..., Any]) -> None:
+    """Keeps `torch.compile` from compiling a call of the function, and all within it. A graph may still inline it."""
+    frames = torch._C._dynamo.eval_frame
+    skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
+    frames.set_code_exec_strategy(function.__code__, skip)
+
 
 def never_trace(*classes: type) -> None:
     """Keeps `torch.compile` out of the methods, and of all that they call. Torch's C++ calls them within compiled code.
 
     `torch.compiler.disable` would import the compiler into each script, and add to each collective.
     """
-    frames = torch._C._dynamo.eval_frame
-    skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
     for function in [each for owner in classes for each in vars(owner).values() if inspect.isfunction(each)]:
-        frames.set_code_exec_strategy(function.__code__, skip)
+        skip_frames(function)
         vars(function)["_torchdynamo_disable"] = True  # against inlining
 
 

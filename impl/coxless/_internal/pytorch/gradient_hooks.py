@@ -8,6 +8,8 @@ import torch
 from torch import Tensor
 from torch.compiler import is_dynamo_compiling
 
+from coxless._internal.pytorch.compiled import CAN_SKIP_FRAMES, skip_frames
+
 
 class GradientHook:
     """Calls a function, as plain Python, whenever autograd has accumulated the gradient of a parameter.
@@ -22,7 +24,7 @@ class GradientHook:
         function: Callable[[Tensor], None],
         instead: Callable[[Tensor], Tensor | bool] = lambda _: True,
     ) -> None:
-        self._function, self._instead = function if _CAN_SKIP else torch.compiler.disable(function), instead
+        self._function, self._instead = function if CAN_SKIP_FRAMES else torch.compiler.disable(function), instead
         self.traced: Tensor | bool = False
         self.remove: Callable[[], None] = parameter.register_post_accumulate_grad_hook(self._call).remove
 
@@ -35,8 +37,5 @@ class GradientHook:
 
 # An ordinary backward pass within a compiled function would have the hook compiled as a frame of its own, with all that
 # it calls. `torch.compiler.disable` imports the compiler and adds to each call, so it is only for an older torch.
-_frames = torch._C._dynamo.eval_frame
-_CAN_SKIP = hasattr(_frames, "set_code_exec_strategy")
-if _CAN_SKIP:
-    _skip = _frames._FrameAction.SKIP
-    _frames.set_code_exec_strategy(GradientHook._call.__code__, _frames._FrameExecStrategy(_skip, _skip))
+if CAN_SKIP_FRAMES:
+    skip_frames(GradientHook._call)
