@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager
 from itertools import compress
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -59,7 +60,9 @@ class Bucket:
         self._small = sum(sizes) < _SMALL * len(sizes) and dtype.itemsize >= like.dtype.itemsize
         self._views = [part.view(p.shape) for part, p in zip(parts, parameters, strict=True)]
         self._present: list[bool] = []
-        self._sent: list[tuple[Tensor | None, int]] = []  # each gradient that `watch` has seen, and its version
+        self._sent: list[tuple[Tensor | None, int]] = []  # each gradient that `watching` has seen, and its version
+        self._marked = True  # whether all of them could be made copy-on-write
+        self._streams: dict[int, Any] = {}  # by the id of a parameter, the stream that has accumulated its gradient
         self._direct: DirectSum | None = None
         self.started = False
 
@@ -111,17 +114,37 @@ class Bucket:
         else:
             group.start_direct(self._direct)
 
-    def watch(self) -> None:
-        """Notes the gradients as they are now: backward passes go on."""
+    def note_stream(self, parameter: Tensor) -> None:
+        """Notes the stream of a gradient. Call it in the parameter's hook, which autograd runs on that stream."""
+        if not parameter.is_cpu:
+            self._streams[id(parameter)] = _current_stream(parameter.device)
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Within it the gradients can be read, although backward passes go on. `disturbed` tells of later changes."""
         gradients = [parameter.grad for parameter in self.parameters]
-        self._sent = [(gradient, -1 if gradient is None else _watched(gradient)) for gradient in gradients]
+        # Before they are read: another thread may accumulate meanwhile.
+        self._sent = [(gradient, -1 if gradient is None else write_count(gradient)) for gradient in gradients]
+        current: Any = _current_stream(self._room.device) if self._streams else None
+        others = {key: stream for key, stream in self._streams.items() if stream != current}
+        for stream in set(others.values()):
+            current.wait_stream(stream)
+        yield
+        pairs = zip(self.parameters, gradients, strict=True)
+        marks = [_mark(gradient, others.get(id(parameter))) for parameter, gradient in pairs if gradient is not None]
+        self._marked = all(marks)
 
     def disturbed(self) -> bool:
-        """Whether a gradient has changed since `watch`."""
+        """Whether a gradient has changed since `watching`."""
         return any(
             parameter.grad is not sent or (sent is not None and _written(sent, version))
             for parameter, (sent, version) in zip(self.parameters, self._sent, strict=True)
         )
+
+    def disturbed_only_by_writes(self) -> bool:
+        """Whether `disturbed` has no false alarms. The gradients of stacked weights share a storage, and a version."""
+        sent = [gradient for gradient, _ in self._sent if gradient is not None]
+        return self._marked and all(gradient.nbytes == gradient.untyped_storage().nbytes() for gradient in sent)
 
     def take(self, flags: Iterable[bool]) -> None:
         """Gives each parameter with a flag the sum as its gradient, and the others none."""
@@ -161,7 +184,7 @@ class Bucket:
 
     def reset(self) -> None:
         """Forgets what was sent."""
-        self.started, self._sent = False, []
+        self.started, self._sent, self._streams = False, [], {}
 
     @torch.no_grad()  # type: ignore[untyped-decorator]  # torch's types are not followed
     def scale(self, assumed: float, total: float) -> None:
@@ -174,18 +197,32 @@ def room_dtype(like: Tensor, dtype: torch.dtype | None) -> torch.dtype:
     return dtype if dtype is not None and like.is_floating_point() else like.dtype
 
 
-def _watched(gradient: Tensor) -> int:
-    """Return the version of a gradient, and make its storage copy-on-write.
+def _current_stream(device: torch.device) -> Any:
+    """This thread's stream on a device, or None if that has no streams."""
+    current_stream = getattr(getattr(torch, device.type, None), "current_stream", None)
+    return None if current_stream is None else current_stream(device)
+
+
+def _mark(gradient: Tensor, stream: Any) -> bool:
+    """Make the storage of a gradient copy-on-write, and return whether that has worked.
 
     A write through `.data` or numpy leaves the version as it is, but ends that state.
+
+    stream: the gradient's, unless it is the current one. torch 2.16 marks a tensor only on its own stream.
     """
-    with suppress(RuntimeError):  # such as shared memory, which then counts as written
-        mark_copy_on_write(gradient)
-    return write_count(gradient)
+    try:
+        if stream is None:
+            mark_copy_on_write(gradient)
+        else:
+            with getattr(torch, gradient.device.type).stream(stream):
+                mark_copy_on_write(gradient)
+    except RuntimeError:  # such as shared memory, which then counts as written
+        return False
+    return is_copy_on_write(gradient)
 
 
 def _written(gradient: Tensor, version: int) -> bool:
-    """Whether a gradient may have changed since `_watched` returned this version."""
+    """Whether a gradient may have changed since it had this version, and was marked."""
     return write_count(gradient) != version or not is_copy_on_write(gradient)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import threading
 import weakref
 from collections import Counter
 from collections.abc import Callable
@@ -11,8 +12,8 @@ from functools import partial
 
 import torch
 from torch import Tensor
-from torch.utils.hooks import RemovableHandle
 
+from coxless._internal.pytorch.gradient_hooks import GradientHook
 from coxless.errors import CollectiveError
 from coxless.training.group.bucket import Bucket, buckets
 from coxless.training.group.epoch_group import EpochGroup
@@ -25,6 +26,7 @@ logger = logging.getLogger(__name__)
 
 _EXACT = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 """Types in which a sum of one byte and zeros is that byte."""
+_NO_OVERLAP = "from now on this rank sends its gradients only after the loop body"
 
 
 @dataclass
@@ -40,7 +42,11 @@ class Options:
 
 
 class Reducer:
-    """Sums the weighted gradients of one set of parameters. Until `give`, each keeps this rank's own gradient."""
+    """Sums the weighted gradients of one set of parameters. Until `give`, each keeps this rank's own gradient.
+
+    A bucket is sent once its gradients have been accumulated as often as in any step before. That is a prediction: if
+    one of them changes afterwards, all are sent again after the loop body.
+    """
 
     def __init__(self, group: EpochGroup, consistency: Consistency, options: Options, buffers: int) -> None:
         """buffers: how many flags travel after those of the parameters."""
@@ -53,10 +59,15 @@ class Reducer:
         self.step: Step | None = None  # the hooks send only while there is one
         self.buckets: list[Bucket] = []  # made when they are first needed
         self._attachment: Attachment | None = None
-        self._hooks: list[RemovableHandle] = []
+        self._hooks: list[GradientHook] = []
+        self._lock = threading.Lock()  # autograd has a thread for each device, and all ranks need one order of buckets
         self._order: list[Tensor] = []  # the parameters, as the backward passes of the last step came to them
         self._row: Row | None = None  # as it was sent
-        self._passes: list[int] = []  # for each bucket how often its last gradient changes in a step, once planned
+        self._most: Counter[int] = Counter()  # by the id of a parameter, its most accumulations in one step
+        self._expected: list[dict[int, int]] = []  # for each bucket, the same of its parameters that have a hook
+        self._planned = False
+        self._all_hooked = False  # whether the hooks see every accumulation into a bucket that they send
+        self._late = False  # whether a backward pass has come to a bucket that was sent
         self._next, self._sent = 0, (0.0, 0.0)  # the first bucket that is not started; weight and whole of the others
 
     def close(self) -> None:
@@ -72,17 +83,17 @@ class Reducer:
 
     def begin(self, step: Step) -> None:
         """Has the hooks send the gradients of this step."""
-        self.step, self._next = step, 0
+        self.step, self._next, self._late = step, 0, False
         self._group.voted()  # or it would not serve another step
         for bucket in self.buckets:
             bucket.reclaim()
-        if self._options.overlap and self._group.size > 1 and not self._passes:
+        if self._options.overlap and self._group.size > 1 and not self._planned:
             if self.steady and self._order:
                 self._plan()
             elif not self._hooks:
-                self._hooks = [p.register_post_accumulate_grad_hook(self._order.append) for p in self.trained]
+                self._hooks = [GradientHook(parameter, self._order.append) for parameter in self.trained]
         self._order.clear()
-        self._left = list(self._passes)
+        self._left = list(map(dict, self._expected))
 
     def reset(self) -> None:
         """Forgets what was sent."""
@@ -104,30 +115,69 @@ class Reducer:
         self._attachment = Attachment(last.extra, index=self._group.index, **said)
 
     def _plan(self) -> None:
-        """Has each bucket sent with the last of its gradients, if this step is like the one before."""
+        """Has each bucket sent with the last of its gradients, if this step is like those before."""
         self._remove_hooks()
-        times = Counter(map(id, self._order))
+        # One hook for each bucket is cheapest. It is enough on the CPU, which has no streams, until a step differs.
+        self._all_hooked = bool(self._most) or not all(parameter.is_cpu for parameter in self.trained)
+        self._most |= Counter(map(id, self._order))
         last = {id(parameter): place for place, parameter in enumerate(self._order)}
-        self._passes = [0] * len(self.buckets)
+        self._expected, self._planned = [], True
         for number, bucket in enumerate(self.buckets[:-1]):
-            if reached := [parameter for parameter in bucket.parameters if id(parameter) in last]:
-                final = max(reached, key=lambda parameter: last[id(parameter)])
-                self._passes[number] = times[id(final)]
-                self._hooks.append(final.register_post_accumulate_grad_hook(partial(_hook, weakref.ref(self), number)))
+            final = max(bucket.parameters, key=lambda parameter: last.get(id(parameter), -1))
+            hooked = bucket.parameters if self._all_hooked else [final]
+            self._expected.append({id(each): self._most[id(each)] for each in hooked if id(each) in self._most})
+            self._hooks += [GradientHook(each, partial(_hook, weakref.ref(self), number)) for each in hooked]
 
-    def _has_changed(self, step: Step, number: int) -> None:
-        """The last gradient of a bucket is there, or was added to. Sends all buckets that are complete."""
-        self._left[number] -= 1
-        while self.steady and self._next < len(self.buckets) - 1 and self._left[self._next] <= 0:
+    def _accumulated(self, number: int, parameter: Tensor) -> None:
+        """Notes that a gradient of a bucket is there, or was added to."""
+        with self._lock:
+            self._late |= number < self._next
+            if (step := self.step) is None:
+                return
+            self._order.append(parameter)
+            self.buckets[number].note_stream(parameter)
+            left = self._left[number]
+            times = left.pop(id(parameter), 0)
+            if times > 1:
+                left[id(parameter)] = times - 1
+            elif times == 0:
+                self._planned = False
+            elif not left:
+                self._start_complete(step)
+
+    def _start_complete(self, step: Step) -> None:
+        """Sends the buckets that are complete, up to the first that is not."""
+        while self.steady and self._next < len(self._left) and not self._left[self._next]:
             if self._next == 0:
                 self._sent = step.weight, step.whole()
                 if not self._options.overlap or not self._sent[1] or not self._consistency.look()[0]:
                     return
             try:
-                self._start(*self._sent).watch()
+                with self.buckets[self._next].watching():
+                    self._start(*self._sent)
             except CollectiveError as error:
                 self.failure, self.step = error, None  # no error of the loop body's
                 return
+
+    def _is_stale(self, row: Row) -> bool:
+        """Whether what the hooks have sent is out of date. If so, keeps the next steps from the same waste."""
+        started = self.buckets[: self._next]
+        reweighted = bool(started) and self._sent != (row.weight, row.whole)
+        if not reweighted and not self._late and not any(bucket.disturbed() for bucket in started):
+            return False
+        if not reweighted and (self._late or not self._all_hooked):
+            self._planned = False  # a backward pass was the cause, or may have been
+            return True
+        sure = all(map(Bucket.disturbed_only_by_writes, started)) and not any(hook.traced for hook in self._hooks)
+        if reweighted or sure:
+            logger.warning(
+                "the loop body changed gradients, or the weight of the step, after a backward pass: %s", _NO_OVERLAP
+            )
+        else:
+            logger.info("gradients may change where no hook sees it: %s", _NO_OVERLAP)
+        self._options.overlap = False
+        self._remove_hooks()
+        return True
 
     def _start(self, weight: float, whole: float) -> Bucket:
         self._options.on_bucket(self._next)
@@ -139,14 +189,7 @@ class Reducer:
 
     def start_rest(self, row: Row, moved: list[bool]) -> None:
         """In the steady state: starts the buckets that the hooks have not, the last one with the row and the flags."""
-        weight, whole, started = row.weight, row.whole, self.buckets[: self._next]
-        stale = bool(started) and (row.again or self._sent != (weight, whole) or any(b.disturbed() for b in started))
-        if stale:
-            logger.warning(
-                "the loop body changed gradients, or the weight of the step, after a backward pass: from now on this "
-                "rank sends its gradients only after the loop body"
-            )
-            self._options.overlap = False
+        weight, whole, stale = row.weight, row.whole, self._is_stale(row)
         present = [flag for bucket in self.buckets for flag in bucket.look(weight)]
         some = any(present)
         row = row._replace(has_gradient=some, again=row.again or stale or (some and not whole))
@@ -195,6 +238,6 @@ class Reducer:
                 parameter.grad = None
 
 
-def _hook(reducer: weakref.ref[Reducer], number: int, _: Tensor) -> None:
-    if (own := reducer()) is not None and own.step is not None:
-        own._has_changed(own.step, number)
+def _hook(reducer: weakref.ref[Reducer], number: int, parameter: Tensor) -> None:
+    if (own := reducer()) is not None:
+        own._accumulated(number, parameter)

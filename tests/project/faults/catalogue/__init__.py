@@ -20,6 +20,7 @@ from tests.project.faults.catalogue import (
     in_streams,
     in_training,
     in_training_group,
+    in_training_reducer,
     in_training_state,
     in_variables,
 )
@@ -36,6 +37,7 @@ FAULTS: tuple[Fault, ...] = (
     *in_authentication.FAULTS,
     *in_training.FAULTS,
     *in_training_group.FAULTS,
+    *in_training_reducer.FAULTS,
     *in_training_state.FAULTS,
     *in_distributed.FAULTS,
     *in_savepoints.FAULTS,
