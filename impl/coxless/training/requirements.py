@@ -25,6 +25,15 @@ _WRAPPERS = {
     "SyncBatchNorm": "it needs a process group of torch.distributed. Without one, it is a BatchNorm that goes by the "
     "samples of its own rank, and says nothing. Take nn.BatchNorm2d, or another normalisation",
 }
+_DISTRIBUTED_OPTIMIZERS = {
+    "ZeroRedundancyOptimizer": "each rank holds only a part of its state, so no rank could give the whole state to "
+    "another one. Give the optimizer that it wraps, such as torch.optim.AdamW, or protect a script on "
+    "DistributedDataParallel by savepoints, with coxless.track",
+    "PostLocalSGDOptimizer": "it averages the weights itself, over a process group that does not survive. Give the "
+    "optimizer that it wraps, or protect a script on DistributedDataParallel by savepoints, with coxless.track",
+    "DistributedOptimizer": "it updates the parameters of other processes by RPC, and here each rank updates its own. "
+    "Give an optimizer of torch.optim",
+}
 
 
 def check_trainable(model: nn.Module, optimizers: Iterable[Optimizer]) -> None:
@@ -32,7 +41,7 @@ def check_trainable(model: nn.Module, optimizers: Iterable[Optimizer]) -> None:
 
     Raises:
         ValueError: The model does not have all its shapes or numbers yet.
-        TypeError: The model is wrapped or sharded, or an optimizer computes the loss itself.
+        TypeError: The model is wrapped or sharded, or an optimizer is distributed or computes the loss itself.
     """
     for module in model.modules():
         reason = _WRAPPERS.get(type(module).__name__)
@@ -56,12 +65,22 @@ def check_trainable(model: nn.Module, optimizers: Iterable[Optimizer]) -> None:
             "that"
         )
     for optimizer in optimizers:
+        refuse_distributed(optimizer)
         closure = inspect.signature(optimizer.step).parameters.get("closure")
         if closure is not None and closure.default is inspect.Parameter.empty:
             raise TypeError(
                 f"{type(optimizer).__name__} computes the loss several times in one update, by a closure, and the "
                 "ranks average once: take an optimizer whose step() needs none"
             )
+
+
+def refuse_distributed(optimizer: object) -> None:
+    """Raise TypeError for an optimizer of torch.distributed.optim that talks to other ranks, or a wrapper of one."""
+    for each in (optimizer, *getattr(optimizer, "__dict__", {}).values()):
+        for kind in type(each).__mro__:
+            reason = _DISTRIBUTED_OPTIMIZERS.get(kind.__name__)
+            if reason is not None and kind.__module__.startswith("torch.distributed.optim"):
+                raise TypeError(f"a {kind.__name__} cannot be used with DataParallel: {reason}")
 
 
 def check_scheduled(optimizers: Iterable[Optimizer], schedulers: Iterable[object]) -> None:

@@ -13,8 +13,10 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.optim import PostLocalSGDOptimizer, ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import StepLR
 
@@ -176,6 +178,35 @@ def test_a_model_that_torch_has_wrapped_or_sharded_is_refused(store: Any, wrap: 
     model = wrap(nn.Linear(6, 2))
     with pytest.raises(TypeError, match=told):
         trainer_of(store, model, torch.optim.SGD(model.parameters(), lr=0.1))
+
+
+class OwnZero(ZeroRedundancyOptimizer):
+    """A subclass under another name."""
+
+
+class Lookahead(torch.optim.SGD):
+    """A wrapper of another optimizer."""
+
+    def __init__(self, inner: torch.optim.Optimizer) -> None:
+        super().__init__(inner.param_groups)
+        self.inner = inner
+
+
+@pytest.mark.usefixtures("lone_process_group")
+@pytest.mark.parametrize(
+    ("make", "told"),
+    [
+        (lambda weights: ZeroRedundancyOptimizer(weights, torch.optim.Adam), "ZeroRedundancyOptimizer"),
+        (lambda weights: OwnZero(weights, torch.optim.Adam, overlap_with_ddp=True), "ZeroRedundancyOptimizer"),
+        (lambda weights: [Lookahead(OwnZero(weights, torch.optim.Adam))], "ZeroRedundancyOptimizer"),
+        (lambda weights: PostLocalSGDOptimizer(torch.optim.SGD(weights), PeriodicModelAverager(2)), "PostLocalSGD.*"),
+    ],
+)
+def test_an_optimizer_that_needs_a_process_group_is_refused(store: Any, make: Any, told: str) -> None:
+    """An error of torch told the user to call `consolidate_state_dict`."""
+    model, _ = build(0)
+    with pytest.raises(TypeError, match=f"a {told} cannot be used with DataParallel: .*optimizer that it wraps"):
+        trainer_of(store, model, make(model.parameters()))
 
 
 def test_a_batch_norm_that_would_silently_not_be_synchronised_is_refused(store: Any) -> None:
