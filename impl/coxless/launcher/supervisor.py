@@ -153,9 +153,10 @@ class Supervisor:
             check_command(command)
         self.world_size = world_size if world_size is not None else first_rank + ranks
         if self.world_size < first_rank + ranks:
+            grow = ". To add these ranks to a running job on DataParallel, raise it for this launcher alone"
             raise ValueError(
                 f"world_size is {self.world_size}: with ranks {first_rank} to {first_rank + ranks - 1} it must be at "
-                f"least {first_rank + ranks}"
+                f"least {first_rank + ranks}{grow if first_rank else ''}"
             )
         self.command = list(command)
         self.exit_code: int | None = None

@@ -152,9 +152,13 @@ class World:
         if self.world_size > MOST_RANKS:
             raise ValueError(f"world_size must be at most {MOST_RANKS}, not {self.world_size}")
         if not 0 <= self.rank < self.world_size:
+            grow = (
+                f". To add this rank to a running job of coxless.join, give it world_size={self.rank + 1}, as the "
+                "argument or as WORLD_SIZE. The other ranks keep theirs, and need no restart"
+            )
             raise ValueError(
                 f"rank {self.rank} is out of range for world_size {self.world_size}: "
-                f"it must be 0 to {self.world_size - 1}"
+                f"it must be 0 to {self.world_size - 1}{grow if self.rank > 0 else ''}"
             )
         if not 1 <= self.min_ranks <= self.world_size:
             raise ValueError(f"min_ranks ({self.min_ranks}) must be 1 to world_size ({self.world_size})")

@@ -195,7 +195,7 @@ def test_the_environment_is_that_of_torchrun() -> None:
         ({"first_rank": -1}, "first_rank is -1"),
         ({"store": "nonsense"}, "'nonsense' is not the address of a store"),
         ({"world_size": 2}, "world_size is 2: with ranks 0 to 2 it must be at least 3"),
-        ({"first_rank": 2, "world_size": 4}, "world_size is 4: with ranks 2 to 4 it must be at least 5"),
+        ({"first_rank": 2, "world_size": 4}, "world_size is 4: with ranks 2 to 4 it must be at least 5. To add these"),
     ],
 )
 def test_bad_numbers(server: StoreServer, options: dict[str, Any], message: str) -> None:

@@ -67,3 +67,11 @@ class Placement:
     def alone(self) -> bool:
         """Whether all ranks of the job run on this machine."""
         return self.all_ranks == self.ranks
+
+
+def how_to_grow(ranks: int, first_rank: int) -> str:
+    """The sentence of an error that says how a launcher adds its ranks to a job that has all its machines."""
+    return (
+        f"To add this machine to a running job on DataParallel, give `--ranks {ranks} --first-rank {first_rank} "
+        "--store HOST:PORT` with the job's store, in place of torchrun's flags"
+    )

@@ -7,6 +7,7 @@ seen to change, or if the launchers say that all have come.
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
+from coxless.launcher.placement import how_to_grow
 from coxless.launcher.placement.nodes import BEAT, FIXED, MET, NOT_STARTED, STOPPING, Launcher, Left
 from coxless.protocol.version import __version__
 
@@ -49,7 +50,8 @@ def check_size(me: Launcher, sight: Sight) -> None:
         if (other.nodes, other.ranks) != (me.nodes, me.ranks):
             raise ValueError(
                 f"the launcher on {other.host} runs {other.ranks} ranks on each of {other.nodes} machines, and this "
-                f"one {me.ranks} on each of {me.nodes}: give the same --nnodes and --nproc-per-node everywhere"
+                f"one {me.ranks} on each of {me.nodes}: give the same --nnodes and --nproc-per-node everywhere. "
+                + how_to_grow(me.ranks, other.nodes * other.ranks)
             )
 
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import NamedTuple
 
-from coxless.launcher.placement import Placement, Rendezvous
+from coxless.launcher.placement import Placement, Rendezvous, how_to_grow
 from coxless.launcher.placement.line import Line, Said, check_flags_without_meaning, conflict
 from coxless.launcher.placement.schedulers import note_unread_scheduler, refuse_several_tasks, scheduled_place
 from coxless.protocol.values import MOST_RANKS
@@ -101,7 +101,8 @@ def _on_nodes(placement: Placement, line: Line) -> Placement:
     if node and node.number >= nodes and (nodes == 1 or node.said.source == "--first-rank"):  # else it is a spare
         how_many = f"{said_nodes} allows only" if said_nodes else "without --nnodes there is only"
         numbers = "machine 0" if nodes == 1 else f"the machines 0 to {nodes - 1}"
-        raise ValueError(f"{node.said} makes this machine {node.number}, but {how_many} {numbers}")
+        grow = how_to_grow(placement.ranks, node.number * placement.ranks)
+        raise ValueError(f"{node.said} makes this machine {node.number}, but {how_many} {numbers}. {grow}")
     patience, last_call = _times(line)
     if nodes == 1:
         return _on_one_machine(placement, line, endpoint, said_endpoint)

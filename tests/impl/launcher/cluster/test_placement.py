@@ -179,6 +179,13 @@ def test_a_wrong_line_is_one_error_that_names_the_value(line: str, error: str) -
         placed(line)
 
 
+def test_a_machine_beyond_nnodes_is_told_the_flags_that_add_its_ranks() -> None:
+    with pytest.raises(click.UsageError, match="To add this machine to a running job") as refusal:
+        placed(f"--nnodes 2 --nproc-per-node 4 --first-rank 8 {STORE}")
+    added = placed(str(refusal.value).split("`")[1].replace("HOST:PORT", "s:1"))
+    assert (added.first_rank, added.all_ranks, added.store, added.rendezvous) == (8, 12, "s:1", None)
+
+
 def test_run_knows_every_flag_of_the_installed_torchrun() -> None:
     ours = {spelling: each for each in main.commands["run"].params for spelling in each.opts}
     for action in get_args_parser()._actions:

@@ -39,6 +39,11 @@ def test_only_a_live_launcher_can_turn_another_away() -> None:
         check_size(me, sight([beat(1)], [beat(2)]))
 
 
+def test_a_launcher_with_a_larger_nnodes_is_told_the_flags_that_add_its_ranks() -> None:
+    with pytest.raises(ValueError, match="on DataParallel, give `--ranks 1 --first-rank 4 --store HOST:PORT`"):
+        check_size(Launcher.here(5, 1), sight([beat(1)], [beat(2)]))
+
+
 @pytest.mark.parametrize(
     ("now", "given", "takes"),
     [
