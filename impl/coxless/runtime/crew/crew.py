@@ -576,9 +576,10 @@ class Crew:
         If the callback raises, the rank still leaves, and the error propagates. Callbacks run newest first, and never
         in a forked child.
 
-        If the script never leaves the crew, the rank leaves at interpreter exit, provided that RANK is set and the
-        crew was joined on the main thread. The argument is then the uncaught exception, or None after any `sys.exit`,
-        whose code Python does not tell. If a callback raises there, the traceback is printed and the exit code is 1.
+        If the script never leaves a crew that it has joined on the main thread, the rank leaves at interpreter exit,
+        provided that RANK is set or an error of coxless has ended the script. The argument is then the uncaught
+        exception, or None after any `sys.exit`, whose code Python does not tell. If a callback raises there, the
+        traceback is printed and the exit code is 1.
 
         Raises:
             CoxlessError: This rank has left.

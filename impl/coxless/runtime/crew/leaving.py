@@ -4,10 +4,13 @@ import atexit
 import os
 import sys
 import threading
+import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from functools import partial
 from traceback import print_exc
 
+from coxless.errors import CoxlessError
 from coxless.protocol.variables import variable
 
 
@@ -25,16 +28,17 @@ class LeaveCallbacks:
     def add(self, callback: Callable[[BaseException | None], None], crew: AbstractContextManager[object]) -> None:
         """Register a callback to run before the rank leaves `crew`.
 
-        If RANK is set and the crew was joined on the main thread, the rank now also leaves at interpreter exit.
+        If the crew was joined on the main thread, the rank now also leaves at interpreter exit: always if RANK is set,
+        and otherwise if an error of coxless has ended the script.
         """
         self._callbacks.append(callback)
-        if self._leaves_at_exit is None and self._on_main_thread and variable("RANK", os.environ) is not None:
+        if self._leaves_at_exit is not None or not self._on_main_thread:
+            return
+        if variable("RANK", os.environ) is not None:
             self._leaves_at_exit = crew
-            try:
-                # Runs before the other threads are joined. From Python 3.12 on, `atexit` is too late to start one.
-                threading._register_atexit(self._at_exit, early=True)  # type: ignore[attr-defined]
-            except (AttributeError, RuntimeError):
-                atexit.register(self._at_exit, early=False)
+            _call_at_exit(self._at_exit)
+        elif len(self._callbacks) == 1:  # weakly, or a notebook would keep every model
+            _call_at_exit(partial(_leave_after_our_error, weakref.ref(self), weakref.ref(crew)))
 
     def call(self, error: BaseException | None, crew: AbstractContextManager[object]) -> None:
         """Run each registered callback once, newest first, with the `error` that makes the rank leave (None: no error).
@@ -74,3 +78,20 @@ class LeaveCallbacks:
                 sys.stdout.flush()
             finally:
                 os._exit(1)
+
+
+def _call_at_exit(function: Callable[..., None]) -> None:
+    try:
+        # Runs before the other threads are joined. From Python 3.12 on, `atexit` is too late to start one.
+        threading._register_atexit(function, early=True)  # type: ignore[attr-defined]
+    except (AttributeError, RuntimeError):
+        atexit.register(function, early=False)
+
+
+def _leave_after_our_error(
+    callbacks: weakref.ref[LeaveCallbacks], crew: weakref.ref[AbstractContextManager[object]], *, early: bool
+) -> None:
+    own = callbacks()
+    if own is not None and own._callbacks and isinstance(getattr(sys, "last_value", None), CoxlessError):
+        own._leaves_at_exit = crew()
+        own._at_exit(early=early)
