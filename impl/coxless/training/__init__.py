@@ -45,6 +45,7 @@ from coxless.training.data.sharding import batch_at, generator, shard
 from coxless.training.group.epoch_group import EpochGroup, open_group
 from coxless.training.group.gradients import average_gradients
 from coxless.training.group.pending_work import Background
+from coxless.training.reports import Reported
 from coxless.training.state.transfer import broadcast_state
 from coxless.training.trainer import DataParallel, Step
 
@@ -63,6 +64,7 @@ __all__ = [
     "IncompleteSumError",
     "NoProgressError",
     "PeerUnreachableError",
+    "Reported",
     "StateLostError",
     "StateMismatchError",
     "StateTransferError",

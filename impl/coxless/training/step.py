@@ -26,8 +26,14 @@ class StepWork(Protocol):
     def average(self, *, again: bool) -> None:
         """Averages the gradients over the ranks. A second call in one step does nothing, unless `again` is true."""
 
-    def micro_batches(self, batch: Any, max_samples: int) -> Iterator[Any]:
+    def micro_batches(self, batch: Any, max_samples: int, weight: Callable[[Any], Any] | None) -> Iterator[Any]:
         """Splits this rank's batch into micro-batches of at most `max_samples` samples, for gradient accumulation."""
+
+    def report(self, numbers: Mapping[str, Any]) -> None:
+        """Adds numbers to those that travel with the gradients."""
+
+    def all_gather(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Returns the tensors of all ranks, concatenated along dimension 0."""
 
     def failed(self, error: BaseException) -> bool:
         """Handles an exception raised inside `with step:`. Returns True to suppress it and retry the step."""
@@ -48,8 +54,8 @@ class Step:
     """The number of updates committed so far. It is the same on all participants."""
     iteration: IterationLike
     weight: float = field(default=1.0)
-    """How much the gradient of this participant counts, relative to the others. This is usually the number of its
-    samples.
+    """How much the gradient of this participant counts, relative to the others. It is what the rank's loss is a
+    mean over: its samples, which `shard` sets, or its tokens that are not padding.
 
     A participant without any gradient does not count when others have one. When all weights are 0, the update is
     committed and changes nothing but the position."""
@@ -95,7 +101,9 @@ class Step:
         self.weigh(len(part), len(batch))
         return part
 
-    def micro_batches(self, batch: Any, max_samples: int) -> Iterator[Any]:
+    def micro_batches(
+        self, batch: Any, max_samples: int, *, weight: Callable[[Any], Any] | None = None
+    ) -> Iterator[Any]:
         """Cuts this rank's part of a batch into pieces of at most `max_samples`, for one backward pass each.
 
         Call `backward` on the mean loss of each piece: the gradients add up to that of the whole part. When ranks are
@@ -104,9 +112,65 @@ class Step:
         Args:
             batch: A tensor, or tuples, lists and dictionaries of tensors. None gives no piece.
             max_samples: The most samples in one forward pass.
+            weight: For a loss that is no mean over samples. It gets a piece, and returns how many terms the mean of
+                its loss has, such as its tokens that are not padding. `step.weight` becomes the sum of these numbers,
+                and a piece with 0 is left out.
+
+        Raises:
+            TypeError: `max_samples` is no int, or the batch has nothing that can be cut.
+            ValueError: `max_samples` is below 1, the tensors differ in length, or `weight` returns no number of 0 or
+                more.
         """
         assert self._work is not None
-        return self._work.micro_batches(batch, max_samples)
+        return self._work.micro_batches(batch, max_samples, weight)
+
+    def report(self, **numbers: float | torch.Tensor) -> None:
+        """Sends numbers, such as the loss, along with the gradients. Read their totals from `trainer.reported` later.
+
+            if trainer.reported.any("late"):
+                break
+            ...
+            step.report(loss=loss, late=time.time() > deadline)
+
+        `trainer.reported` has them once this update is committed: in the next loop body, at the observer's event
+        "applied", and after the loop. Unlike `DataParallel.sum`, this never waits for a dead rank. A body that is
+        retried reads the same totals again, and no body follows the last update.
+
+        Call it before `step.average()`. The ranks may report different names. If a rank reports a name several times in
+        a step, its mean is over all these numbers, and a micro-batch counts by its weight.
+
+        Args:
+            numbers: By name: a real number, a bool, or a tensor with one element.
+
+        Raises:
+            TypeError: A value is none of these.
+        """
+        assert self._work is not None
+        self._work.report(numbers)
+
+    def all_gather(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Returns the tensors of all ranks, concatenated along dimension 0. Gradients flow back to each rank's part.
+
+            with step:
+                rows = step.shard(batch)
+                images, texts = step.all_gather(encode(x[rows])), step.all_gather(embed(y[rows]))
+                contrastive_loss(images, texts).backward()
+
+        The parts are in the order of `step.index`, as `shard` cuts them, and may differ in length. Each rank may
+        compute the loss of the global batch, or the mean loss of its own samples. Neither needs further scaling.
+
+        All ranks call it at the same places, inside `with step:`, and all call `backward()`, also one without samples.
+        If a rank dies, the block is exited and the step is retried. Set `step.weight` before the backward pass. In such
+        a step the gradient all-reduce does not overlap with the backward pass.
+
+        Raises:
+            RuntimeError: It is called outside of `with step:`, within a micro-batch, or for the first time after a
+                backward pass.
+            ValueError: The tensor has no dimension.
+            StateMismatchError: The tensors of the ranks differ in their other dimensions, dtype or `requires_grad`.
+        """
+        assert self._work is not None
+        return self._work.all_gather(tensor)
 
     def weigh(self, own: int, whole: int) -> None:
         """Sets this rank's weight in the gradient average to `own`, its number of samples.
@@ -143,8 +207,11 @@ class Step:
 
         Before the call, each rank has its own gradients. Afterwards they are the same on all ranks, and can be clipped
         or unscaled. Either all ranks call this, or none. Set `step.weight` (this rank's weight in the average) and
-        `step.metric` (for ReduceLROnPlateau) first. If the all-reduce fails, this rank keeps its own gradients, and the
-        step is rolled back and retried after the loop body.
+        `step.metric` (for ReduceLROnPlateau) first, and call `step.report` first. If the all-reduce fails, this rank
+        keeps its own gradients, and the step is rolled back and retried after the loop body.
+
+        The model's buffers stay this rank's own until the loop body ends. The global random generators are seeded anew,
+        so ranks with the same seed draw the same numbers from here on, such as noise for the gradients.
 
         With `again`, gradients that were averaged before are averaged again, to include later backward passes.
         """

@@ -36,7 +36,8 @@ from coxless.training.group.epoch_group import MakeBackend
 from coxless.training.group.recovery_times import RecoveryTimes
 from coxless.training.machine.state import Kind
 from coxless.training.recorded_steps import RecordedSteps
-from coxless.training.requirements import OwnSteps, check_scheduled, check_trainable
+from coxless.training.reports import Reported
+from coxless.training.requirements import OwnSteps, check_scheduled, check_trainable, refuse_distributed
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.saver import Saver
 from coxless.training.state.several import Optimizers, Schedulers, optimizers_of, schedulers_of
@@ -64,20 +65,24 @@ class DataParallel:
     position (the number of updates so far) is tried again. The ranks in an iteration are its participants.
 
     A rank that joins gets the whole state from one that holds it: the model with all its buffers, optimizer, scheduler,
-    position, which parameters are frozen, and the values and objects added with `keep` and `register`. It verifies a
-    checksum of all this before it takes part. A transfer that fails affects only that rank.
+    position, which parameters are frozen, which modules are in eval mode, and the values and objects added with `keep`
+    and `register`. It verifies a checksum of all this before it takes part. A transfer that fails affects only that
+    rank. What is sent or saved is always the state from before the loop body, whatever that has done to the model.
 
     Before they exchange anything, the ranks compare their training set-up: one that differs gets StateMismatchError.
     Within every `compare_every` updates, and at the end, they compare checksums of all their weights. Ranks whose
     weights differ get DivergedError, and a weight that is NaN raises NoProgressError.
 
-    A failed step, or an exception that leaves the loop, rolls back what the loop body has changed. A tensor above 1 MiB
-    is backed up only after a step was seen to write to it. If a step that writes it fails before that, the change
-    stays, and the log says so. State that is received or loaded is moved to the model's device.
+    A failed step, or an exception that leaves the loop, rolls back what the loop body has changed. Large tensors on a
+    GPU, and frozen parameters above 64 MiB, are backed up only after a step was seen to write to them. If a step that
+    writes them fails before that, the log says so. State that is received or loaded is moved to the model's device.
 
-    Buffers are copied from the lowest rank with samples, as in torch's DistributedDataParallel. The global random
-    generators are seeded by the position, so a retried step draws the same numbers. The weights depend only on which
-    ranks took part in each update. One process that averages the same shards gets the same weights, up to rounding.
+    After the loop body, buffers are copied from the lowest rank with samples, as in torch's DistributedDataParallel.
+    The global random generators are seeded by the position, so a retried step draws the same numbers, and an optimizer
+    draws the same on all ranks. The weights depend only on which ranks took part in each update. One process that
+    averages the same shards gets the same weights, up to rounding.
+
+    If an error of coxless ends the job, the ranks save the state that they hold, and log where.
 
     The code after the loop is protected too: the ranks leave the crew only when all have finished it, and one
     that dies there gets the final state and runs it again.
@@ -155,8 +160,8 @@ class DataParallel:
             ValueError: A number is below 1, `timeout` is not positive, `reduce_dtype` is no floating-point type,
                 `checkpoint` is a file, or a parameter has no shape yet.
             RuntimeError: Another DataParallel trains with this crew.
-            TypeError: `timeout` is no timedelta, an optimizer needs a closure, or the state cannot be sent to a rank
-                that joins.
+            TypeError: `timeout` is no timedelta, an optimizer needs a closure or is one of `torch.distributed.optim`,
+                or the state cannot be sent to a rank that joins.
         """
         for name, value in (("max_attempts", max_attempts), ("compare_every", compare_every), ("every", every)):
             if value < 1:
@@ -170,6 +175,7 @@ class DataParallel:
                 "one DataParallel a list of models and of optimizers, or `register` what else changes; to train on, "
                 "call steps() of the first one again"
             )
+        refuse_distributed(optimizer)
         whole = model if isinstance(model, nn.Module) else nn.ModuleList(model)
         optimizers = [optimizer] if isinstance(optimizer, Optimizer) else list(optimizer)
         schedulers = [] if scheduler is None else list(scheduler) if isinstance(scheduler, Sequence) else [scheduler]
@@ -223,10 +229,16 @@ class DataParallel:
         return self._state.position
 
     @property
+    def reported(self) -> Reported:
+        """The means and sums of what the ranks gave to `Step.report` in the last committed update."""
+        return Reported(self._state.reported)
+
+    @property
     def first(self) -> bool:
         """Whether this is the one rank that should write logs and files: the one that has been in the job longest.
 
-        Inside a training loop it equals `step.first`. After a loop it keeps the value from the loop's end.
+        Inside a training loop, and at the observer's event "applied", it equals `step.first`. After a loop it keeps the
+        value from the loop's end.
 
         Raises:
             RuntimeError: No training loop has begun yet. To run a function on one rank there, use `trainer.once`.
@@ -320,11 +332,13 @@ class DataParallel:
         All ranks call this at the same place: after `step.average()` has all-reduced the gradients, or after the
         training loop. If a rank has died, the call waits until that rank is back and has computed its number again, at
         most for `coxless run --rejoin-timeout`. Once a loop body has used `sum`, `step.average()` waits for dead ranks
-        too. Inside `with step:` nothing waits: the block is exited, and the step is retried.
+        too. Inside `with step:` nothing waits: the block is exited, and the step is retried. To log a number or to stop
+        at a deadline, use `Step.report`, which never waits.
 
         Raises:
             IncompleteSumError: The dead rank has not come back in time.
         """
+        self._warn_of_the_cost("sum")
         return float(self._sum(torch.tensor(float(value), dtype=torch.float64)))
 
     def mean(self, value: float, weight: float = 1.0) -> float:
@@ -332,10 +346,21 @@ class DataParallel:
 
         It is an all-reduce, like `sum`: all ranks call it at the same place, after `step.average()` or after the
         training loop. It waits for a dead rank to come back, and raises IncompleteSumError if that takes too long.
-        Inside `with step:` it exits the block instead, and the step is retried.
+        Inside `with step:` it exits the block instead, and the step is retried. To log a mean, use `Step.report`.
         """
+        self._warn_of_the_cost("mean")
         part, whole = self._sum(torch.tensor([value * weight if weight else 0.0, weight], dtype=torch.float64)).tolist()
         return float(part / whole) if whole else math.nan
+
+    def _warn_of_the_cost(self, name: str) -> None:
+        attempt = self._driver.in_body()
+        if attempt is not None and not attempt.unwinds and attempt.step.first:
+            self._driver.warn_once(
+                "the loop body calls trainer.%s(), which needs the part of every rank. From now on the survivors of a "
+                "death wait up to %g s for that rank, and then end with IncompleteSumError. To log a mean or to stop "
+                "at a deadline without that, use step.report() and trainer.reported",
+                *(name, self._driver.rejoin_timeout.total_seconds()),
+            )
 
     def _sum(self, tensor: Tensor) -> Tensor:
         driver = self._driver
@@ -377,8 +402,8 @@ class DataParallel:
         """Adds an object to the training state, so that it is sent to joining ranks and included in `state_dict`.
 
         Call this on every rank, before the training loop. The object must change in the same way on all ranks. After a
-        failed step it is rolled back, which is guaranteed only up to 1 MiB of tensors. So update a large object, such
-        as an EMA of the weights, after the optimizer's step: in the trainer's `observer` callback, at event "applied".
+        failed step it is rolled back, which on a GPU is guaranteed only up to 1 MiB of tensors. So update a large
+        object, such as an EMA, after the optimizer's step: in the `observer` callback, at event "applied".
 
         Args:
             name: The object's key in the state.
@@ -388,6 +413,7 @@ class DataParallel:
             ValueError: The name is taken.
             TypeError: The object lacks one of these methods, or its state cannot be serialized for other ranks.
         """
+        refuse_distributed(thing)
         if name in self._state.registered:
             raise ValueError(f"something is registered as {name!r} already")
         for method in ("state_dict", "load_state_dict"):
@@ -404,9 +430,9 @@ class DataParallel:
     def state_dict(self) -> dict[str, Any]:
         """Returns the whole training state, as a checkpoint holds it and a joining rank receives it.
 
-        In the loop body, buffers and registered objects are returned as they were before the step, since a rank that
-        resumes from this state repeats the step. Raises RuntimeError if an update was interrupted half-way, since the
-        state is then inconsistent.
+        In the loop body, the model and registered objects are returned as they were before the step, since a rank that
+        resumes from this state repeats the step. To save weights that the body has swapped in, use the model's own
+        `state_dict`. Raises RuntimeError if an update was interrupted half-way, since the state is then inconsistent.
         """
         return self._driver.state_dict()
 

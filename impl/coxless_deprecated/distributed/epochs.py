@@ -244,9 +244,8 @@ class Epochs:
         """Lets the code at the top of an epoch, such as `lr *= 0.1`, count exactly once."""
         if self._cursor.opened == self._epoch:  # this rank has come back, and the state had it already
             self._driver.snapshot.roll_back()
-        else:
-            self._cursor.opened = self._epoch
-            self._driver.snapshot.snapshot()
+        self._cursor.opened = self._epoch
+        self._driver.snapshot.snapshot()
 
     def _end(self) -> None:
         attempt = self._attempt()

@@ -1,5 +1,6 @@
 import tempfile
 import threading
+from functools import cache
 from types import SimpleNamespace
 
 import pytest
@@ -15,7 +16,8 @@ def end_of_the_process(tmp_path_factory, monkeypatch):
     def mkdtemp(prefix):
         return tempfile.mkdtemp(prefix=prefix, dir=tmp_path_factory.getbasetemp())
 
-    monkeypatch.setattr(storage, "tempfile", SimpleNamespace(mkdtemp=mkdtemp))
+    gettempdir = cache(lambda: tmp_path_factory.mktemp("rescued"))
+    monkeypatch.setattr(storage, "tempfile", SimpleNamespace(mkdtemp=mkdtemp, gettempdir=gettempdir))
     yield
     for thread in threading.enumerate():
         if thread.name == lease.THREAD and (run := getattr(thread, "_target", None)):

@@ -51,6 +51,16 @@ def sparse_parts(tensor: Tensor) -> tuple[Tensor, Tensor]:
     return tensor._indices(), tensor._values()
 
 
+def lazy_clone(tensor: Tensor) -> Tensor:
+    """A copy-on-write clone. Raises RuntimeError for memory that torch has not allocated."""
+    return tensor._lazy_clone()
+
+
+def address_of(tensor: Tensor) -> int:
+    """The address of its storage. Unlike `data_ptr()`, it does not make a copy-on-write tensor copy its memory."""
+    return int(torch._C._data_address(tensor))
+
+
 def mark_copy_on_write(tensor: Tensor) -> None:
     """Make a tensor's storage copy-on-write, until any write. The clone is dropped at once, so nothing is copied."""
     tensor._lazy_clone()

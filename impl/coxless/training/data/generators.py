@@ -32,8 +32,15 @@ class Generators:
 
     def seed(self, *place: int | str) -> None:
         """Seed all generators for this place."""
+        self._seed(self._seeds, place)
+
+    def seed_alike(self, seed: int, *place: int | str) -> None:
+        """Seed all generators for this place from a seed that the ranks share, in place of the script's own seeds."""
+        self._seed((seed, seed ^ 1, seed ^ 2), place)  # Python and numpy have the same algorithm
+
+    def _seed(self, seeds: tuple[int, int, int], place: tuple[int | str, ...]) -> None:
         salt = seed_of(0, "global", *place)  # or after manual_seed(0) this would be `generator(0, position)`
-        of_torch, of_python, of_numpy = self._seeds
+        of_torch, of_python, of_numpy = seeds
         torch.default_generator.manual_seed(of_torch ^ salt)
         if self._device is not None:
             # `manual_seed` is for the current device, which need not be the model's.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections import UserDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
@@ -43,23 +44,50 @@ def micro_batches(batch: Any, max_samples: int, parameters: Iterable[Tensor]) ->
         TypeError: `max_samples` is not an int, or the batch has nothing that can be cut.
         ValueError: `max_samples` is below 1, or the tensors differ in length.
     """
-    count = micro_batch_count(batch, max_samples)  # raises now, and not at the first piece
-    return _pieces(batch, count, parameters)
+    return MicroBatches(batch, max_samples).scaled(parameters)
 
 
-def _pieces(batch: Any, count: int, parameters: Iterable[Tensor]) -> Iterator[Any]:
-    if count <= 1:
-        yield from [batch] * count
-        return
-    length = _length(batch)
-    trained = {parameter for parameter in parameters if parameter.requires_grad}  # a tied one is scaled once
-    for number in range(count):
-        rows = slice(number * length // count, (number + 1) * length // count)
-        scale = partial(_scaled, (rows.stop - rows.start) / length)
-        with ExitStack() as hooks:
-            for parameter in trained:
-                hooks.callback(parameter.register_hook(scale).remove)
-            yield _map(partial(_cut, rows, length), batch)
+class MicroBatches:
+    """The pieces of one batch with their weights: see `micro_batches`."""
+
+    def __init__(self, batch: Any, max_samples: int, weight: Callable[[Any], Any] | None = None) -> None:
+        """weight: returns the weight of a piece, which is otherwise its length. Pieces of weight 0 are left out."""
+        count, length = micro_batch_count(batch, max_samples), _length(batch)
+        self._pieces: list[tuple[Any, float]] = []
+        for number in range(count):
+            rows = slice(number * length // count, (number + 1) * length // count)
+            piece = batch if count == 1 else _map(partial(_cut, rows, length), batch)
+            if own := rows.stop - rows.start if weight is None else _weight_of(piece, weight):
+                self._pieces.append((piece, own))
+        self.weight = math.fsum(own for _, own in self._pieces)
+        """That of the whole batch."""
+        self.share: float | None = None
+        """The share of that weight of the piece that is out, if one is."""
+
+    def scaled(self, parameters: Iterable[Tensor]) -> Iterator[Any]:
+        """Yields the pieces. While one is out, the gradients that reach `parameters` are scaled by its share."""
+        # A set, so that a tied parameter is scaled once.
+        trained = {each for each in parameters if each.requires_grad} if len(self._pieces) > 1 else set()
+        for piece, weight in self._pieces:
+            self.share = weight / self.weight
+            with ExitStack() as hooks:
+                hooks.callback(setattr, self, "share", None)
+                for parameter in trained:
+                    hooks.callback(parameter.register_hook(partial(_scaled, self.share)).remove)
+                yield piece
+
+
+def _weight_of(piece: Any, weight: Callable[[Any], Any]) -> float:
+    if not callable(weight):
+        raise TypeError(f"weight is {weight!r}: give a function that returns the weight of one micro-batch")
+    own = weight(piece)
+    try:
+        number = float(own)
+    except (TypeError, ValueError, RuntimeError):
+        number = math.nan
+    if not (math.isfinite(number) and number >= 0):
+        raise ValueError(f"the weight of a micro-batch is {own!r}: return one number of 0 or more, such as its tokens")
+    return number
 
 
 def _scaled(share: float, gradient: Tensor | None) -> Tensor | None:

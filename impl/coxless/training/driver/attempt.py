@@ -18,7 +18,8 @@ from __future__ import annotations
 import logging
 import time
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Literal, Protocol
 
 import torch
@@ -28,15 +29,18 @@ from coxless._internal.reasons import Elsewhere, InLoopBody, death_of
 from coxless.errors import CollectiveError, CoxlessError, IncompleteSumError
 from coxless.protocol.notes import RAISED
 from coxless.protocol.text import encode_text
-from coxless.training.data.micro_batches import micro_batches
+from coxless.training.data.micro_batches import MicroBatches
+from coxless.training.driver.gather import Gathered, gather_rows
 from coxless.training.driver.participants import Participants
 from coxless.training.driver.retry_budget import first_line
 from coxless.training.group.agreement import exchange_rows
 from coxless.training.group.bucket import with_strides_of
 from coxless.training.group.crew_interface import CrewLike
+from coxless.training.group.gradients import checked_weight
 from coxless.training.health.quarantine import SumCadence
 from coxless.training.machine.state import Need, Plan, Verdict
-from coxless.training.state.buffers import put_buffers
+from coxless.training.reports import OwnReport
+from coxless.training.state.buffers import Snapshot, put_buffers
 from coxless.training.state.rollback import StepSnapshot
 from coxless.training.state.training_state import TrainingState
 from coxless.training.step import Step
@@ -46,6 +50,7 @@ logger = logging.getLogger(__name__)
 
 OnError = Literal["retry", "leave"]
 AVERAGE, SUM, BARRIER = "an average of the gradients", "a sum", "the end of an epoch"
+GATHER, GATHER_BACKWARD = "an all-gather", "the backward pass of an all-gather"
 
 
 class Host(Protocol):
@@ -68,6 +73,12 @@ class Host(Protocol):
     def suspend(self, error: CollectiveError, need: Need, reach: int) -> None:
         """Advance the crew until the attempt is resumed or given up."""
 
+    def can_suspend(self) -> bool:
+        """Whether this rank could give the state of the attempt's beginning to one that comes back."""
+
+    def seed(self, *place: int | str) -> None:
+        """Seed the global generators by the position and a place within it."""
+
     def averaged(self, seconds: float) -> None:
         """Note that the gradients are averaged."""
 
@@ -82,9 +93,19 @@ class _Unwind(BaseException):
 class Attempt:
     """What a loop body can do besides computing gradients."""
 
-    def __init__(self, host: Host, digest: int | None, on_error: OnError, parcel: dict[str, Any] | None) -> None:
-        """digest: of the weights, where they are compared. parcel: from a rank that has suspended this attempt."""
-        self._host, self._digest, self._on_error = host, digest, on_error
+    def __init__(
+        self, host: Host, digest: int | None, on_error: OnError, parcel: dict[str, Any] | None, *, own_buffers: bool
+    ) -> None:
+        """Begins the attempt.
+
+        Args:
+            host: The driver.
+            digest: Of the weights, where they are compared.
+            on_error: See `DataParallel`.
+            parcel: From a rank that has suspended this attempt.
+            own_buffers: The buffers are broadcast after the loop body. Otherwise they are with each average.
+        """
+        self._host, self._digest, self._on_error, self._own_buffers = host, digest, on_error, own_buffers
         iteration = host.crew.iteration
         self.rank: int = iteration.participants[iteration.index].rank
         self.roster: list[int] = parcel["roster"] if parcel else [row.rank for row in host.participants.rows]
@@ -95,11 +116,19 @@ class Attempt:
         self.unwinds = False
         self.unwound = False
         """`with step:` was left before its end."""
+        self.has_ended = False
+        """The loop body has run to its end."""
         self.failure: CollectiveError | None = None
         """Why this attempt cannot count."""
         self.update: Update | None = None
-        self._said: tuple[float, float | None] | None = None
-        """Weight and metric of the step, once the gradients are averaged."""
+        self._said: tuple[float, float | None, int] | None = None
+        """Weight, metric and the number of reports, once the gradients are averaged."""
+        self._report = OwnReport()
+        self._pieces: MicroBatches | None = None
+        self._rows: list[float] = []
+        """The lengths of the batches whose micro-batches were weighted by their rows."""
+        self._gathers: set[float] | None = None
+        """Once there is an all-gather: the weights of the step during its backward passes."""
         self._log: list[tuple[str, Any]] = []
         """The name and the result of each collective so far; None for one that has failed."""
         self._means: list[Tensor | None] = []
@@ -136,7 +165,7 @@ class Attempt:
 
     def parcel(self) -> dict[str, Any]:
         """What other ranks need to come to the collective in which this one is suspended."""
-        buffers = {} if self._pending == AVERAGE else self._host.state.contents.buffers()
+        buffers = {} if self._own_buffers or self._pending == AVERAGE else self._host.state.contents.buffers()
         return {"log": self._log, "means": self._means, "buffers": buffers, "roster": self.roster, "first": self.first}
 
     def resume(self, parcel: dict[str, Any]) -> None:
@@ -158,7 +187,7 @@ class Attempt:
                 result = perform()
             except CollectiveError as error:
                 self._connected, self._pending = False, name
-                if need is not None and not self.unwinds:
+                if need is not None and not self.unwinds and self._host.can_suspend():
                     self._host.suspend(error, need, len(self._log) + 1)
                 if self._connected:
                     continue
@@ -167,7 +196,8 @@ class Attempt:
             else:
                 self.first = self._host.plan.first  # until here a rank that came back has played its old part
             self._log.append((name, result))
-            if self.unwinds and not self._connected:
+            # A body whose changes cannot be rolled back has to go on, and undo them itself.
+            if self.unwinds and not self._connected and (need is not Need.ANYBODY or self._host.can_suspend()):
                 raise _Unwind
             return result
         return self._replayed(name)
@@ -204,11 +234,30 @@ class Attempt:
             return
         if self.rank not in self.roster:
             self.step.weight = 0.0
-        self._said = self.step.weight, self.step.metric
+        else:
+            self._check_weight()
+        self._said = self._saying()
         self._means = [None if mean is None else mean.clone() for mean in self._means]  # the buckets are used again
         need = self._host.average_needs if early and self.failure is None else None
         fields = self.collective(AVERAGE, lambda: self._average(early=early), need)
         self.update = None if fields is None else Update(*fields)
+        if early and self._own_buffers:
+            self._host.seed("averaged", self.collectives)  # the ranks have drawn different amounts
+
+    def _saying(self) -> tuple[float, float | None, int]:
+        return self.step.weight, self.step.metric, self._report.calls
+
+    def _check_weight(self) -> None:
+        weight, cut = self.step.weight, self.step._cut
+        if self._gathers and self._gathers != {weight}:
+            raise RuntimeError("step.weight was set after the backward pass of step.all_gather(): set it before")
+        if self._rows and weight not in (0, 1 if cut is None else cut[0], sum(self._rows), *self._rows):
+            self._host.warn_once(
+                "step.weight is %g, but micro_batches() weights its pieces by their rows. If the loss is a mean over "
+                "tokens, the update is wrong whenever there are several pieces, as after the death of a rank. Pass "
+                "weight=, a function that counts the tokens of a micro-batch",
+                weight,
+            )
 
     def _average(self, *, early: bool) -> Update:
         if self.failure is not None:
@@ -220,8 +269,10 @@ class Attempt:
         averager, begun, self._begun = host.participants.averager, self._begun, None
         if averager is not begun:
             averager.begin(self.step, self._digest, host.snapshot.buffers.kept)
+        report = self._report.row() if self.rank in self.roster else []
         try:
-            update = averager.average(early=early, settings=host.snapshot.settings_digest())
+            settings = host.snapshot.settings_digest()
+            update = averager.average(early=early, settings=settings, report=report, own_buffers=self._own_buffers)
         finally:  # where a rank has died, the others have waited longest
             host.crew.waited(group.waited - waited)
         self._means, self._digest = averager.means() if early else [], None
@@ -259,12 +310,87 @@ class Attempt:
 
     def between_passes(self, name: str, perform: Callable[[], Any]) -> Any:
         """A collective that any participants can complete; None if there are none."""
-        if self._said is None and any(each.grad is not None for each in self._host.state.parameters()):
+        if self._said is None and self._has_gradients():
             raise RuntimeError(
                 f"{name} comes while the gradients are on their way: call it before the forward pass, or after "
                 "step.average()"
             )
-        return self.collective(name, perform, Need.ANYBODY)
+        is_late = self._said is not None and self._own_buffers
+        return self.collective(name, partial(self._on_shared_buffers, perform) if is_late else perform, Need.ANYBODY)
+
+    def _on_shared_buffers(self, perform: Callable[[], Any]) -> Any:
+        """Calls a function while all ranks have the same buffers, and gives this rank its own back."""
+        own, replaced = Snapshot(self._host.state.contents), set[str]()
+        try:
+            self._sync_buffers()
+            replaced = own.changed()
+            return perform()
+        finally:
+            put_buffers(self._host.state.model, {name: each for name, each in own.values().items() if name in replaced})
+
+    def _sync_buffers(self) -> bool:
+        participants, source = self._host.participants, None if self.update is None else self.update.buffers_from
+        ranks = [row.rank for row in participants.rows]
+        index = next((ranks.index(rank) for rank in (source, *self.roster) if rank in ranks), 0)
+        participants.averager.sync_buffers(self.step.iteration, self._host.snapshot.buffers.kept, index)
+        return True
+
+    def all_gather(self, tensor: Tensor) -> Tensor:
+        """See `Step.all_gather`."""
+        self._check_gather(tensor)
+        if self._gathers is None:
+            self._gathers = set()
+            if self._begun is not None:  # a hook must not start a bucket before a gather on one rank, after on another
+                self._begun.stop_overlap()
+        counts = self.rank in self.roster
+        gathered = self.collective(GATHER, partial(gather_rows, self._host.participants, tensor, counts=counts), None)
+        if gathered is None:
+            raise _Unwind
+        starts, whole = gathered
+        rows = slice(starts[self.rank], starts[self.rank] + len(tensor)) if counts else None
+        result: Tensor = Gathered.apply(tensor, whole, partial(self._gather_backward, rows, tensor.shape))
+        return result
+
+    def _check_gather(self, tensor: Tensor) -> None:
+        if not isinstance(tensor, Tensor) or not tensor.dim():
+            raise ValueError(f"step.all_gather() got {tensor!r}: give a tensor with one row for each sample")
+        if not self.unwinds:
+            raise RuntimeError(
+                "step.all_gather() has no result when a rank dies: put the loop body into `with step:`, which is then "
+                "exited and retried"
+            )
+        if self._pieces is not None and self._pieces.share is not None:
+            raise RuntimeError(
+                "step.all_gather() is called within a micro-batch, and the ranks can have different numbers of those: "
+                "gather the rank's whole part"
+            )
+        if self._gathers is None and self._said is None and self._has_gradients():
+            raise RuntimeError(
+                "step.all_gather() comes while the gradients are on their way: call it before the first backward pass"
+            )
+
+    def _gather_backward(self, rows: slice | None, shape: torch.Size, gradient: Tensor) -> Tensor:
+        """The gradient of this rank's rows of an all-gather. rows: None if its part does not count."""
+        if not self.unwinds or self._gathers is None:
+            raise RuntimeError("backward() of step.all_gather() is called outside of its `with step:`: move it there")
+        weight = 0.0 if rows is None else checked_weight(self.step.weight)
+        self._gathers.add(weight)
+        # Half precision would overflow.
+        weighted = gradient.to(torch.promote_types(gradient.dtype, torch.float32)) * weight
+        reduce = partial(sum_of, self._host.participants, weighted, counts=weight > 0)
+        if (total := self.collective(GATHER_BACKWARD, reduce, None)) is None:
+            raise _Unwind
+        if rows is not None and weight > 0:
+            return (total[rows] / weight).to(gradient)
+        if rows is not None and total[rows].any():
+            raise RuntimeError(
+                "step.weight is 0 on a rank whose rows of step.all_gather() have a gradient, which would be lost: "
+                "give this rank a weight above 0, or no rows"
+            )
+        return gradient.new_zeros(shape)
+
+    def _has_gradients(self) -> bool:
+        return any(each.grad is not None for each in self._host.state.parameters())
 
     def barrier(self) -> bool:
         """Wait until all have come to the end of the loop body. Returns whether they have."""
@@ -295,9 +421,19 @@ class Attempt:
 
     # -- the rest of what a step offers
 
-    def micro_batches(self, batch: Any, max_samples: int) -> Iterator[Any]:
+    def micro_batches(self, batch: Any, max_samples: int, weight: Callable[[Any], Any] | None) -> Iterator[Any]:
         """See `Step.micro_batches`."""
-        return micro_batches(batch, max_samples, self._host.state.parameters())
+        self._pieces = pieces = MicroBatches(batch, max_samples, weight)
+        if weight is None:
+            self._rows.append(pieces.weight)
+        else:
+            self.step.weight, self.step._cut = pieces.weight, (pieces.weight, 0.0)  # the others' weights are unknown
+        return pieces.scaled(self._host.state.parameters())
+
+    def report(self, numbers: Mapping[str, Any]) -> None:
+        """See `Step.report`."""
+        share = None if self._pieces is None else self._pieces.share
+        self._report.add(numbers, 1.0 if share is None else share)
 
     def failed(self, error: BaseException) -> bool:
         """Handles an error that leaves `with step:`. Returns whether the loop goes on."""
@@ -322,15 +458,19 @@ class Attempt:
 
         Raises:
             CollectiveError: The attempt has failed.
-            RuntimeError: The weight or the metric were set too late.
+            RuntimeError: The weight or the metric were set too late, or a report came too late.
         """
-        self.unwinds = False
-        if self.failure is None and self._said not in (None, (self.step.weight, self.step.metric)):
+        self.unwinds, self.has_ended = False, not self.unwound
+        if self.failure is None and self._said is not None and self._said[2] != self._report.calls:
+            raise RuntimeError("step.report() sends its numbers with the gradients: call it before step.average()")
+        if self.failure is None and self._said not in (None, self._saying()):
             raise RuntimeError("the weight and the metric of a step have to be set before step.average()")
         if self.failure is None:
             self.average(early=False)
-            self.agree(None)
-        self._log, self._means, self._parcel = [], [], {"log": []}
+        if self.failure is None and self.update is not None and self.update.buffers_from is not None:
+            self.collective("a broadcast of the buffers", self._sync_buffers, None)
+        self.agree(None)
+        self._log, self._means, self._parcel, self._pieces = [], [], {"log": []}, None
         if self.failure is not None:
             self._fail(self.failure)
             raise self.failure

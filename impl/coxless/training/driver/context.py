@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import operator
+import os
 import time
 import weakref
 from abc import ABC, abstractmethod
@@ -14,13 +16,20 @@ from typing import Any, NamedTuple
 
 from coxless._internal.state.values import Values
 from coxless.errors import (
-    AttemptsFailedError,
     CollectiveError,
-    CrewEndedError,
-    IncompleteSumError,
-    IterationTimeoutError,
+    CorruptStoreError,
+    CoxlessError,
+    DivergedError,
+    OtherRunError,
+    ReleaseMismatchError,
+    StateLostError,
+    StateMismatchError,
+    StateTransferError,
     StoreUnreachableError,
+    SupersededError,
 )
+from coxless.protocol.text import printable
+from coxless.protocol.variables import variable
 from coxless.runtime import recording
 from coxless.runtime.config import REJOIN_TIMEOUT, duration_from_env
 from coxless.runtime.crew import Crew, driver_of
@@ -42,11 +51,13 @@ from coxless.training.machine.restore import Ending
 from coxless.training.machine.state import Event, Kind, Need, Phase, Plan, Replica, Waiting
 from coxless.training.machine.steps import has_result, may_save, transition
 from coxless.training.recorded_steps import RecordedSteps
+from coxless.training.reports import without_flags
 from coxless.training.requirements import OwnSteps
 from coxless.training.restart.termination import Terminated
 from coxless.training.state.delta import Base
 from coxless.training.state.delta.replica import SizeHints, base_of
 from coxless.training.state.rollback import StepSnapshot
+from coxless.training.state.several import states_of
 from coxless.training.state.training_state import TrainingState
 from coxless.training.step import Observer
 from coxless.training.update import Update
@@ -57,7 +68,10 @@ REJOIN_PATIENCE = timedelta(minutes=1)
 """How long a sum waits for a missing rank, where no launcher says it."""
 FLUSH = 1.0
 """How long (s) the end of a call waits for keys to be deleted, should the store not answer."""
-_ENDS_ALL = (AttemptsFailedError, CrewEndedError, IncompleteSumError, IterationTimeoutError, StoreUnreachableError)
+_ENDS_ONE = (StateMismatchError, StateTransferError, SupersededError)
+"""The errors of ours after which the other ranks go on."""
+_HIDES_OTHERS = (CorruptStoreError, DivergedError, OtherRunError, ReleaseMismatchError, StoreUnreachableError)
+"""The errors after which a holder cannot know whether another one lives, and has the same state."""
 _JOINING = (Phase.VOTE, Phase.RESTORE, Phase.RENDEZVOUS, Phase.WAIT, Phase.CATCH_UP, Phase.SYNC)
 CALLS = {
     Kind.LOOP: "a training loop",
@@ -130,11 +144,11 @@ class Context(ABC):
         self.parcel: dict[str, Any] | None = None  # of an attempt that others have suspended
         self.work: Callable[[], Any] = type(None)
         self.result: Any = None
-        self.versions: list[int] = []  # of the parameters when the attempt began, if there is a checkpoint folder
+        self.optimizer_states: list[object] = []  # when the attempt began
         self.at_break: dict[int, FinalState] = {}  # by position: the checkpoint that another rank is writing
         self.unmet: frozenset[int] = frozenset()  # ranks to wait for, should nobody hold the state
         self.trained = False  # this rank has applied an update
-        self.tuned_at = -1  # the last position at which a failed attempt had changed a hyperparameter
+        self.undone: tuple[int, set[str]] = -1, set()  # a position, and the `changes` that its rollback has undone
         self._warned: set[str] = set()
         if storage.saver is not None:
             weak = weakref.ref(self)
@@ -167,6 +181,8 @@ class Context(ABC):
             self.storage.set_up.received(state)
         self.feed(machine.Loading())
         self.state.load_state_dict(state)
+        if resumes and "final" not in state:
+            self.state.reported = without_flags(self.state.reported)
         self.snapshot.forget_digests()
         self.feed(machine.Loaded(self.state.position, holds))
         if self.machine.dirty:
@@ -183,6 +199,12 @@ class Context(ABC):
         """Seed the global generators by the position and a place within it."""
         if self.generators is not None:
             self.generators.seed(self.state.position, *place)
+
+    def seed_update(self) -> None:
+        """Seed the global generators alike on all ranks, whatever their loop bodies have drawn."""
+        # With `keeps_ranks` the script goes on to load its next batch from them.
+        if self.generators is not None and self.state.seed is not None and not self.policy.keeps_ranks:
+            self.generators.seed_alike(self.state.seed, self.state.position, "update")
 
     def warn_once(self, message: str, *arguments: object) -> None:
         """Log a warning, the first time."""
@@ -212,6 +234,10 @@ class Context(ABC):
         waiting, sums = self.machine.waiting, self.cadence.last is not None
         return Need.ROSTER if waiting is Waiting.ALWAYS or (sums and waiting is not Waiting.NEVER) else None
 
+    def can_suspend(self) -> bool:
+        """Whether this rank could give the state of the attempt's beginning to one that comes back."""
+        return self.policy.keeps_ranks or self.snapshot.is_complete()
+
     def averaged(self, seconds: float) -> None:
         """Note that the gradients are averaged."""
         self.tell("averaged", seconds=seconds)
@@ -222,6 +248,8 @@ class Context(ABC):
         """Let the machine take an event."""
         before = self.machine
         self.machine = transition(before, event)
+        if before.dirty and not self.machine.dirty:
+            self.snapshot.release()
         if self.prepared is not None and (isinstance(event, machine.Loading) or self.machine.phase not in _JOINING):
             self.prepared = None
         if self.recorded_events is not None and not self.recorded_events.take(self, before, event):
@@ -266,18 +294,24 @@ class Context(ABC):
         if self.machine.holds:
             with suppress(Exception):  # a state that cannot be sent was told after its update
                 self.journal.final = FinalState(self.state.state_dict())
+            if self.machine.kind is Kind.LOOP:
+                self.journal.keep_weights(self.state.contents)
 
     def save_at_break(self) -> None:
         """Begin to write the checkpoint of a `break`. The other holders keep it, since that rank may die meanwhile."""
         now, self.at_break = self.machine, {}
-        # After `load_state_dict(best); break` the state of this position is gone.
-        if self.storage.saver is None or not now.holds or (now.dirty and self.versions != self.state.versions()):
+        # After `trainer.load_state_dict(best); break` the optimizer's state of this position is gone.
+        if self.storage.saver is None or not now.holds or (now.dirty and self._has_loaded_optimizer()):
             return
         if may_save(now):
             self.storage.save(self.checkpoint, wait=False)
         else:
             with suppress(Exception):  # as in `keep_final`
                 self.at_break = {self.state.position: FinalState(self.checkpoint())}
+
+    def _has_loaded_optimizer(self) -> bool:
+        """Whether the loop body has called `load_state_dict` of an optimizer, which replaces its `state`."""
+        return any(map(operator.is_not, self.optimizer_states, states_of(self.state.optimizer)))
 
     def publish_result(self) -> None:
         """Publish that a loop has finished, so that the job does not restart from scratch and lose the result.
@@ -290,17 +324,37 @@ class Context(ABC):
             self.progress.keep_result(Ending(now.position, now.total, first, now.roster), now.number)
 
     def checkpoint(self) -> dict[str, Any]:
-        """What a checkpoint holds."""
+        """What a checkpoint holds. Raises RuntimeError if the committed state is not at hand."""
+        if self.machine.dirty and not self.broke and not self.can_suspend():
+            raise RuntimeError("the loop body has changed tensors that have no copy, so the committed state is gone")
         return self.storage.set_up.beside(self.journal.beside(self.state_dict()))
 
     def rescue(self, error: BaseException | None = None) -> None:
-        """Save the state, if this rank is the one to do that: all holders may end now. error: what ends this one."""
-        if not may_save(self.machine) and not (isinstance(error, _ENDS_ALL) and self._is_deputy(error)):
+        """Save the state, if this rank is one to do that: all holders may end now. error: what ends this one.
+
+        After an error of ours it is saved even without a checkpoint folder or a launcher, and the log says where.
+        """
+        now, storage = self.machine, self.storage
+        ends_all = isinstance(error, CoxlessError) and not isinstance(error, _ENDS_ONE)
+        is_chosen = may_save(now) or (error is not None and ends_all and self._is_deputy(error))
+        is_last_copy = isinstance(error, StateLostError) and now.replica is Replica.STALE and self.trained
+        if not (is_chosen or is_last_copy or (now.holds and isinstance(error, _HIDES_OTHERS))):
             return
-        if self.journal.final is None:
-            self.storage.rescue(self.checkpoint, final=False)
-        elif (state := self.journal.at_last_call()) is not None:
-            self.storage.rescue(partial(dict, state), final=True)
+        final = self.journal.at_last_call()
+        state = self.checkpoint if final is None else partial(dict, final)
+        folder = None
+        if isinstance(error, DivergedError) or is_last_copy or (final is None and self.journal.final is not None):
+            pass  # no job may resume from it unasked
+        elif is_chosen:
+            folder = storage.rescue(state, final=final is not None)
+        elif storage.has_launcher and variable("LOCAL_RANK", os.environ) != "0":
+            return
+        else:
+            folder = storage.rescue_for_launcher(state)
+        if ends_all and folder is not None:
+            logger.warning("the state of position %d is saved in %s", self.state.position, printable(str(folder)))
+        elif ends_all and (self.trained or self.state.position):
+            storage.set_aside(state)
 
     def _is_deputy(self, error: BaseException) -> bool:
         """Whether this rank is the lowest holder that is left, where the first participant may not be."""

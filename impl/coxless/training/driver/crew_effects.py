@@ -140,6 +140,8 @@ def sync(rank: Context) -> Event:
         del rank.journal.entries[plan.source.call :]  # it has left a loop that the others have not
         if now.kind not in (Kind.SUM, Kind.CLOSE):
             rank.journal.final = None
+        if now.kind is Kind.LOOP:
+            rank.journal.drop_weights()
 
     def load(state: dict[str, Any]) -> None:
         enter_call()

@@ -8,12 +8,13 @@ import time
 from collections.abc import Callable, Generator
 from typing import Any
 
+import torch
+
 from coxless._internal.introspection.bytecode import is_unwinding
 from coxless.errors import (
     CollectiveError,
     CoxlessError,
     CrewEndedError,
-    DivergedError,
     IterationTimeoutError,
     StoreUnreachableError,
 )
@@ -124,7 +125,7 @@ class Driver(Context):
 
     def place(self) -> tuple[int, int, bool]:
         """Index, size, and whether this rank is the first: in the attempt, or at the end of the last call."""
-        if self.attempt is not None and self.machine.phase in (Phase.COMPUTE, Phase.SETTLED):
+        if self.attempt is not None and self.machine.phase in (Phase.COMPUTE, Phase.APPLIED, Phase.SETTLED):
             return self.attempt.place
         now = self.machine
         if not now.roster:
@@ -156,7 +157,7 @@ class Driver(Context):
             if error is None and not self._advanced_outside():
                 self.publish_result()
                 self._run(machine.Called(Kind.CLOSE))
-            elif isinstance(error, Exception) and not isinstance(error, DivergedError):
+            elif isinstance(error, Exception):
                 self.rescue(error)
             clean = error is None
         finally:
@@ -188,6 +189,8 @@ class Driver(Context):
             self.unmet = frozenset(range(crew.world.world_size))
         if self.policy.seeds:
             self.generators = Generators(self.state.parameters()[0].device)
+            if self.state.seed is None:
+                self.state.seed = torch.initial_seed()
         if hasattr(crew, "before_leave"):
             crew.before_leave(self.close)
 
@@ -234,7 +237,7 @@ class Driver(Context):
             else:
                 self.rescue()
         elif before.kind is Kind.CLOSE and isinstance(error, CoxlessError):
-            self.rescue()
+            self.rescue(None if isinstance(error, _UNREACHABLE) else error)  # after those the script ends with 0
         self.feed(machine.Raised(unreachable=isinstance(error, _UNREACHABLE)))
         if self.machine.phase in (Phase.COMPLETE, Phase.EXITED):
             logger.warning("all %d updates are made, and this rank ends without the others: %s", before.position, error)

@@ -3,6 +3,10 @@
 A rank that comes back runs its script from the top. The journal answers each call that the crew has completed, until
 the script reaches the one that the crew is in. There the rank receives the state. The journal comes from a peer or from
 a checkpoint.
+
+Between two loops a script may swap other weights into the model, and back after an `evaluate` or a `once`. So the
+journal keeps the weights with which the last loop has ended. What is sent or saved has those as its "model", and the
+script's changes apart from them.
 """
 
 from __future__ import annotations
@@ -10,12 +14,19 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from torch import Tensor
+
 from coxless._internal.pytorch.private import version_of
+from coxless._internal.trees.digests import sampled_digest
 from coxless._internal.trees.packing import pack, unpack
 from coxless.training.machine.state import Kind
+from coxless.training.state.backup import backup_of, differs, end_copy_on_write
+from coxless.training.state.contents import Contents
 
 COPIED_BYTES = 256 << 20
 """A final state up to this size is copied. A larger one serves only while the script does not write into it."""
+CHANGED = "changed_after_loop"
+"""The key of the model's tensors that the script has changed since its last loop."""
 
 
 class Entry(NamedTuple):
@@ -27,6 +38,13 @@ class Entry(NamedTuple):
     stopped: bool
     result: Any
     """Of a loop, the `scalars` of its kept values."""
+    reported: Mapping[str, Any] | None = None
+    """What the ranks had reported in the last update before its end."""
+
+
+def as_in_the_script(state: Mapping[str, Any]) -> Mapping[str, Any]:
+    """The state that `Journal.beside` was given: with the script's changes since its last loop."""
+    return {**state, "model": {**state["model"], **state[CHANGED]}} if CHANGED in state else state
 
 
 def scalars(values: Mapping[str, Any]) -> dict[str, Any]:
@@ -45,7 +63,8 @@ class FinalState:
         self._versions = self._versions_now()
 
     def _versions_now(self) -> list[int]:
-        return list(map(version_of, self._tensors))
+        # Torch counts no write through `.data`. A sample shows it, if it has replaced whole tensors.
+        return [] if self.copied else [*map(version_of, self._tensors), sampled_digest(self._tensors)]
 
     def state_dict(self) -> dict[str, Any] | None:
         """The state; None if the script has changed it."""
@@ -60,6 +79,20 @@ class Journal:
         self.final: FinalState | None = None
         self.pending: dict[str, Any] = {}
         """What `read` was given, until the script has caught up."""
+        self._after_loop: dict[str, tuple[Tensor, Tensor]] = {}  # by name: the tensor, and its backup
+
+    def keep_weights(self, contents: Contents) -> None:
+        """A loop has ended: back up the trained parameters and the buffers. Its gradients have left room for that."""
+        self.drop_weights()
+        trained = {name: each for name, each in contents.parameters().items() if each.requires_grad}
+        named = trained | contents.buffers()
+        backups = {key: backup_of(each) for key, each in {id(each): each for each in named.values()}.items()}
+        self._after_loop = {name: (each.detach(), backups[id(each)]) for name, each in named.items()}
+
+    def drop_weights(self) -> None:
+        """The next loop begins, and takes the weights as the script has left them."""
+        held, self._after_loop = [each for each, _ in self._after_loop.values()], {}
+        end_copy_on_write(held)
 
     def find(self, call: int, kind: Kind, total: int) -> int | None:
         """The index of the entry that answers a script's call, after it has completed `call` others.
@@ -71,7 +104,17 @@ class Journal:
 
     def beside(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """A state together with the entries, for a checkpoint or a transfer."""
-        return {**state, "calls": [tuple(entry) for entry in self.entries]} if self.entries else dict(state)
+        if not self.entries:
+            return dict(state)
+        model, whole = state["model"], {**state, "calls": [tuple(entry) for entry in self.entries]}
+        earlier = {
+            name: backup
+            for name, (_, backup) in self._after_loop.items()
+            if name in model and differs(model[name], backup)
+        }
+        if not earlier:
+            return whole
+        return whole | {"model": {**model, **earlier}, CHANGED: {name: model[name] for name in earlier}}
 
     def at_last_call(self) -> dict[str, Any] | None:
         """The final state together with the entries, if there is one."""

@@ -7,6 +7,7 @@ import time
 import weakref
 from collections.abc import Callable, Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -14,6 +15,7 @@ import torch
 from coxless._internal.reasons import Elsewhere
 from coxless._internal.trees.digests import is_small
 from coxless.errors import CollectiveError, CorruptStateError, StateTransferError
+from coxless.training.divergence.comparison import compare, first_difference
 from coxless.training.group.agreement import exchange_rows, halves, odd_ones
 from coxless.training.group.crew_interface import CrewLike, IterationLike
 from coxless.training.group.current_group import CurrentGroup
@@ -22,7 +24,7 @@ from coxless.training.health.lookout import Lookout
 from coxless.training.machine.state import Plan, Replica, Status
 from coxless.training.state.delta import Base, synchronize
 from coxless.training.state.delta.replica import replicated_in
-from coxless.training.state.handover import compare, hand_over, refuse_odd_ones
+from coxless.training.state.handover import hand_over, refuse_odd_ones
 from coxless.training.state.training_state import TrainingState
 from coxless.training.state.transfer import broadcast_state
 from coxless.training.step import Observer
@@ -195,7 +197,8 @@ class Participants:
         if plan.overwrite and not plan.source.suspended:
             lacking += [index for index in holders if states[index] != states[source]]
         elif not any(row.suspended for row in rows):  # their forward passes have changed the buffers
-            compare(iteration, holders, states)
+            locate = partial(first_difference, self.group, self._state.named_weights, self.device)
+            compare(iteration, holders, states, locate)
         if not lacking:
             return
         if ahead := [row for row in rows if row.replica == Replica.STALE and row.position > plan.source.position]:

@@ -18,7 +18,7 @@ from coxless.errors import (
 from coxless.events import happened
 from coxless.training.driver.attempt import incomplete_sum
 from coxless.training.driver.context import CALLS, Context
-from coxless.training.driver.journal import FinalState, scalars
+from coxless.training.driver.journal import CHANGED, FinalState, as_in_the_script, scalars
 from coxless.training.machine import state as machine
 from coxless.training.machine.restore import Ending, beyond, binding, calls_ahead
 from coxless.training.machine.state import Event, Failure, Kind, Phase, Replica
@@ -61,7 +61,7 @@ def _take_checkpoint(rank: Context, ending: Ending | None) -> Event | None:
     message = "this rank brings the checkpoint of position %d"
     happened("checkpoint_loaded", logger, logging.INFO, message, position, position=position)
     if not ahead:
-        rank.load(found, resumes=True)
+        rank.load(as_in_the_script(found), resumes=True)
         return None
     ended = ending is not None and ending.is_final_at(position, final="final" in found)
     owner, roster = ending[2:] if ending is not None and ended else (heir(now), now.ranks)
@@ -97,8 +97,10 @@ def catch_up(rank: Context) -> Event:
     participants, rows = rank.participants, rank.participants.rows
 
     def parcel() -> dict[str, Any]:
-        shown = {"model": rank.state.model.state_dict(), "values": rank.state.values.state_dict()}
-        state = rank.journal.at_last_call() or rank.journal.beside(shown)
+        if (state := rank.journal.at_last_call()) is None:
+            committed = rank.state_dict()
+            state = rank.journal.beside({"model": committed["model"], "values": committed.get("values", {})})
+            state.pop(CHANGED, None)  # the state follows when the script has caught up
         return state | {"owner": now.owner, "roster": sorted(now.roster), "closing": now.kind is Kind.CLOSE}
 
     is_final = participants.broadcast(lambda: rank.journal.at_last_call() is not None, source.rank)
@@ -137,13 +139,14 @@ def skip(rank: Context) -> Event:
                 "another script, take another checkpoint folder"
             )
         if "position" in pending:
-            rank.load(pending, resumes="format" in pending)  # only a checkpoint has one
+            rank.load(as_in_the_script(pending), resumes="format" in pending)  # only a checkpoint has one
         journal.pending = {}
         return machine.CaughtUp(len(journal.entries))
     entry, last = journal.entries[index], index == len(journal.entries) - 1
     exact = last and "final" in pending
+    is_last_loop = now.kind is Kind.LOOP and all(each.kind != Kind.LOOP for each in journal.entries[index + 1 :])
     if exact:
-        rank.load(pending, resumes="format" in pending)
+        rank.load(as_in_the_script(pending), resumes="format" in pending)
         journal.pending, journal.final = {}, FinalState(rank.state.state_dict())
     elif last and pending.get("closing") and pending["owner"] == now.rank:
         raise UnfinishedJobError(
@@ -151,20 +154,26 @@ def skip(rank: Context) -> Event:
             "theirs. Save the model with once(), or give a checkpoint folder"
         )
     else:
-        _show(rank, entry.result if now.kind is Kind.LOOP else {})
+        _show(rank, entry.result if now.kind is Kind.LOOP else {}, again=is_last_loop)
+    if is_last_loop:
+        journal.keep_weights(rank.state.contents)
     rank.state.position, rank.result = entry.position, entry.result
+    rank.state.reported = entry.reported or {}
     rank.seed("after", index + 1)
     owner = pending["owner"] if exact else None
     return machine.Skipped(index + 1, entry.position, entry.stopped, owner, frozenset(pending["roster"]))
 
 
-def _show(rank: Context, recorded: dict[str, Any]) -> None:
-    """Give the code after a skipped call what is known of the state then, and else the crew's present one."""
+def _show(rank: Context, recorded: dict[str, Any], *, again: bool) -> None:
+    """Give the code after a skipped call what is known of the state then, and else the crew's present one.
+
+    The model is loaded at the first call, and if `again`.
+    """
     pending, values = rank.journal.pending, rank.state.values
     present = pending.get("values", {})
     others = {name: present[name] for name in present.keys() - scalars(present)}
     values.load_state_dict(values.state_dict() | copy.deepcopy(others) | recorded)
-    if not pending.get("shown"):
+    if again or not pending.get("shown"):
         own, pending["shown"] = rank.state.model.state_dict(), True
         fitting = {name: each for name, each in pending["model"].items() if _shape(own.get(name)) == _shape(each)}
         rank.state.model.load_state_dict(fitting, strict=False)

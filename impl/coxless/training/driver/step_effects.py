@@ -19,7 +19,7 @@ from coxless.training.machine import state as machine
 from coxless.training.machine.restore import Ending
 from coxless.training.machine.state import Ballot, Event, Kind
 from coxless.training.machine.steps import may_save
-from coxless.training.state.several import drop_gradients
+from coxless.training.state.several import drop_gradients, states_of
 
 logger = logging.getLogger(__name__)
 
@@ -40,16 +40,16 @@ def begin(rank: Context) -> Event:
     if rank.machine.ballot is Ballot.UNUSED:
         rank.spend()
     drop_gradients(state.optimizer)
-    rank.snapshot.snapshot()
     if digest := due_digest(rank):  # now: the forward pass changes the buffers
         _check_weights(rank, kind_of(digest) & WHOLE)
-    rank.versions = state.versions() if saver is not None else []
     # While updates are skipped, checkpoints of the same weights would push out those from before the divergence.
     if saver is not None and not rank.budget.is_void and saver.due(state.position, first=may_save(rank.machine)):
         saver.copy(state.position, rank.checkpoint, state.structure().fixed)
+    rank.snapshot.snapshot()  # last: to hash or save a tensor that has a copy-on-write clone would copy it
+    rank.optimizer_states = states_of(state.optimizer)
     rank.seed()
     parcel, rank.parcel = rank.parcel, None
-    rank.attempt = Attempt(rank, digest or None, rank.policy.on_error, parcel)
+    rank.attempt = Attempt(rank, digest or None, rank.policy.on_error, parcel, own_buffers=not rank.policy.keeps_ranks)
     rank.since = time.monotonic()
     return machine.Began(frozenset(rank.attempt.roster))
 
@@ -74,6 +74,8 @@ def reduce(rank: Context) -> Event:
     rank.since = time.monotonic()
     rank.snapshot.note_writes()
     update = attempt.finish()
+    if rank.undone[0] == position and rank.undone[1]:
+        _warn_of_lost_changes(rank)
     if update.total > 0:
         rank.own_steps.check_gradients()
     scaled = rank.state.scaler is not None and rank.state.scaler.scaler.is_enabled()
@@ -102,13 +104,9 @@ def apply(rank: Context) -> Event:
     """Make the optimizer's step."""
     assert rank.attempt is not None and rank.attempt.update is not None
     state, update = rank.state, rank.attempt.update
-    if rank.tuned_at == state.position and not rank.snapshot.hyperparameters.changed():
-        logger.warning(
-            "position %d: a failed attempt had changed a hyperparameter, such as the learning rate. It was put "
-            "back, and the next attempt did not change it again. Set it by the position, not by a variable",
-            state.position,
-        )
+    rank.seed_update()
     state.apply(update.total, update.metric, update.positions)
+    state.reported = update.reported or {}
     return machine.Applied(state.position)
 
 
@@ -131,10 +129,28 @@ def applied(rank: Context) -> Event:
 def roll_back(rank: Context) -> Event:
     """Drop the gradients, and restore the snapshot."""
     rank.state.optimizer.zero_grad()
-    if rank.snapshot.hyperparameters.changed():
-        rank.tuned_at = rank.state.position
+    has_ended = rank.attempt is not None and rank.attempt.has_ended
+    if changes := rank.snapshot.changes(lasting=has_ended):
+        rank.undone = rank.state.position, changes
+    if not has_ended and not rank.snapshot.weights.can_roll_back():  # such as an EMA that was not swapped out again
+        logger.error(
+            "position %d: the loop body was left while it had changed weights on a device that have no copy yet, so "
+            "this rank's state is lost. Put the weights back in a `finally` block",
+            rank.state.position,
+        )
+        rank.feed(machine.Loading())
     rank.snapshot.roll_back()
     return machine.Done()
+
+
+def _warn_of_lost_changes(rank: Context) -> None:
+    (position, undone), rank.undone = rank.undone, (-1, set())
+    for lost in sorted(undone - rank.snapshot.changes(lasting=True)):
+        logger.warning(
+            "position %d: a failed attempt had changed %s. That was put back, and the next attempt did not change it "
+            "again. Set it by the position, not by a variable",
+            *(position, lost),
+        )
 
 
 def work(rank: Context) -> Event:
@@ -169,7 +185,8 @@ def complete(rank: Context) -> Event:
     assert now.kind is not None
     if now.kind is Kind.LOOP and not rank.broke:  # else both are of the `break`
         rank.result = scalars(rank.state.values.state_dict())
-    rank.journal.entries[now.call :] = [Entry(int(now.kind), now.total, now.position, now.stopped, rank.result)]
+    entry = Entry(int(now.kind), now.total, now.position, now.stopped, rank.result, rank.state.reported)
+    rank.journal.entries[now.call :] = [entry]
     if not rank.broke:
         rank.keep_final()
     rank.seed("after", now.call + 1)

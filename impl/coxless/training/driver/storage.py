@@ -39,6 +39,7 @@ from coxless.training.restart.set_up import SetUp
 from coxless.training.restart.termination import Terminated, Termination
 from coxless.training.state.structure import Words
 from coxless.training.state.training_state import TrainingState
+from coxless.training.state.transfer import digest_of
 
 logger = logging.getLogger(__name__)
 
@@ -214,16 +215,54 @@ class Storage:
                     *(position, printable(str(saver.checkpoints.folder)), newest),
                 )
 
-    def rescue(self, state: Callable[[], Mapping[str, Any]], *, final: bool) -> None:
+    def rescue(self, state: Callable[[], Mapping[str, Any]], *, final: bool) -> object | None:
         """Save a state whose holders may all end now. Several ranks may do that at once.
 
         final: it is that after a call. Such a state is no checkpoint: the script may have changed it before a `break`,
         and a later run that is to train on must not find its loop ended.
+
+        Returns the folder that has the state now, if there is one.
         """
         if self.saver is not None and not final:
             self.save(state)
-        elif self._rescue is not None:
-            self._write(self._rescue, state)
+            if self.saver.lacks is None:
+                return self.saver.checkpoints.folder
+            return self._refuge.folder if self._refuge is not None and self._kept is not None else None
+        return self.rescue_for_launcher(state)
+
+    def rescue_for_launcher(self, state: Callable[[], Mapping[str, Any]]) -> object | None:
+        """Save a state where the restarted ranks of this machine find it. Returns that folder, if it has the state."""
+        return self._rescue.folder if self._rescue is not None and self._write(self._rescue, state) else None
+
+    @property
+    def has_launcher(self) -> bool:
+        """Whether `coxless run` has given this rank a rescue folder."""
+        return self._rescue is not None
+
+    def set_aside(self, state: Callable[[], Mapping[str, Any]]) -> None:
+        """Save a state in a temporary folder, which no job reads by itself, and log that.
+
+        The ranks of one machine that have the same state choose the same folder, and only the first of them writes.
+        """
+        crew, position = self._crew(), self._state.position
+        try:
+            whole = state()
+            members = None if crew is None else (_place_of(crew), crew.iteration.participants)
+            name = hashlib.sha256(ascii((members, position, digest_of(whole["model"]))).encode()).hexdigest()[:12]
+            folder = Path(tempfile.gettempdir(), f"coxless-rescue-{name}")
+            folder.mkdir(mode=0o700)
+        except FileExistsError:
+            logger.warning("another rank saves the same state of position %d in %s", position, printable(str(folder)))
+        except Exception as error:  # noqa: BLE001  (it must not hide the error that ends the script)
+            logger.error("the state of position %d cannot be saved: %s", position, error)
+        else:
+            if self._write(Checkpoints(folder, keep=1), lambda: whole):
+                logger.error(
+                    "the state of position %d is saved in %s. To go on from it, give that as the checkpoint folder",
+                    *(position, printable(str(folder))),
+                )
+            else:
+                shutil.rmtree(folder, ignore_errors=True)
 
     def _write(self, folder: Checkpoints, state: Callable[[], Mapping[str, Any]]) -> bool:
         def whole() -> Mapping[str, Any]:

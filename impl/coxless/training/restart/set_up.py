@@ -39,6 +39,8 @@ class SetUp:
         self._state, self._run = state, run
         self._own: Tree = {}
         self._recorded: Tree = {}
+        self._modes: dict[str, bool] = {}
+        """Whether the set-up has left each module in training mode."""
         self._unknown: list[Path] = []
         """Where `_recorded` may not be what the state has begun with."""
         self.has_loaded = False
@@ -48,12 +50,15 @@ class SetUp:
     def end(self) -> None:
         """The set-up is over, at the latest now."""
         if not self._own:
-            self._own = self._recorded = copy.deepcopy(self._tree(self._state.state_dict()))
+            state = self._state.state_dict()
+            self._own = self._recorded = copy.deepcopy(self._tree(state))
+            self._modes = state["modes"]
 
     def beside(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """A state together with the record, for a checkpoint."""
         self.end()
-        return {**state, _KEY: {"built": self._recorded, "unknown": self._unknown, "run": self._run}}
+        record = {"built": self._recorded, "unknown": self._unknown, "run": self._run, "modes": self._modes}
+        return {**state, _KEY: record}
 
     def received(self, state: Mapping[str, Any]) -> None:
         """This rank is about to take the state of another one, whose script may be older."""
@@ -86,7 +91,17 @@ class SetUp:
             logger.warning(_IGNORED, state["position"], printable(listed(ignored)))
         self._recorded, self._is_fresh = self._own if applied else then, False
         places = {place: tree[kind][name] for kind, name, place, _ in self._places() if name in tree[kind]}
-        return _put(state, places) if applied else state
+        state = _put(state, places) if applied else state
+        return state if record is None or same_job or self.has_loaded else self._with_edited_modes(state, record)
+
+    def _with_edited_modes(self, state: Mapping[str, Any], record: Mapping[str, Any]) -> Mapping[str, Any]:
+        then = record.get("modes", {})
+        edited = {name: mode for name, mode in self._modes.items() if then.get(name, mode) != mode}
+        if not edited:
+            return state
+        told = f"train() or eval() of {printable(next(iter(edited))) or 'the model'}"
+        logger.warning(_APPLIED, told + f" and {len(edited) - 1} more modules" * (len(edited) > 1), state["position"])
+        return {**state, "modes": state["modes"] | edited}
 
     def _unexplained(self, own: Mapping[Path, Any], saved: Mapping[Path, Any]) -> list[Path]:
         """The hyperparameters that differ, although no scheduler sets them."""

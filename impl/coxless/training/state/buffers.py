@@ -101,17 +101,18 @@ class Snapshot:
         changed = set(compress(self._small, self._now.other_than(self._then)))
         return changed.union(name for name in self._large if not same_bits(held[name], self._copies[name]))
 
-    def _values(self) -> dict[str, Tensor]:
+    def values(self) -> dict[str, Tensor]:
+        """Returns the kept values by name. The next `take` overwrites them."""
         return {**dict(zip(self._small, self._then.each, strict=True)), **self._copies}
 
     def put_into(self, *states: dict[str, Any]) -> None:
         """Have these values, too, in what `state_dict` has given of the model."""
         for state in states:
-            state.update({name: value.clone() for name, value in self._values().items() if name in state})
+            state.update({name: value.clone() for name, value in self.values().items() if name in state})
 
     def restore(self) -> None:
         """Put them back.
 
         One that has come since is left as it is: nobody had it before, and each forward pass makes it anew.
         """
-        put_buffers(self._contents.model, self._values())
+        put_buffers(self._contents.model, self.values())

@@ -25,6 +25,11 @@ class Contents:
         # For parameters and for buffers: what they are called in each module, and in the model.
         self._names: dict[str, tuple[list[tuple[str, ...]], list[str]]] = {}
 
+    def modules(self) -> list[nn.Module]:
+        """Returns the modules, each once for each of its names."""
+        self._find_modules()
+        return self._modules
+
     def parameters(self) -> dict[str, nn.Parameter]:
         """Returns the parameters, each under all its names."""
         return self._held(PARAMETERS)

@@ -13,11 +13,9 @@ from typing import Any
 import torch
 
 from coxless._internal.state.placement import ON_DEVICE
-from coxless._internal.trees.digests import alike
 from coxless.errors import (
     CollectiveError,
     CorruptStateError,
-    DivergedError,
     StateMismatchError,
     StateTransferError,
 )
@@ -94,29 +92,6 @@ def refuse_other_samples(
         f"rank {rank_of(iteration, group.index)} loads other samples than rank {other}, so some would be lost, "
         f"and others would count twice. Here: {mine}. There: {theirs}. {advice}"
     )
-
-
-def compare(iteration: IterationLike, indices: Sequence[int], states: Sequence[tuple[int, tuple[int, int]]]) -> None:
-    """Raise DivergedError unless these participants are at the same position with the same weights."""
-    for comparable in alike(indices, [high << 32 | low for _, (high, low) in states]):
-        _compare_alike(iteration, comparable, states)
-
-
-def _compare_alike(
-    iteration: IterationLike, indices: Sequence[int], states: Sequence[tuple[int, tuple[int, int]]]
-) -> None:
-    held: dict[tuple[int, tuple[int, int]], list[int]] = {}
-    for index in indices:
-        held.setdefault(states[index], []).append(index)
-    if len(held) > 1:
-        told = "; ".join(
-            f"{ranks_of(iteration, who)} at position {position} with weights {high:08x}{low:08x}"
-            for (position, (high, low)), who in held.items()
-        )
-        raise DivergedError(
-            f"ranks that should hold the same state hold different ones: {told}. Nobody can tell which is right: go on "
-            "from a checkpoint, and look for what only some ranks do, such as a step outside of the loop"
-        )
 
 
 def hand_over(

@@ -6,13 +6,16 @@ import copy
 import logging
 import zlib
 from collections.abc import Iterator, Mapping
+from operator import attrgetter
 from typing import Any, Protocol
 
 from torch import Tensor
 
 from coxless._internal.trees.packing import pack
 from coxless.training.divergence.writes import WatchedTensor, can_be_watched, key_of
+from coxless.training.state.backup import ParameterBackup, copy_on_write, end_copy_on_write, shares_memory
 from coxless.training.state.several import Optimizers, optimizers_of
+from coxless.training.state.structure import loose_parameters
 from coxless.training.state.training_state import Stateful, TrainingState
 
 logger = logging.getLogger(__name__)
@@ -21,12 +24,15 @@ SMALL = 1 << 20
 """Bytes of tensors: what is larger is copied at each step only once it was seen to be written."""
 FROZEN_BODY = 64 << 20
 """Bytes of frozen parameters: of more than that, only those are copied that were seen to be written."""
+DEVICE_WEIGHTS = 64 << 20
+"""Bytes of trained parameters on a device: more than that is copied only once it was seen to be written."""
 HYPERPARAMETERS = ("lr", "weight_decay", "momentum", "betas")
-"""Not all entries of a parameter group: a schedule-free optimizer notes there what it has done to the weights."""
+"""The entries of a parameter group that scripts set, and that the ranks compare."""
 _READ_PER_STEP = 4 << 20
 """Bytes of uncopied tensors that a step reads on average, to learn of writes that torch does not count."""
 _FIRST_STEPS, _LONGEST_PERIOD = 4, 256
 """They are read in each of the first steps, and at least once a period; on a device, which has to wait, only then."""
+_MODE = attrgetter("training")
 _NOT_PUT_BACK = (
     "a step failed that had changed %s, which is too much to be put back; the next one changes it again. Change it "
     "after the update: in an observer at 'applied', or after model.step()"
@@ -54,6 +60,8 @@ class StepSnapshot:
         self._state, self._copies_averages = state, copies_averages
         self.buffers = _Buffers(state)
         self.hyperparameters = _Hyperparameters(state)
+        self.weights = _Weights(state)
+        self._modes = _Modes(state)
         self._frozen = _FrozenObject(state)
         self._values = _Values("a kept value", state.values, "values")
         self._registered: dict[str, _Object] = {}
@@ -68,9 +76,33 @@ class StepSnapshot:
             self._registered[name] = _Object(told, self._state.registered[name], "registered", name)
             if self._copies_averages:  # the step reads as many bytes anyway
                 self._registered[name].free = 2 * sum(each.nbytes for each in self._state.weights())
-        self._parts = [self.buffers, self.hyperparameters, self._frozen, self._values, *self._registered.values()]
+        # The weights are restored first: after a swap with an EMA, that one has their memory.
+        self._parts = [self.weights, self.buffers, self.hyperparameters, self._modes, *self._objects()]
         for part in self._parts:
             part.snapshot()
+
+    def _objects(self) -> list[_Object]:
+        return [self._frozen, self._values, *self._registered.values()]
+
+    def release(self) -> None:
+        """Drop the copy-on-write clones: the step is decided, and its update would copy what it writes."""
+        self.weights.release()
+        for part in self._objects():
+            part.release()
+
+    def is_complete(self) -> bool:
+        """Whether `put_into` can give the state of the step's beginning. It reads all tensors that have no copy."""
+        return self.weights.is_complete() and all(part.is_complete() for part in self._objects())
+
+    def changes(self, *, lasting: bool) -> set[str]:
+        """What a rollback would undo of the things that scripts change once, in words.
+
+        lasting: the loop body has run to its end. Otherwise it may only have been about to put weights and modes back.
+        """
+        found = {"a hyperparameter, such as the learning rate": self.hyperparameters.changed()}
+        if lasting:
+            found |= {"the weights": self.weights.changed(), "train() or eval() of a module": self._modes.changed()}
+        return {name for name, changed in found.items() if changed}
 
     def roll_back(self) -> None:
         """Restore all parts."""
@@ -85,12 +117,13 @@ class StepSnapshot:
 
     def note_writes(self) -> None:
         """The loop body is over: large parts that it has written into are copied from now on."""
-        for part in (self._frozen, self._values, *self._registered.values()):
+        self.weights.note_writes()
+        for part in self._objects():
             part.note_writes()
 
     def forget_digests(self) -> None:
         """Another state was loaded, which is no write of the script."""
-        for part in (self._frozen, self._values, *self._registered.values()):
+        for part in self._objects():
             part.forget_digests()
 
     def secure(self) -> None:
@@ -115,6 +148,81 @@ class StepSnapshot:
         self._state.values.load_state_dict(settings["values"])
 
 
+class _Weights:
+    """The trained parameters. A loop body may clamp them, or swap in other ones for an evaluation."""
+
+    def __init__(self, state: TrainingState) -> None:
+        self._state = state
+        self._backup = ParameterBackup([], copies_on_device=False)
+        self._named: Mapping[str, Tensor] = {}
+        self._is_written = False
+        self._steps = 0
+
+    def snapshot(self) -> None:
+        self.release()
+        self._named, self._steps = self._state.contents.parameters(), self._steps + 1
+        # `_Frozen` has the frozen parameters of the model.
+        frozen = {id(each) for each in self._named.values() if not each.requires_grad}
+        held = {id(each): each for each in (*self._named.values(), *self._state.parameters()) if id(each) not in frozen}
+        size = sum(each.nbytes for each in held.values() if not each.is_cpu)
+        self._backup = ParameterBackup(held.values(), copies_on_device=self._is_written or size <= DEVICE_WEIGHTS)
+
+    def release(self) -> None:
+        self._backup.release()
+
+    def note_writes(self) -> None:
+        self._is_written |= self._backup.has_counted_writes()
+        if self._steps <= _FIRST_STEPS:  # torch counts no write through `.data`
+            self.can_roll_back()
+
+    def can_roll_back(self) -> bool:
+        """Whether each parameter is unchanged or has a copy. If not, all get a copy from the next step on."""
+        complete = self._backup.is_complete()
+        self._is_written |= not complete
+        return complete
+
+    def is_complete(self) -> bool:
+        now = self._state.contents.parameters()
+        return self.can_roll_back() and all(now.get(name) is each for name, each in self._named.items())
+
+    def changed(self) -> bool:
+        return self._backup.has_changes()
+
+    def roll_back(self) -> None:
+        if not self.can_roll_back():
+            logger.warning(_NOT_PUT_BACK, "the weights")
+        self._backup.restore()
+
+    def put_into(self, state: dict[str, Any]) -> None:
+        named = {name: each for name, each in self._named.items() if name in state["model"]}
+        self._backup.put_into(state["model"], named)
+        self._backup.put_into(state.get("parameters", {}), loose_parameters(self._state.model, self._state.optimizer))
+
+
+class _Modes:
+    """Whether each module is in training or in eval mode."""
+
+    def __init__(self, state: TrainingState) -> None:
+        self._contents = state.contents
+
+    def snapshot(self) -> None:
+        self._modules = self._contents.modules()
+        self._kept = list(map(_MODE, self._modules))
+
+    def changed(self) -> bool:
+        return list(map(_MODE, self._modules)) != self._kept
+
+    def roll_back(self) -> None:
+        for module, training in zip(self._modules, self._kept, strict=True):
+            if module.training != training:
+                module.training = training
+
+    def put_into(self, state: dict[str, Any]) -> None:
+        kept = dict(zip(map(id, self._modules), self._kept, strict=True))
+        named = self._contents.model.named_modules()
+        state["modes"] = {name: kept.get(id(module), module.training) for name, module in named}
+
+
 class _Buffers:
     def __init__(self, state: TrainingState) -> None:
         self._state = state
@@ -133,6 +241,7 @@ class _Hyperparameters:
     def __init__(self, state: TrainingState) -> None:
         self._optimizer = state.optimizer
         self._kept: list[dict[str, Any]] = []
+        self._entries: list[dict[str, Any]] = []  # a schedule-free optimizer notes there what it did to the weights
 
     def now(self) -> list[dict[str, Any]]:
         groups = self._optimizer.param_groups
@@ -141,7 +250,7 @@ class _Hyperparameters:
     def assign(self, values: list[dict[str, Any]]) -> None:
         for group, kept in zip(self._optimizer.param_groups, values, strict=False):  # one may have been added since
             for name, value in kept.items():
-                if isinstance(value, Tensor) and isinstance(group[name], Tensor):
+                if isinstance(value, Tensor) and isinstance(group.get(name), Tensor):
                     group[name].detach().copy_(value)  # a compiled step reads this very tensor
                 else:
                     group[name] = value
@@ -151,17 +260,21 @@ class _Hyperparameters:
 
     def snapshot(self) -> None:
         self._kept = self.now()
+        self._entries = [group | kept for group, kept in zip(self._optimizer.param_groups, self._kept, strict=True)]
+        for entries in self._entries:
+            entries.pop("params")
+            entries.pop("param_names", None)
 
     def roll_back(self) -> None:
-        self.assign(self._kept)
+        self.assign(self._entries)
 
     def put_into(self, state: dict[str, Any]) -> None:
         each = state["optimizer"].values() if isinstance(self._optimizer, Optimizers) else [state["optimizer"]]
-        kept = iter(self._kept)
+        kept = iter(self._entries)
         for optimizer, saved in zip(optimizers_of(self._optimizer), each, strict=True):
             own = [next(kept, {}) for _ in optimizer.param_groups]
             for group, values in zip(saved.get("param_groups", ()), own, strict=False):
-                group.update(values)
+                group.update({name: value for name, value in values.items() if name in group})
 
 
 class _Frozen:
@@ -181,10 +294,10 @@ class _Frozen:
 
 
 class _Object:
-    """Anything with a state dict. Large tensors are kept by reference, which is enough where they are replaced.
+    """Anything with a state dict. Large tensors are kept by reference, and on the CPU as copy-on-write clones too.
 
-    A rollback reads them whole, so none that it cannot restore goes unnoticed. All other looks only serve to begin
-    copying them before a step fails.
+    A rollback reads those without a clone whole, so none that it cannot restore goes unnoticed. All other looks only
+    serve to begin copying them before a step fails.
     """
 
     independent = False
@@ -197,9 +310,12 @@ class _Object:
         """Up to so many bytes it does not count as large."""
         self._kept: dict[str, Any] | None = None
         self._shared: dict[object, WatchedTensor] = {}  # the tensors that are not copied, by `key_of`
+        self._clones: dict[int, tuple[Tensor, Tensor]] = {}  # by id: such a tensor of `_kept`, and its clone
+        self._uncloned: list[WatchedTensor] = []
         self._steps = 0
 
     def snapshot(self) -> None:
+        self.release()
         earlier, self._kept, self._shared, self._steps = self._shared, None, {}, self._steps + 1
         try:
             state = self._thing.state_dict()
@@ -216,6 +332,34 @@ class _Object:
                 elif key not in self._shared and can_be_watched(tensor):
                     self._shared[key] = WatchedTensor(tensor, was_changed=watched is not None)
         self._kept = self._copied(state)
+        self._clone()
+
+    def _clone(self) -> None:
+        if not self._shared:
+            return
+        # All keys first: asking for the address of a tensor that has a clone copies it.
+        shared = [(each, key) for each in _tensors(self._kept) if (key := key_of(each)) in self._shared]
+        for tensor, _ in shared if self._may_clone() else ():
+            if (clone := copy_on_write(tensor)) is not None:
+                self._clones[id(tensor)] = tensor, clone
+        self._uncloned = [self._shared[key] for tensor, key in shared if id(tensor) not in self._clones]
+
+    def _may_clone(self) -> bool:
+        return True
+
+    def release(self) -> None:
+        held = [tensor for tensor, _ in self._clones.values()]
+        self._clones, self._uncloned = {}, []
+        end_copy_on_write(held)
+
+    def _earlier(self) -> dict[int, Tensor]:
+        """The clones of the tensors that may have been written, by the id of those."""
+        return {key: clone for key, (tensor, clone) in self._clones.items() if not shares_memory(tensor, clone)}
+
+    def is_complete(self) -> bool:
+        written = self._written()
+        self._learn(written)
+        return not written
 
     def _written_between_steps(self, earlier: dict[object, WatchedTensor]) -> list[WatchedTensor]:
         """Those with an uncounted write, and those that change at each step: a copy costs less than a new digest."""
@@ -238,41 +382,46 @@ class _Object:
         if not state:
             return {}
         # By itself deepcopy would copy the whole memory that a tensor may be a small part of.
-        memo = {
-            id(tensor): tensor if self._shared and key_of(tensor) in self._shared else tensor.detach().clone()
-            for tensor in _tensors(state)
-        }
-        return copy.deepcopy(state, memo)
+        memo = {id(each): each if self._is_shared(each) else each.detach().clone() for each in _tensors(state)}
+        return copy.deepcopy(state, memo | self._earlier())
+
+    def _is_shared(self, tensor: Tensor) -> bool:
+        return id(tensor) in self._clones or (bool(self._shared) and key_of(tensor) in self._shared)
 
     def _written(self) -> list[WatchedTensor]:
-        return [each for each in self._shared.values() if each.is_written()]
+        return [each for each in self._uncloned if each.is_written()]
 
     def note_writes(self) -> None:
         self._learn([each for each in self._shared.values() if each.has_new_version()])
 
     def forget_digests(self) -> None:
+        self.release()
         self._shared = {}
 
     def secure(self) -> None:
-        if self._kept is not None and self._shared and not self._written():
+        if self._kept is not None and self._uncloned and not self._written():
             self._shared = {}
             self._kept = self._copied(self._kept)
+            self._uncloned = []
 
     def roll_back(self) -> None:
         if written := self._written():
             self._learn(written)
             logger.warning(_NOT_PUT_BACK, self._told)
         if self._kept is not None and (self.independent or not written):
-            self._thing.load_state_dict(self._copied(self._kept))
+            kept = self._copied(self._kept)
+            self.release()  # or the load would copy the tensors that were not written
+            self._thing.load_state_dict(kept)
         # Loading a tensor into itself counts as a write.
         for key, each in self._shared.items():
             if each in written or each.has_new_version():
                 self._shared[key] = WatchedTensor(each.tensor)
+        self.release()
 
     def put_into(self, state: dict[str, Any]) -> None:
         if self._kept is None:
             return
-        if any(each.has_new_version() for each in self._shared.values()):
+        if any(each.has_new_version() for each in self._uncloned):
             logger.warning(_NOT_PUT_BACK, self._told)  # whoever takes this state makes the step again
         kept = self._copied(self._kept)
         if self._name is not None:
@@ -293,6 +442,9 @@ class _FrozenObject(_Object):
     def _too_large(self, state: dict[str, Any]) -> list[Tensor]:
         self.independent = sum(tensor.nbytes for tensor in state.values()) > FROZEN_BODY
         return [each for each in _if_large(state) if not self._copied_keys or key_of(each) not in self._copied_keys]
+
+    def _may_clone(self) -> bool:
+        return not self.independent  # a kernel that only takes the addresses would double a large body
 
     def _learn(self, written: list[WatchedTensor]) -> None:
         if self.independent:

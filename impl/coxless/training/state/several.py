@@ -62,6 +62,11 @@ def optimizers_of(optimizer: Optimizer | Optimizers) -> tuple[Optimizer, ...]:
     return optimizer.each if isinstance(optimizer, Optimizers) else (optimizer,)
 
 
+def states_of(optimizer: Optimizer | Optimizers) -> list[object]:
+    """The dictionary `state` of each optimizer."""
+    return [each.state for each in optimizers_of(optimizer)]
+
+
 def drop_gradients(optimizer: Optimizer | Optimizers) -> None:
     """As `zero_grad`. What torch does around that takes up to 2 % of a small model's step."""
     for each in optimizers_of(optimizer):

@@ -14,10 +14,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from coxless._internal.pytorch.private import (
-    buffers_of,
-    write_count,
-)
+from coxless._internal.pytorch.private import buffers_of
 from coxless._internal.state.placement import ON_DEVICE, moved, paths_on_device
 from coxless._internal.state.scaler import Scaler
 from coxless._internal.state.values import Values
@@ -69,6 +66,10 @@ class TrainingState:
         self.position = 0
         """The number of updates that are in the model."""
         self.values = Values()
+        self.seed: int | None = None
+        """Seeds the random numbers that the optimizer draws. It is torch's seed on the rank that began the job."""
+        self.reported: Mapping[str, Any] = {}
+        """What the ranks have reported in the last update: see `totals_of`. It is replaced, never changed."""
         self.samples = ""
         """What the last update took its samples from, in words."""
         self._earlier = ""
@@ -88,10 +89,6 @@ class TrainingState:
     def device(self) -> torch.device:
         """Where the model lies: the device of its first parameter that is not on the CPU, else the CPU."""
         return next((each.device for each in self.model.parameters() if not each.is_cpu), torch.device("cpu"))
-
-    def versions(self) -> list[int]:
-        """Changes when something writes into a parameter, unless it goes through `.data`."""
-        return list(map(write_count, self.parameters()))
 
     def buffers_now(self) -> Snapshot:
         """Returns the buffers of the model as they are now. The next call takes the memory of this one."""
@@ -149,8 +146,11 @@ class TrainingState:
             "parameters": {name: p.detach() for name, p in loose_parameters(self.model, self.optimizer).items()},
             "groups": self._groups(),
             "trained": {names[id(p)]: p.requires_grad for p in (*self.model.parameters(), *self.parameters())},
+            "modes": {name: module.training for name, module in self.model.named_modules()},
+            "seed": self.seed,
             "registered": {name: state_of(thing) for name, thing in self.registered.items()},
             "samples": self.samples,
+            "reported": dict(self.reported),
             **({"values": values} if values else {}),
         }
         if self.device.type != "cpu":
@@ -195,6 +195,11 @@ class TrainingState:
         trained = state.get("trained", {})
         for parameter in (*self.model.parameters(), *self.parameters()):
             parameter.requires_grad_(trained.get(names[id(parameter)], parameter.requires_grad))
+        modes = state.get("modes", {})
+        for name, module in self.model.named_modules():
+            module.training = modes.get(name, module.training)  # `train()` would recurse, and may change weights
+        if state.get("seed") is not None:
+            self.seed = state["seed"]
         if self.scheduler is not None:
             self.scheduler.load_state_dict(state["scheduler"])
         for name, value in placed["registered"].items():
@@ -205,6 +210,7 @@ class TrainingState:
                 )
             load_state(self.registered[name], value, keep_dtypes=keep_dtypes)
         self.values.load_state_dict(placed["values"])
+        self.reported = state.get("reported", {})
         self.samples = self._earlier = state.get("samples", "")
         self.position = int(state["position"])
         self._buffers = None  # whoever compares with the latest ones goes on to do so
@@ -271,9 +277,12 @@ class TrainingState:
 
     def weights(self) -> list[Tensor]:
         """What the ranks compare: parameters and buffers."""
-        loose = loose_parameters(self.model, self.optimizer).values()
-        buffers = [buffers_of(module)[own] for _, module, own in named_owners(self.model)]
-        return [*self.model.parameters(), *buffers, *loose]
+        return list(self.named_weights().values())
+
+    def named_weights(self) -> dict[str, Tensor]:
+        """The `weights` by their names."""
+        buffers = {name: buffers_of(module)[own] for name, module, own in named_owners(self.model)}
+        return dict(self.model.named_parameters()) | buffers | loose_parameters(self.model, self.optimizer)
 
     def weights_digest(self) -> int:
         """64 bits of all of the weights."""

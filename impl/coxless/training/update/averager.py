@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from itertools import compress
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -16,6 +16,7 @@ from coxless.training.group.bucket import BUCKET_BYTES, has_gradient
 from coxless.training.group.crew_interface import IterationLike
 from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.group.gradients import all_finite, checked_weight
+from coxless.training.reports import WIDTH, totals_of
 from coxless.training.state.buffers import Snapshot
 from coxless.training.state.training_state import TrainingState
 from coxless.training.step import Step
@@ -23,6 +24,11 @@ from coxless.training.update.bucket_pool import BucketPool
 from coxless.training.update.buffer_sync import BufferSync
 from coxless.training.update.consistency import Consistency, Row, samples_of
 from coxless.training.update.reducer import Options, Reducer
+
+_BUFFER_FLAGS = 512
+"""Flags for the changed buffers in `sync_buffers`. It is fixed, since the ranks have not compared theirs yet."""
+_FIRST_REPORTS = 16
+"""The names that a row has room for at least, outside of the steady state. More cost a second exchange."""
 
 
 class Update(NamedTuple):
@@ -40,6 +46,10 @@ class Update(NamedTuple):
     """`total` is above 0, but no participant has any gradient."""
     agreed: bool = True
     """All participants gave the same `settings`."""
+    reported: Mapping[str, Any] | None = None
+    """The totals of the participants' reports."""
+    buffers_from: int | None = None
+    """The rank whose buffers have yet to be broadcast, after the loop body."""
 
 
 class Averager:
@@ -80,6 +90,7 @@ class Averager:
         self._flags: list[bool] = []  # which of the trained parameters have a mean
         self._in_buckets = False  # whether the gradients were last put there
         self._agree()
+        self._late_buffers = BufferSync(group, state, device)
 
     def _agree(self) -> None:
         """All participants train the same now."""
@@ -104,10 +115,20 @@ class Averager:
         self._step, self._digest, self._before, self._in_buckets = step, digest, buffers, False
         self._reducer.begin(step)
 
-    def average(self, *, early: bool = False, settings: int = 0) -> Update:
+    def stop_overlap(self) -> None:
+        """Sends nothing during the backward passes of this step."""
+        self._reducer.step = None
+
+    def average(
+        self, *, early: bool = False, settings: int = 0, report: Sequence[float] = (), own_buffers: bool = False
+    ) -> Update:
         """Averages the gradients, and gives everybody the buffers of the first participant with samples.
 
-        early: the loop body goes on, so the parameters get copies of the means. settings: 32 bits to compare.
+        Args:
+            early: The loop body goes on, so the parameters get copies of the means.
+            settings: 32 bits to compare.
+            report: See `OwnReport.row`.
+            own_buffers: If the loop body goes on, leave the buffers to `sync_buffers`.
 
         Raises ValueError for a weight that is none, TypeError for a sparse gradient; StateMismatchError, DivergedError
         and `CollectiveError`. Gradients and buffers are then still this rank's own.
@@ -120,18 +141,48 @@ class Averager:
         row = Row(*hashes, *samples_of(step), settings, checked_weight(step.weight), step.whole(), early=early)
         if step.metric is not None:
             row = row._replace(has_metric=1.0, metric=float(step.metric))
-        rows, flags = self._exchange(step.iteration, row, self._before, same=same)
+        row = row._replace(reports=len(report) // WIDTH)
+        before = None if early and own_buffers else self._before
+        rows, reports, flags = self._exchange(step.iteration, row, report, before, same=same)
         self._consistency.check_samples(step, rows)
-        self._consistency.check_weights(step, rows)
+        self._consistency.check_weights(step, rows, self._before)
         # Whoever has no gradient at all, while others have, has skipped its samples (out of memory, say).
         some = any(row.has_gradient for row in rows)
         weights = [row.weight if row.has_gradient or not some else 0.0 for row in rows]
         total = math.fsum(weights)
-        self._reduce(weights, total, {row.whole for row in rows if row.has_gradient}, flags, early=early)
+        goes_on = any(row.early for row in rows)
+        source = next((index for index, weight in enumerate(weights) if weight > 0), 0)
+        has_buffers, is_late = self._group.size > 1 and bool(self._buffers.names), goes_on and own_buffers
+        wholes = {row.whole for row in rows if row.has_gradient}
+        self._reduce(weights, total, wholes, flags, source if has_buffers and not is_late else None, early=early)
         given = [(w, row.metric) for w, row in zip(weights, rows, strict=True) if w > 0 and row.has_metric]
         mean = math.fsum(w * value for w, value in given) / math.fsum(w for w, _ in given) if given else None
-        early, agreed = any(row.early for row in rows), len({row.settings for row in rows}) == 1
-        return Update(total, mean, step.positions, early, total > 0 and not some, agreed)
+        agreed, reported = len({row.settings for row in rows}) == 1, totals_of(reports, weights)
+        late = step.iteration.participants[source].rank if has_buffers and is_late else None
+        return Update(total, mean, step.positions, goes_on, total > 0 and not some, agreed, reported, late)
+
+    def sync_buffers(self, iteration: IterationLike, before: Snapshot, source: int) -> None:
+        """Gives everybody those buffers of participant `source` that have changed anywhere since `before`.
+
+        Raises StateMismatchError and `CollectiveError`.
+        """
+        if self._group.size == 1:
+            return
+        fits = self._late_buffers.layout == self._state.fingerprints()[1]
+        self._late_buffers.prefetch(fits=fits)
+        sync = self._late_buffers if fits else BufferSync(self._group, self._state, self._device)
+        moved = sync.moved(before)
+        flags = [any(moved[number::_BUFFER_FLAGS]) for number in range(min(len(moved), _BUFFER_FLAGS))]
+        flags += [False] * (_BUFFER_FLAGS - len(flags))
+        row = Row(*self._consistency.look()[1], again=not fits)
+        table, counts = exchange_rows(self._group, row, flags, device=self._device)
+        rows = list(map(Row._make, table))
+        self._consistency.check_structure(iteration, rows)
+        if any(each.again for each in rows):
+            self._late_buffers = BufferSync(self._group, self._state, self._device)
+        moved = [counts[number % _BUFFER_FLAGS] > 0 for number in range(len(moved))]
+        if came := self._late_buffers.fetch(source, moved, prefetched=True):
+            came.take()
 
     def means(self) -> list[Tensor | None]:
         """The untouched means of an early `average`, for each of `state.parameters()`. They outlive `close`.
@@ -151,34 +202,49 @@ class Averager:
         return all_finite(parameter.grad for parameter in self._state.parameters() if parameter.requires_grad)
 
     def _exchange(
-        self, iteration: IterationLike, row: Row, before: Snapshot | None, *, same: bool
-    ) -> tuple[list[Row], list[bool]]:
-        """Returns all rows, and for each parameter and each buffer whether anybody has something new."""
+        self, iteration: IterationLike, row: Row, report: Sequence[float], before: Snapshot | None, *, same: bool
+    ) -> tuple[list[Row], list[Sequence[float]], list[bool]]:
+        """Returns all rows, all reports, and for each parameter and each buffer whether anybody has something new."""
         # As many flags as all had in common, whatever has changed here: whether it has on all is known only afterwards.
         reducer, moved = self._reducer, self._buffers.moved(before if same else None)
+        room = self._options.report_width if reducer.steady else max(self._options.report_width, _FIRST_REPORTS * WIDTH)
+        own = row._replace(again=not same or len(report) > room)
+        padded = [*report, *[0.0] * room][:room]
         if reducer.steady:
-            reducer.start_rest(row if same else row._replace(again=True), moved)
+            reducer.start_rest(own, padded, moved)
             self._buffers.prefetch(fits=same)
-            rows, flags = reducer.finish()
+            rows, reports, flags = reducer.finish()
         else:
             present = [same and has_gradient(parameter, row.weight) for parameter in reducer.trained]
-            mine = row._replace(has_gradient=any(present), again=not same)
-            table, counts = exchange_rows(self._group, mine, [*present, *moved], device=self._device)
-            rows, flags = list(map(Row._make, table)), [count > 0 for count in counts]
+            own = own._replace(has_gradient=any(present))
+            table, counts = exchange_rows(self._group, [*own, *padded], [*present, *moved], device=self._device)
+            rows, flags = [Row._make(each[: len(own)]) for each in table], [count > 0 for count in counts]
+            reports = [each[len(own) :] for each in table]
         self._consistency.check_structure(iteration, rows)
         reducer.reset()
-        if same and not any(each.again for each in rows):
-            return rows, flags
+        width = WIDTH * int(max(each.reports for each in rows))
+        is_narrow = width > self._options.report_width and bool(reducer.buckets)
+        self._options.report_width = max(self._options.report_width, width)
+        if same and not is_narrow and not any(each.again for each in rows):
+            return rows, reports, flags
         reducer.steady = False
-        if not same:  # all have changed in the same way, or only this one has put a tensor in another's place
+        # All have changed in the same way, or only this one has put a tensor in another's place.
+        if not same or is_narrow:
             reducer.close()
             self._agree()
-        return self._exchange(iteration, row, before, same=True)
+        return self._exchange(iteration, row, report, before, same=True)
 
     def _reduce(
-        self, weights: list[float], total: float, wholes: set[float], flags: list[bool], *, early: bool
+        self,
+        weights: list[float],
+        total: float,
+        wholes: set[float],
+        flags: list[bool],
+        source: int | None,
+        *,
+        early: bool,
     ) -> None:
-        """Completes all collectives, and only then replaces gradients and buffers."""
+        """Completes all collectives, and only then replaces gradients and buffers. source: of the buffers, if any."""
         reducer, count, several = self._reducer, len(self._reducer.trained), self._group.size > 1
         if reducer.steady and len(wholes) > 1:
             raise CollectiveError(f"the ranks have cut up batches of different lengths: {sorted(wholes)}")
@@ -188,8 +254,7 @@ class Averager:
         if total > 0 and not reducer.steady:
             reducer.all_reduce(weights[self._group.index], whole)
         came = None
-        if total > 0 and several and self._buffers.names:
-            source = next(index for index, weight in enumerate(weights) if weight > 0)
+        if total > 0 and source is not None:
             came = self._buffers.fetch(source, flags[count:], prefetched=reducer.steady)
         if whole != total:
             for bucket in reducer.buckets:

@@ -21,6 +21,8 @@ class BufferSync:
         # Whose buffers were broadcast in the last step, and which. The next step most probably needs the same.
         self._source, self._moved = -1, [False] * len(self.names)
         self._expected: Delivery | None = None
+        self.layout = state.fingerprints()[1]
+        """A hash that includes the buffers' names, types and shapes."""
 
     def moved(self, before: Snapshot | None) -> list[bool]:
         """For each buffer whether it has changed on this rank."""

@@ -6,16 +6,18 @@ import operator
 import zlib
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 from typing import NamedTuple
 
 import torch
 
-from coxless._internal.trees.digests import alike
 from coxless.errors import StateMismatchError
+from coxless.training.divergence.comparison import compare, first_difference
 from coxless.training.group.agreement import halves, odd_ones
 from coxless.training.group.crew_interface import IterationLike
 from coxless.training.group.epoch_group import EpochGroup
-from coxless.training.state.handover import compare, refuse_odd_ones, refuse_other_samples
+from coxless.training.state.buffers import Snapshot
+from coxless.training.state.handover import refuse_odd_ones, refuse_other_samples
 from coxless.training.state.training_state import TrainingState
 from coxless.training.step import Step
 
@@ -48,6 +50,7 @@ class Row(NamedTuple):
     early: float = 0.0
     has_metric: float = 0.0
     metric: float = 0.0
+    reports: float = 0.0  # how many names it has reported
 
 
 class Consistency:
@@ -87,14 +90,21 @@ class Consistency:
             refuse_other_samples(self._group, step.iteration, words, said, advice, device=self._device)
         self._state.takes(source)
 
-    def check_weights(self, step: Step, rows: Sequence[Row]) -> None:
-        """Raises DivergedError on all participants if their digests differ. Else notes what is still to be compared."""
+    def check_weights(self, step: Step, rows: Sequence[Row], buffers: Snapshot) -> None:
+        """Raises DivergedError on all participants if their digests differ. Else notes what is still to be compared.
+
+        buffers: as they were when the digests were made.
+        """
         digests = [int(row.digest_high) << 32 | int(row.digest_low) for row in rows]
         if not any(digests):
             return
         states = [(self._state.position, halves(digest)) for digest in digests]
-        for indices in alike(range(len(digests)), digests):
-            compare(step.iteration, indices, states)
+
+        def weights() -> dict[str, torch.Tensor]:
+            then = buffers.values()
+            return {name: then.get(name, each) for name, each in self._state.named_weights().items()}
+
+        compare(step.iteration, range(len(rows)), states, partial(first_difference, self._group, weights, self._device))
         self._state.schedule = self._state.schedule.seen(digests)
 
 

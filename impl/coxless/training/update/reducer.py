@@ -6,7 +6,7 @@ import logging
 import threading
 import weakref
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -39,6 +39,8 @@ class Options:
     on_bucket: Callable[[int], None]
     overlap: bool
     pool: BucketPool
+    report_width: int = 0
+    """The numbers that the last bucket has room for after each participant's row."""
 
 
 class Reducer:
@@ -104,7 +106,7 @@ class Reducer:
     def _make_buckets(self) -> None:
         options, parts = self._options, list(buckets(self.trained, self._options.bucket_bytes))
         end = parts.pop() if parts and parts[-1][0].dtype in _EXACT else []
-        said = {"size": self._group.size, "width": len(Row._fields), "flags": self._flags}
+        said = {"size": self._group.size, "width": len(Row._fields) + options.report_width, "flags": self._flags}
         like = end[0] if end else torch.zeros((), device=options.device)
         make = partial(Bucket, dtype=options.dtype, lend=options.pool.lend)
         first = [make(part, like=part[0]) for part in parts]
@@ -187,7 +189,7 @@ class Reducer:
         bucket.start(self._group, weight / whole)
         return bucket
 
-    def start_rest(self, row: Row, moved: list[bool]) -> None:
+    def start_rest(self, row: Row, report: list[float], moved: list[bool]) -> None:
         """In the steady state: starts the buckets that the hooks have not, the last one with the row and the flags."""
         weight, whole, stale = row.weight, row.whole, self._is_stale(row)
         present = [flag for bucket in self.buckets for flag in bucket.look(weight)]
@@ -195,7 +197,7 @@ class Reducer:
         row = row._replace(has_gradient=some, again=row.again or stale or (some and not whole))
         self._row = row
         assert self._attachment is not None
-        self._attachment.write(row, [*present, *moved])
+        self._attachment.write((*row, *report), [*present, *moved])
         for number in range(self._next, len(self.buckets)):
             if some and not row.again:
                 self._start(weight, whole)
@@ -203,18 +205,19 @@ class Reducer:
                 self._options.on_bucket(number)
                 self.buckets[number].start_without(self._group)
 
-    def finish(self) -> tuple[list[Row], list[bool]]:
-        """Waits for `start_rest`. Returns all rows, and for each flag whether anybody has it."""
+    def finish(self) -> tuple[list[Row], list[Sequence[float]], list[bool]]:
+        """Waits for `start_rest`. Returns all rows, all reports, and for each flag whether anybody has it."""
         if self._group.may_be_stale:
             self._group.finish_unconfirmed()  # a usual step needs no further collective
         else:
             self._group.finish()
         assert self._attachment is not None
         numbers, flags = self._attachment.read()
-        rows = list(map(Row._make, numbers))
+        width = len(Row._fields)
+        rows = [Row._make(each[:width]) for each in numbers]
         if self._group.may_be_stale and not (rows[self._group.index] == self._row and lead_to_the_vote(rows)):
             self._group.confirm()
-        return rows, flags
+        return rows, [each[width:] for each in numbers], flags
 
     def all_reduce(self, weight: float, whole: float) -> None:
         """Outside the steady state: sums the gradients, once the rows are known."""

@@ -252,7 +252,7 @@ def test_the_driver_keeps_the_properties_through_each_fault_at_each_place(rank, 
 @pytest.mark.parametrize("fault", [Killed, InterruptedError])
 def test_an_exception_in_the_vote_of_a_suspended_loop_body_rolls_its_step_back(fault, edges):
     job = Job()
-    job.faults |= {(0, "sum", 0): "cut", (1, "decided", 1): fault}  # the average at position 1 finds the group closed
+    job.faults |= {(0, "applied", 1): "cut", (1, "decided", 1): fault}  # the next average finds the group closed
     for _ in range(3):
         job.update()
         job.each_rank_has_each_update_once()

@@ -105,18 +105,21 @@ def test_a_job_that_breaks_at_a_time_limit_is_continued_to_the_bits_of_one_that_
     torch.testing.assert_close(job(tmp_path / "stopped"), job(tmp_path / "calm"), rtol=0, atol=0)
 
 
-def test_the_best_weights_that_are_loaded_before_a_break_stay_and_are_no_checkpoint(store, tmp_path):
+@pytest.mark.parametrize("with_optimizer", [False, True])
+def test_the_best_weights_that_are_loaded_before_a_break_stay_and_are_no_checkpoint(store, tmp_path, with_optimizer):
     trainer = trainer_of(store, checkpoint=tmp_path)
     for step in trainer.steps(9):
         if step.position == 1:
-            best = copy.deepcopy(trainer.model.state_dict())
+            best = copy.deepcopy(trainer.state_dict())
         if step.position == 4:
-            trainer.model.load_state_dict(best)
+            committed = copy.deepcopy(trainer.model.state_dict())
+            trainer.load_state_dict(best) if with_optimizer else trainer.model.load_state_dict(best["model"])
             break
         learn(trainer)
     written()
-    torch.testing.assert_close(trainer.model.state_dict(), best, rtol=0, atol=0)
-    assert positions(tmp_path) == []
+    torch.testing.assert_close(trainer.model.state_dict(), best["model"], rtol=0, atol=0)
+    saved = [torch.load(path)["model"] for path in tmp_path.glob("position-*.pt")]
+    torch.testing.assert_close(saved, [] if with_optimizer else [committed], rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("keeps", [False, True])

@@ -142,7 +142,7 @@ def test_a_rank_that_ends_the_job_in_place_of_the_writer_saves_or_tells_of_a_mis
                 raise Killed
             if step.position == LAST:
                 if is_changed:
-                    trainer.model.load_state_dict(build(1)[0].state_dict())
+                    trainer.optimizer.load_state_dict(build(1)[1].state_dict())
                 break
             learn(trainer, step, number)
         trainer.once(list)

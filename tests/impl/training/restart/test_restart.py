@@ -55,8 +55,10 @@ def job(store: Any, folders: list[Path], at: At = lambda *_: None, *, waits: boo
         crew = Crew(harbour, number)
 
         def observe(name: str, iteration: Any, details: Any) -> None:
-            if waits and name == "applied":
-                written()
+            # Not `written`: a thread that ends is missing from `enumerate` a moment before it stops being alive.
+            writing = trainer._driver.storage.saver._writing
+            if waits and name == "applied" and isinstance(writing, threading.Thread):
+                writing.join(30)
             at(name, trainer, number)
 
         trainer = DataParallel(

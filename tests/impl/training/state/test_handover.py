@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from coxless.training import DivergedError
+from coxless.training.divergence.comparison import compare
 from coxless.training.group.agreement import halves, odd_ones
 from coxless.training.machine.rendezvous import plan, status
 from coxless.training.machine.state import Kind, Plan, Replica, State, Verdict
-from coxless.training.state.handover import compare
 from coxless.training.state.structure import differences
 from tests.impl.training.joining import COMES_AT, same, with_a_joiner
 from tests.impl.training.ranks import Iteration, Member, build

@@ -74,6 +74,7 @@ def test_a_large_best_state_that_a_failed_attempt_has_replaced_comes_back_withou
 def test_small_values_are_rolled_back_beside_a_large_one_that_cannot_be(store, caplog):
     trainer = trainer_alone(store)
     kept = trainer.keep(large=torch.zeros(LARGE), count=0, total=torch.zeros(()))
+    kept.large.share_memory_()  # so it has no copy-on-write clone, as on a GPU
     for _ in steps_failing_at(trainer, 3, 0):
         kept.large += 1
         kept.count += 1
@@ -82,11 +83,16 @@ def test_small_values_are_rolled_back_beside_a_large_one_that_cannot_be(store, c
     assert sum("changed a kept value, which is too much to be put back" in told for told in caplog.messages) == 1
 
 
-@pytest.mark.parametrize(("fails", "writes", "warnings"), [((2, 3, 3), 4, 0), ((1, 1, 3), 5, 1)])
-def test_a_large_registered_object_is_copied_from_its_second_write_on(store, caplog, fails, writes, warnings):
-    """Positions 1 to 4 write. Only a failure of the very first write cannot be undone, and that is told."""
+@pytest.mark.parametrize(
+    ("fails", "is_shared", "writes", "warnings"),
+    [((2, 3, 3), True, 4, 0), ((1, 1, 3), True, 5, 1), ((1, 1, 3), False, 4, 0)],
+)
+def test_a_large_registered_object_is_copied_from_its_second_write_on(
+    store, caplog, fails, is_shared, writes, warnings
+):
+    """Positions 1 to 4 write. Without copy-on-write the very first write cannot be undone, and that is told."""
     trainer, average = trainer_alone(store), nn.Module()
-    average.register_buffer("weight", torch.zeros(LARGE))
+    average.register_buffer("weight", torch.zeros(LARGE).share_memory_() if is_shared else torch.zeros(LARGE))
     trainer.register("average", average)
     for step in steps_failing_at(trainer, 5, *fails):
         if step.position:

@@ -284,7 +284,7 @@ def test_what_is_too_large_to_be_put_back_is_told_when_it_has_changed(
     store: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     trainer = DataParallel(Crew(Harbour(store, 1), 0), *build(0))
-    large = nn.Linear(600, 600)
+    large = nn.Linear(600, 600).share_memory()  # so it has no copy-on-write clone, as on a GPU
     trainer.register("average", large)
     fails = [0, 1]
     for step in trainer.steps(3):

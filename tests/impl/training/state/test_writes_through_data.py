@@ -39,7 +39,7 @@ def test_a_moving_average_is_rolled_back_and_a_large_frozen_body_is_not_copied_f
 
 def test_a_first_write_that_cannot_be_rolled_back_is_logged(caplog):
     model = nn.Linear(2, 1)
-    model.teacher = frozen(1 << 19)
+    model.teacher = frozen(1 << 19).share_memory_()  # so it has no copy-on-write clone, as on a GPU
     snapshot = StepSnapshot(TrainingState(model, torch.optim.SGD([model.weight], lr=0.1), None))
     snapshot.snapshot()
     model.teacher.data.add_(1)
@@ -49,7 +49,7 @@ def test_a_first_write_that_cannot_be_rolled_back_is_logged(caplog):
 
 def with_a_large_teacher():
     model = nn.Linear(2, 1)
-    model.teacher = frozen(1 << 22)
+    model.teacher = frozen(1 << 22).share_memory_()
     return model.teacher, StepSnapshot(TrainingState(model, torch.optim.SGD([model.weight], lr=0.1), None))
 
 

@@ -90,6 +90,7 @@ class _Script:
         world, place, kept, position = self._world, self._place, self._kept, step.position
         number = self._crew.iteration.number
         self._check(position, stopped=stopped)
+        self._expect("a report", self._trainer.reported.sum("rows"), _summed(position - 1) if position else 0)
         self._expect("a draw", torch.rand(()), torch.rand((), generator=generator(0, "global", position)))
         world.observer.trains(world.scheduler.now, world.scheduler.running(), number, (position,), early=True)
         world.disk.reached(number, position)
@@ -107,6 +108,7 @@ class _Script:
             loss = self._model(rows)
             if not world.computes(place) and unwinds:
                 raise ArithmeticError("a simulated error")
+            step.report(rows=rows.sum())
             backward(self._model, step, loss)
             if position % SUMS == 0:
                 world.scheduler.sleep(world.pace.step / 4)

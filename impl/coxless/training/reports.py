@@ -1,0 +1,122 @@
+"""Numbers that a loop body reports, such as its loss. They travel with the gradients, so nothing waits for them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
+from numbers import Real
+from typing import Any, NamedTuple
+
+import numpy as np
+import xxhash
+from torch import Tensor
+
+WIDTH = 3
+"""Doubles in which a rank sends one name: its key, and the sum and the mean of what the rank has reported."""
+
+
+class Totals(NamedTuple):
+    """What all ranks have reported under one name."""
+
+    sum: float = 0.0
+    mean: float = math.nan
+    any: bool = False
+
+
+class Reported:
+    """The numbers that the ranks gave to `Step.report` in the last committed update. They are equal on all ranks.
+
+    They are part of the training state: a rank that joins receives them, and a checkpoint has them. A name that no rank
+    has reported in that update counts as an empty list of numbers. Before the first update, all names do.
+    """
+
+    def __init__(self, totals: Mapping[str, Sequence[Any]]) -> None:
+        self._totals = totals
+
+    def mean(self, name: str) -> float:
+        """Returns the mean over the ranks, each weighted by its `step.weight`. Without any number it is NaN.
+
+        For a loss that is a mean over each rank's samples, this is the loss of the global batch.
+        """
+        return self._of(name).mean
+
+    def sum(self, name: str) -> float:
+        """Returns the sum of all numbers that the ranks have reported under this name, such as a count of tokens."""
+        return self._of(name).sum
+
+    def any(self, name: str) -> bool:
+        """Returns whether any rank has reported True, or a number other than 0. Use it for the condition of a `break`.
+
+        Unlike `mean` and `sum`, it starts as False after a resume from a checkpoint. So the deadline that has stopped
+        one run does not stop the next.
+        """
+        return self._of(name).any
+
+    def _of(self, name: str) -> Totals:
+        return Totals(*self._totals.get(str(_key_of(name)), ()))
+
+
+class OwnReport:
+    """What one rank reports in one attempt. Tensors are read only in `row`, since that waits for their device."""
+
+    def __init__(self) -> None:
+        self._numbers: dict[str, list[tuple[Any, float]]] = {}
+        self.calls = 0
+
+    def add(self, numbers: Mapping[str, Any], share: float) -> None:
+        """Adds numbers, which count in this rank's means by `share`. Raises TypeError for anything else."""
+        self.calls += 1
+        for name, value in numbers.items():
+            if isinstance(value, Tensor) and value.numel() == 1 and not value.is_complex():
+                value = value.detach().clone()  # the script may go on to write into it
+            elif not isinstance(value, Real | np.bool_):
+                told = f"a tensor of shape {tuple(value.shape)}" if isinstance(value, Tensor) else type(value).__name__
+                raise TypeError(
+                    f"step.report() got {told} for {name!r}: give one real number, a bool, or a tensor with one element"
+                )
+            self._numbers.setdefault(name, []).append((value, share))
+
+    def row(self) -> list[float]:
+        """Returns `WIDTH` numbers for each name."""
+        row: list[float] = []
+        for name, given in self._numbers.items():
+            parts = [(float(value), share) for value, share in given]
+            row += _key_of(name), sum(value for value, _ in parts), _mean(parts)
+        return row
+
+
+def totals_of(rows: Sequence[Sequence[float]], weights: Sequence[float]) -> dict[str, list[Any]]:
+    """Combines the `OwnReport.row` of each rank, which may be padded with zeros, into the argument of `Reported`."""
+    given: dict[str, list[tuple[float, float, float]]] = {}
+    for row, weight in zip(rows, weights, strict=True):
+        for start in range(0, len(row), WIDTH):
+            key, total, mean = row[start : start + WIDTH]
+            if key:
+                given.setdefault(f"{key:.0f}", []).append((total, mean, weight))
+    return {
+        key: [
+            sum(total for total, _, _ in parts),
+            _mean((mean, weight) for _, mean, weight in parts),
+            any(total != 0 or mean != 0 for total, mean, _ in parts),
+        ]
+        for key, parts in given.items()
+    }
+
+
+def without_flags(totals: Mapping[str, Sequence[Any]]) -> dict[str, list[Any]]:
+    """Returns the result of `totals_of` as a resumed job has it: `Reported.any` is False for each name."""
+    return {key: [total, mean, False] for key, (total, mean, _) in totals.items()}
+
+
+def _mean(parts: Iterable[tuple[float, float]]) -> float:
+    """Leaves out a value of weight 0, since the loss of no samples is NaN."""
+    counted = [(value, weight) for value, weight in parts if weight > 0]
+    total = sum(weight for _, weight in counted)
+    return sum(value * (weight / total) for value, weight in counted) if counted else math.nan
+
+
+@lru_cache(maxsize=1024)
+def _key_of(name: str) -> int:
+    """A hash above 0 that a double holds exactly. It is stored in checkpoints, so it must not change."""
+    return (xxhash.xxh3_64_intdigest(name.encode(errors="surrogatepass")) >> 12) + 1

@@ -1,0 +1,116 @@
+"""Backups of the trained parameters, for a script that writes into them: one that swaps in an EMA, for example.
+
+On the CPU a backup is a copy-on-write clone, so only a tensor that is written costs memory. That write moves the tensor
+to another address, which a CUDA graph does not survive. So a device gets real copies, or only checksums.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from coxless._internal.pytorch.private import address_of, lazy_clone, storage_id, version_of
+from coxless._internal.trees.pieces import same_bits
+
+_WORDS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+def copy_on_write(tensor: Tensor) -> Tensor | None:
+    """Returns a clone that shares the tensor's memory until one of them is written, or None if that is not safe."""
+    plain = tensor.detach()
+    if type(plain) is not Tensor or not plain.is_cpu or plain.layout is not torch.strided or plain.is_quantized:
+        return None
+    if not plain.untyped_storage().resizable():  # numpy has its address
+        return None
+    try:
+        return lazy_clone(plain)
+    except RuntimeError:  # shared or mapped memory
+        return None
+
+
+def backup_of(tensor: Tensor) -> Tensor:
+    """Returns a copy of a tensor: a copy-on-write clone if possible."""
+    lazy = copy_on_write(tensor)
+    return tensor.detach().clone() if lazy is None else lazy
+
+
+def shares_memory(tensor: Tensor, backup: Tensor) -> bool:
+    """Whether a tensor is still untouched since its copy-on-write clone `backup` was made."""
+    plain = type(backup) is Tensor and backup.is_cpu and backup.layout is torch.strided and tensor.is_cpu
+    return plain and address_of(tensor) == address_of(backup) and tensor.storage_offset() == backup.storage_offset()
+
+
+def differs(tensor: Tensor, backup: Tensor) -> bool:
+    """Whether a tensor has other bits, another shape or another dtype than its backup."""
+    return not shares_memory(tensor, backup) and not same_bits(tensor.detach(), backup)
+
+
+def end_copy_on_write(tensors: Iterable[Tensor]) -> None:
+    """Gives tensors their memory back after their clones are dropped. Torch cannot do that in a parallel kernel."""
+    for tensor in tensors:
+        if tensor.is_cpu and tensor.layout is torch.strided:
+            tensor.data_ptr()
+
+
+class _Checksum(NamedTuple):
+    total: Tensor
+    version: int
+
+
+class ParameterBackup:
+    """The values that some parameters had when this was made."""
+
+    def __init__(self, parameters: Iterable[Tensor], *, copies_on_device: bool) -> None:
+        """Without `copies_on_device`, a change of a parameter on a device is noticed, but cannot be undone."""
+        self._copies: list[tuple[Tensor, Tensor, Tensor]] = []  # the parameter, its memory, its backup
+        self._checksums: list[tuple[Tensor, _Checksum]] = []
+        for each in parameters:
+            plain = each.detach()
+            is_wrapper = hasattr(each, "__tensor_flatten__")  # such as a quantized weight, which has no view as words
+            if each.is_cpu or copies_on_device or is_wrapper or each.itemsize not in _WORDS:
+                self._copies.append((each, plain, backup_of(plain)))
+            else:
+                self._checksums.append((each, _Checksum(_sum_of_words(plain), version_of(each))))
+
+    def has_counted_writes(self) -> bool:
+        """Whether torch has counted a write into a parameter that has only a checksum. Does not wait for the device."""
+        return any(version_of(each) != checksum.version for each, checksum in self._checksums)
+
+    def is_complete(self) -> bool:
+        """Whether each parameter is unchanged or has a copy. Waits for the device."""
+        same = [(_sum_of_words(each.detach()).to(then.device) == then) for each, (then, _) in self._checksums]
+        return not same or bool(torch.stack([each.to(same[0].device) for each in same]).all())
+
+    def has_changes(self) -> bool:
+        """Whether `restore` would write anything."""
+        return any(differs(each, backup) for each, _, backup in self._copies)
+
+    def restore(self) -> None:
+        """Gives the parameters their earlier values."""
+        for each, memory, backup in self._copies:
+            if not differs(each, backup):
+                continue
+            if storage_id(each) == storage_id(memory) and each.shape == memory.shape:
+                each.detach().copy_(backup)
+            else:  # the script has assigned `.data`, and both tensors may now belong to its EMA
+                each.data = backup.clone()
+
+    def put_into(self, state: dict[str, Any], parameters: Mapping[str, Tensor]) -> None:
+        """Replaces the changed parameters in a state dict by their earlier values. parameters: by their keys there."""
+        changed = {id(each): backup for each, _, backup in self._copies if differs(each, backup)}
+        state.update({name: changed[id(each)] for name, each in parameters.items() if id(each) in changed})
+
+    def release(self) -> None:
+        """Drops the copies, so that the next write into a parameter copies nothing."""
+        held = [memory for _, memory, _ in self._copies]
+        self._copies, self._checksums = [], []
+        end_copy_on_write(held)
+
+
+def _sum_of_words(tensor: Tensor) -> Tensor:
+    """A checksum in one kernel, which stays on the device. It has to notice a swap of the weights, not a bit flip."""
+    words = tensor.view(_WORDS.get(tensor.itemsize, torch.uint8))
+    return words.sum(dtype=torch.int64 if tensor.itemsize == 8 else torch.int32)
