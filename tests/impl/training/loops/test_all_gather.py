@@ -1,0 +1,121 @@
+"""A contrastive loss on gathered features gives the update of one process that has the whole batch."""
+
+from contextlib import nullcontext
+
+import pytest
+import torch
+from torch import nn
+
+from coxless.training import DataParallel, StateMismatchError
+from tests.impl.training.loops.returning import assert_close, dies, job, loop, rows_at
+from tests.impl.training.ranks import TIMEOUT, Crew, Harbour, X, Y, build, build_with_sgd, loss_of
+
+pytestmark = pytest.mark.usefixtures("loopback")
+TOTAL = 5
+
+
+def contrast(queries, keys, rows, all_rows):
+    """The mean loss of some rows, each of which has to find its own key."""
+    return nn.functional.cross_entropy(queries @ keys.T, (rows[:, None] == all_rows).int().argmax(1))
+
+
+def towers(model, rows):
+    return model(X[rows]), model(X[rows].flip(1)) + Y[rows]
+
+
+def plain(length):
+    model, optimizer = build_with_sgd(0)
+    for position in range(TOTAL):
+        rows = rows_at(position)[:length]
+        optimizer.zero_grad()
+        contrast(*towers(model, rows), rows, rows).backward()
+        optimizer.step()
+    return model.state_dict()
+
+
+@pytest.mark.parametrize("loss", ["global", "local"])
+@pytest.mark.parametrize(
+    ("place", "returns", "length"),
+    [("forward", False, 11), ("backward", True, 11), ("sum", True, 11), ("backward", False, 2)],
+)
+def test_the_weights_are_those_of_the_whole_batch_through_a_death(store, loss, place, returns, length):
+    def script(crew):
+        model, optimizer = build_with_sgd(0)
+        trainer = DataParallel(crew, model, optimizer, timeout=TIMEOUT, bucket_bytes=32)
+        for step in trainer.steps(TOTAL):
+            here = place if step.position == 3 else None
+            with step:
+                rows = step.shard(rows_at(step.position)[:length])
+                queries, keys = towers(model, rows)
+                dies(crew, 1, when=here == "forward")
+                keys, all_rows = step.all_gather(keys), step.all_gather(rows)
+                if loss == "global":
+                    queries, rows = step.all_gather(queries), all_rows
+                dies(crew, 1, when=here == "backward")
+                contrast(queries, keys, rows, all_rows).backward()
+            if place == "sum":  # the rank that comes back replays the gathers
+                step.average()
+                dies(crew, 1, when=here == "sum")
+                assert trainer.sum(1) == 3
+        return model.state_dict()
+
+    assert_close(job(store, 3, script, returns=returns), plain(length))
+
+
+def test_no_bucket_is_sent_between_the_backward_passes_of_the_gathers(store):
+    def script(crew):
+        events = []
+        model, optimizer = build(0)
+        trainer = DataParallel(crew, model, optimizer, bucket_bytes=32, observer=lambda name, *_: events.append(name))
+        for step in trainer.steps(4):
+            with step:
+                events.clear()
+                model[2](step.all_gather(model[0](X[step.shard(rows_at(step.position))]))).sum().backward()
+                sent = list(events)
+        return sent
+
+    assert job(store, 2, script, returns=False) == [[], []]
+
+
+def late(step, model):
+    loss_of(model, rows_at(0)).backward()
+    step.all_gather(X)
+
+
+def reweighted(step, model):
+    step.all_gather(model(X)).sum().backward()
+    step.weight = 5
+
+
+@pytest.mark.parametrize(
+    ("body", "unwinds", "told"),
+    [
+        (lambda step, _: step.all_gather(X), False, "put the loop body into `with step:`"),
+        (lambda step, _: step.all_gather(X.sum()), True, "one row for each sample"),
+        (lambda step, _: [step.all_gather(x) for x in step.micro_batches(X, 99)], True, "within a micro-batch"),
+        (late, True, "before the first backward pass"),
+        (reweighted, True, "step.weight was set after the backward pass"),
+    ],
+)
+def test_a_gather_that_a_death_would_break_is_refused_at_once(store, body, unwinds, told):
+    def guarded(step):
+        with step if unwinds else nullcontext():
+            body(step, trainer.model)
+
+    trainer = DataParallel(Crew(Harbour(store, 1), 0), *build(0), on_error="leave")
+    with pytest.raises((RuntimeError, ValueError), match=told):
+        loop(trainer, 1, guarded)
+    assert trainer.position == 0
+
+
+def test_tensors_of_other_shapes_are_refused_on_all_ranks(store):
+    def body(step):
+        with step:
+            step.all_gather(torch.ones(2, 1 + step.index))
+
+    def script(crew):
+        with pytest.raises(StateMismatchError, match="may differ only in their length"):
+            loop(DataParallel(crew, *build(0), timeout=TIMEOUT), 1, body)
+        return True
+
+    assert job(store, 2, script, returns=False) == [True, True]
