@@ -49,8 +49,8 @@ def test_a_scenario_prints_what_the_tutorial_shows(name, place):
 
 
 def without_moments(line):
-    """The line without the step and iteration that the kill has hit."""
-    return re.sub(r"(step|[Ii]teration) \d+", "…", line)
+    """The line without the step and iteration that the kill has hit, and without the loss there."""
+    return re.sub(r"(step|[Ii]teration|loss) \d([\d.e-]*\d)?", "…", line)
 
 
 @pytest.mark.processes
@@ -84,7 +84,7 @@ def test_the_readme_shows_what_a_kill_and_a_restart_print(tmp_path):
         victim.send_signal(signal.SIGKILL)
         wait_for("on 2 ranks")
         start(ranks[-1])
-        wait_for("on 2 ranks.*on 3 ranks\n")
+        wait_for("on 2 ranks.*on 3 ranks, loss \\S+\n")
         printed = [without_moments(line) for line in log.read_text().splitlines()]
 
     shown = "".join(code_in(README, "text")).splitlines()
