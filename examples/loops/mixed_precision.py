@@ -29,8 +29,10 @@ with coxless.join_from_env() as crew:
         with torch.autocast(DEVICE, dtype=torch.float16):
             loss = nn.functional.mse_loss(model(x[rows]), y[rows])
         scaler.scale(loss).backward()
+        step.report(loss=loss)
         step.average()
         scaler.unscale_(optimizer)  # only needed before clipping
         nn.utils.clip_grad_norm_(model.parameters(), max_norm=1.0)
-        if step.first and step.position % 10 == 0:
-            print(f"update {step.position}: loss {loss:.3f}, scale {scaler.get_scale():g}", flush=True)
+        if step.first and step.position > 0 and step.position % 10 == 0:
+            mean = trainer.reported.mean("loss")  # over all ranks, in the last committed update
+            print(f"{step.position} updates: loss {mean:.3f}, scale {scaler.get_scale():g}", flush=True)

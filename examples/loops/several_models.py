@@ -46,5 +46,7 @@ with coxless.join_from_env(min_ranks=2) as crew:  # one rank alone waits until t
             points = torch.cat([nn.functional.normalize(mine), drawn.detach()])
             wanted = torch.cat([torch.ones(len(mine), 1), torch.zeros(len(mine), 1)])
             nn.functional.binary_cross_entropy_with_logits(critic(points), wanted).backward()
-        if step.first and step.position % 20 == 0:
-            print(f"update {step.position}: distance from the centre {drawn.norm(dim=1).mean():.2f}", flush=True)
+        step.report(radius=drawn.norm(dim=1).mean())
+        if step.first and step.position > 0 and step.position % 20 == 0:
+            radius = trainer.reported.mean("radius")  # over all ranks, in the last committed update
+            print(f"{step.position} updates: distance from the centre {radius:.2f}", flush=True)

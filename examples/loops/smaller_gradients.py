@@ -25,5 +25,6 @@ with coxless.join_from_env() as crew:
         rows = step.shard(batch_at(step.position, samples=len(x), batch_size=64))
         loss = nn.functional.mse_loss(model(x[rows]), y[rows])
         loss.backward()
-        if step.first and step.position % 10 == 0:
-            print(f"update {step.position}: loss {loss:.3f}", flush=True)
+        step.report(loss=loss)
+        if step.first and step.position > 0 and step.position % 10 == 0:
+            print(f"{step.position} updates: loss {trainer.reported.mean('loss'):.3f}", flush=True)

@@ -57,7 +57,8 @@ def main() -> None:
             if epoch > batches.epoch(max(step.position - 1, 0)):
                 right = trainer.evaluate(count_right, held_out, batch_size=MICRO_BATCH)
                 if step.first:
-                    print(f"epoch {epoch - 1}: {right:g} of {HELD_OUT} right", flush=True)
+                    last = trainer.reported.mean("loss")
+                    print(f"epoch {epoch - 1}: {right:g} of {HELD_OUT} right, last loss {last:.3f}", flush=True)
                 kept.waited += 1
                 if right > kept.best:
                     kept.best, kept.weights, kept.waited = right, copy.deepcopy(model.state_dict()), 0
@@ -67,6 +68,7 @@ def main() -> None:
                 with torch.autocast("cpu", dtype=torch.bfloat16):
                     loss = nn.functional.cross_entropy(model(x), y)
                 loss.backward()
+                step.report(loss=loss)
             if step.position == options.kill:
                 os.kill(os.getpid(), signal.SIGKILL)
             step.average()

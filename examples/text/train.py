@@ -12,7 +12,6 @@ import argparse
 import json
 import os
 import time
-from collections.abc import Mapping
 from pathlib import Path
 from pydoc_data.topics import topics
 from typing import NamedTuple
@@ -20,7 +19,6 @@ from typing import NamedTuple
 import coxless  # before torch, which otherwise logs every store call that times out
 from coxless.training import DataParallel, batch_at, generator
 from coxless.training.state.transfer import digest_of
-from coxless.training.trainer import IterationLike
 
 # isort: split
 import torch
@@ -137,13 +135,17 @@ class Log:
         self._file = (folder / f"rank{os.environ['RANK']}.{time.time_ns()}.jsonl").open("x", encoding="utf-8")
         self.attempt: dict[str, object] = {}
         """The line to write for the present step, if its update is applied."""
+        self.prints = False
+        """Whether this rank then prints it, too."""
 
     def write(self, **line: object) -> None:
         print(json.dumps(line), file=self._file, flush=True)
 
-    def observe(self, event: str, _: IterationLike, details: Mapping[str, object]) -> None:
-        if event == "applied":
-            self.write(**self.attempt)
+    def applied(self, loss: float) -> None:
+        self.write(**self.attempt, loss=loss)
+        if self.prints:
+            told = "{position} updates, ranks {ranks}: loss {loss:.2f}, on held-out text {held_out:.2f}"
+            print(told.format(**self.attempt, loss=loss), flush=True)
 
 
 def main() -> None:
@@ -155,26 +157,29 @@ def main() -> None:
     text = read()
     model, optimizer, scheduler = build(text, options.updates)
     log = Log(options.folder / "log")
+
+    def observe(event: str, *_: object) -> None:
+        if event == "applied":
+            log.applied(trainer.reported.mean("loss"))
+
     with coxless.join_from_env() as crew:
         folder = options.folder / "checkpoints"
         trainer = DataParallel(
-            crew, model, optimizer, scheduler, checkpoint=folder, every=options.every, observer=log.observe
+            crew, model, optimizer, scheduler, checkpoint=folder, every=options.every, observer=observe
         )
         for step in trainer.steps(options.updates):
-            with step:  # if a rank dies, the others repeat the step without it, and do not wait for it in a reduction
+            with step:  # if a rank dies, the others repeat the step without it, and do not wait for it to evaluate
                 rows = step.shard(batch_at(step.position, samples=len(text.windows), batch_size=BATCH))
                 loss = loss_of(model, text.windows[rows])
                 loss.backward()
+                step.report(loss=loss)
                 step.average()
                 nn.utils.clip_grad_norm_(model.parameters(), 1.0)
                 ranks = [member.rank for member in step.iteration.participants]
-                mean = trainer.mean(loss.item(), step.weight)
-                log.attempt = {"position": step.position, "ranks": ranks, "loss": mean}
+                log.attempt, log.prints = {"position": step.position, "ranks": ranks}, False
                 if step.position % (options.every // 4) == 0:
-                    log.attempt["held_out"] = held_out = evaluate(trainer, model, text.held_out)
-                    if step.first:
-                        told = f"loss {mean:.2f}, on held-out text {held_out:.2f}"
-                        print(f"{step.position} updates, ranks {ranks}: {told}", flush=True)
+                    log.attempt["held_out"] = evaluate(trainer, model, text.held_out)
+                    log.prints = step.first
         held_out = evaluate(trainer, model, text.held_out)
         log.write(weights=digest_of(model.state_dict()), held_out=held_out)
         trainer.once(tell, model, text, f"{trainer.position} updates: loss {held_out:.2f} on held-out text.")
