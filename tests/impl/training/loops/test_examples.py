@@ -14,6 +14,7 @@ import torch
 
 import coxless
 from coxless.training import pack
+from coxless.training.reports import Totals
 
 pytestmark = [
     pytest.mark.processes,
@@ -46,20 +47,37 @@ def alone(script: Path, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     return runpy.run_path(str(script), run_name="__main__")["trainer"].state_dict()
 
 
-@pytest.mark.long
-@pytest.mark.usefixtures("loopback")
-def test_the_examples_survive_a_kill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    scripts = [LOOPS / f"{name}.py" for name in TOLERANCE]
+def check_through_a_kill(tolerances: dict[str, float], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each of these examples ends with the state, and the reported means, of one process with the whole batch."""
+    scripts = [LOOPS / f"{name}.py" for name in tolerances]
     done = run("--restarts", str(len(scripts)), "--backoff", "0", str(RANK), str(tmp_path), *map(str, scripts))
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stderr.count("rank 1 ended by SIGKILL") == len(scripts), done.stderr
-    for script, tolerance in zip(scripts, TOLERANCE.values(), strict=True):
+    for script, tolerance in zip(scripts, tolerances.values(), strict=True):
         wanted = alone(script, tmp_path, monkeypatch)
         for rank in (0, 1):
             state = torch.load(tmp_path / f"{script.stem}.{rank}")
             assert state["position"] == wanted["position"] > 0
             for mine, other in zip(pack(state)[1], pack(wanted)[1], strict=True):
                 assert torch.allclose(mine, other, rtol=tolerance, atol=tolerance), script
+            assert means_in(state) == pytest.approx(means_in(wanted), rel=tolerance, abs=tolerance), script
+
+
+def means_in(state: Any) -> dict[str, float]:
+    return {key: Totals(*each).mean for key, each in state["reported"].items()}
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("loopback")
+def test_the_examples_survive_a_kill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    check_through_a_kill(TOLERANCE, tmp_path, monkeypatch)
+
+
+@pytest.mark.usefixtures("loopback")
+def test_the_contrastive_loss_survives_a_kill_between_two_all_gathers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    check_through_a_kill({"contrastive": 1e-5}, tmp_path, monkeypatch)
 
 
 @pytest.mark.long
