@@ -68,7 +68,7 @@ def is_done(path: Path, setting: Setting) -> bool:
     if not path.exists():
         return False
     kept = summary_of(path)
-    if kept["failures"] or kept["disturbed"]:
+    if kept["failures"] or kept["disturbed"] or not kept["logs_loss"]:
         return False
     return bool(kept["work"] == dataclasses.asdict(setting.work) and kept["kills"] >= setting.schedule.measured)
 

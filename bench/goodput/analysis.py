@@ -280,6 +280,7 @@ def summarize(record: Record) -> dict[str, Any]:
         "disturbed": disturbances(record),
         "title": record["title"],
         "work": record["work"],
+        "logs_loss": any("mean_loss" in report for report in record["reports"]),
         "kills": len(record["kills"]) - record["schedule"]["steady"],
         "gap": statistics.fmean(gap for _, gap in record["schedule"]["kills"] if gap),
         "with_kills": ratio(killed, reference_rate(blocks, ranks * batch)),

@@ -164,6 +164,8 @@ def _section(results: Mapping[str, Any]) -> list[str]:
             f" {work['ranks']} ranks, in whose steps {work['batch'] * work['sample_seconds']:g} s of sleep stand for "
             "the accelerator. Brackets hold 95 % intervals."
         )
+    if not all(cell.get("logs_loss") for cell in cells):
+        head += " These figures were measured without the logged mean loss."
     if minutes := [cell["kills"] for cell in cells if cell["setting"] not in STRESSES and has_goodput(cell)]:
         head += f" Kills measured for each figure with {EACH_MINUTE}: {min(minutes)} or more."
     stresses = (part for setting in STRESSES for part in _stress(results, setting))

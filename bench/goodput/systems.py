@@ -1,5 +1,7 @@
 """The systems that are compared, and the command that starts each.
 
+- Each logs the mean loss over the ranks in each step: with `step.report` on `DataParallel`, with `Manager.allreduce` on
+  torchft, and otherwise with an all-reduce on the job's process group, as the plain script does.
 - coxless with default flags: the kills begin once its standby is ready.
 - torchrun polls every 10 ms. Its checkpoints go to the page cache, at Young's interval for their measured cost and the
   row's kills. `async_save` writes from a thread, with kept buffers and plans, and under DDP each rank stages only its

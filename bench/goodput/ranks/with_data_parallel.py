@@ -15,7 +15,7 @@ def main(job: Job) -> None:
 
     def observe(event: str, _iteration: object, _details: Mapping[str, object]) -> None:
         if event == "applied":
-            workload.committed(trainer.position, participants)
+            workload.committed(trainer.position, participants, mean_loss=trainer.reported.mean("loss"))
         elif event in ("opened", "received", "shared", "failed"):
             job.tell(event)
 
@@ -25,7 +25,7 @@ def main(job: Job) -> None:
             if not job.goes_on(step.position):
                 break
             participants = step.size
-            workload.backward(workload.model, step.position)
+            step.report(loss=workload.backward(workload.model, step.position))
         workload.finish()
 
 

@@ -75,10 +75,11 @@ def main(job: Job, settings: str) -> None:
     model, optimizer = Surviving(manager, workload.model), Optimizer(manager, workload.optimizer)
     while job.goes_on(manager.current_step()):
         optimizer.zero_grad()  # begins the quorum, which runs beside the computation, as does healing
-        workload.backward(model, manager.current_step())
+        loss = workload.backward(model, manager.current_step())
+        manager.allreduce(loss).wait()  # the mean. Before the vote, which a failure here has to decide too
         if manager.should_commit():  # as `optimizer.step()`, which does not tell the decision
             workload.optimizer.step()
-            workload.committed(manager.current_step(), manager.num_participants())
+            workload.committed(manager.current_step(), manager.num_participants(), mean_loss=loss.item())
         else:
             job.tell("failed")
     workload.finish()

@@ -75,19 +75,21 @@ class Workload:
         self.optimizer.zero_grad()
         loss = self.backward(wrapped, position)
         self.optimizer.step()
-        self.committed(position + 1, dist.get_world_size(), loss=loss)
+        total, ranks = loss.clone(), dist.get_world_size()
+        dist.all_reduce(total)
+        self.committed(position + 1, ranks, mean_loss=total.item() / ranks, loss=loss.item())
 
-    def backward(self, wrapped: nn.Module, position: int) -> float:
-        """This rank's part of a step, up to the gradients. `wrapped` is the model as the system calls it."""
+    def backward(self, wrapped: nn.Module, position: int) -> Tensor:
+        """Compute this rank's gradients, and return its loss. `wrapped` is the model as the system calls it."""
         self.job.tell("stepping")
         loss = loss_of(wrapped, self.work.batch, seed=1 + position * self.work.ranks + self.rank)
         time.sleep(self.work.batch * self.work.sample_seconds)
         loss.backward()
-        return float(loss.item())
+        return loss.detach()
 
-    def committed(self, position: int, participants: int, **details: object) -> None:
-        """Report that the model has `position` updates, the last from the samples of so many ranks."""
-        self.job.tell("committed", position=position, participants=participants, **details)
+    def committed(self, position: int, participants: int, *, mean_loss: float, **details: object) -> None:
+        """Report that the model has `position` updates, the last from the samples of so many ranks, and its loss."""
+        self.job.tell("committed", position=position, participants=participants, mean_loss=mean_loss, **details)
 
     def make_moments(self) -> None:
         """Make Adam's state as its first step would, so that it can be loaded in place."""

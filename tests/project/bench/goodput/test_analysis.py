@@ -214,6 +214,13 @@ def test_a_system_with_diverged_weights_has_no_figure_and_the_run_no_headline():
         headline(run, "")
 
 
+def test_figures_of_loops_that_log_no_mean_loss_say_so():
+    made, label = stalled(1, 1), "without the logged mean loss"
+    assert label in " ".join(markdown(results(default=made)).split())
+    made["reports"] = [report | {"mean_loss": 1} for report in made["reports"]]
+    assert label not in " ".join(markdown(results(default=made)).split())
+
+
 def test_a_smoke_test_is_not_published(tmp_path):
     (new := tmp_path / "goodput.json").write_text(json.dumps(results(default=minute(6) | {"title": "DDP, tiny"})))
     with pytest.raises(ValueError, match="smoke test"):

@@ -29,6 +29,9 @@ def test_systems_train_through_kills_and_a_second_run_measures_only_what_is_not_
         commits = [report for report in record["reports"] if report["what"] == "committed"]
         assert len({commit["pid"] for commit in commits}) == 6
         assert sum(commit["position"] == 1 for commit in commits) == 3, "it has not resumed"
+        first = [commit for commit in commits if commit["position"] == 1]
+        mean = sum(commit["loss"] for commit in first) / 3
+        assert [commit["mean_loss"] for commit in first] == pytest.approx([mean] * 3)
         # As on a quiet machine, which that of the tests is not.
         kills = [kill | {"overdue": False} for kill in record["kills"]]
         path.write_text(json.dumps(record | {"foreign_load": 0, "reference": record["reference"][:1], "kills": kills}))
