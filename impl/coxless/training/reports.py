@@ -42,7 +42,7 @@ class Reported:
         return self._of(name).mean
 
     def sum(self, name: str) -> float:
-        """Returns the sum of all numbers that the ranks have reported under this name, such as a count of tokens."""
+        """Returns the sum of all numbers that the ranks have reported under this name in that update."""
         return self._of(name).sum
 
     def any(self, name: str) -> bool:
@@ -78,7 +78,7 @@ class OwnReport:
             self._numbers.setdefault(name, []).append((value, share))
 
     def row(self) -> list[float]:
-        """Returns `WIDTH` numbers for each name."""
+        """Returns what this rank sends: for each name a hash of it, the sum of its numbers, and their mean."""
         row: list[float] = []
         for name, given in self._numbers.items():
             parts = [(float(value), share) for value, share in given]
@@ -87,7 +87,12 @@ class OwnReport:
 
 
 def totals_of(rows: Sequence[Sequence[float]], weights: Sequence[float]) -> dict[str, list[Any]]:
-    """Combines the `OwnReport.row` of each rank, which may be padded with zeros, into the argument of `Reported`."""
+    """Combines the ranks' reports. Returns the fields of `Totals` by the hash of each name, as `Reported` takes them.
+
+    Args:
+        rows: The `OwnReport.row` of each rank, which may be padded with zeros.
+        weights: The weight of each rank in the means.
+    """
     given: dict[str, list[tuple[float, float, float]]] = {}
     for row, weight in zip(rows, weights, strict=True):
         for start in range(0, len(row), WIDTH):

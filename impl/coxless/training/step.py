@@ -30,7 +30,7 @@ class StepWork(Protocol):
         """Splits this rank's batch into micro-batches of at most `max_samples` samples, for gradient accumulation."""
 
     def report(self, numbers: Mapping[str, Any]) -> None:
-        """Adds numbers to those that travel with the gradients."""
+        """Records named numbers, which are sent with this step's gradients. See `Step.report`."""
 
     def all_gather(self, tensor: torch.Tensor) -> torch.Tensor:
         """Returns the tensors of all ranks, concatenated along dimension 0."""

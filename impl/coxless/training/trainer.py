@@ -23,12 +23,12 @@ from coxless._internal.state.values import Values
 from coxless.errors import TrainingFinishedError
 from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings, check_duration, duration_from_env
 from coxless.runtime.fault_injection import observers_of_training
-from coxless.training.driver.attempt import OnError, barrier, sum_of
+from coxless.training.driver.attempt import OnError, barrier
 from coxless.training.driver.context import Policy
 from coxless.training.driver.driver import Driver
 from coxless.training.driver.evaluation import Evaluation
 from coxless.training.driver.loop import Loop
-from coxless.training.driver.participants import Transport
+from coxless.training.driver.participants import Transport, sum_of
 from coxless.training.driver.storage import Storage
 from coxless.training.group.bucket import BUCKET_BYTES
 from coxless.training.group.crew_interface import CrewLike, IterationLike
@@ -230,7 +230,10 @@ class DataParallel:
 
     @property
     def reported(self) -> Reported:
-        """The means and sums of what the ranks gave to `Step.report` in the last committed update."""
+        """The means and sums of what the ranks gave to `Step.report` in the last update that was applied.
+
+        Before the first update each mean is NaN, and each sum 0.
+        """
         return Reported(self._state.reported)
 
     @property

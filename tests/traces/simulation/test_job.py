@@ -11,9 +11,9 @@ from click.testing import CliRunner
 from coxless._internal.state.values import Values
 from coxless.cli import main
 from coxless.training.driver import step_effects
-from coxless.training.driver.attempt import sum_of
 from coxless.training.driver.driver import Driver
 from coxless.training.driver.evaluation import Evaluation
+from coxless.training.driver.participants import sum_of
 from coxless.training.machine.steps import counts
 from coxless.training.restart.saver import Saver
 from coxless.training.trainer import DataParallel

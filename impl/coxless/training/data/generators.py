@@ -35,7 +35,11 @@ class Generators:
         self._seed(self._seeds, place)
 
     def seed_alike(self, seed: int, *place: int | str) -> None:
-        """Seed all generators for this place from a seed that the ranks share, in place of the script's own seeds."""
+        """Seed the generators of torch, Python and numpy from `seed`, so that ranks with the same one draw alike.
+
+        place: labels of a point in the training, such as the global step. The script's own seeds do not enter here, and
+        count again at the next call of `seed`.
+        """
         self._seed((seed, seed ^ 1, seed ^ 2), place)  # Python and numpy have the same algorithm
 
     def _seed(self, seeds: tuple[int, int, int], place: tuple[int | str, ...]) -> None:

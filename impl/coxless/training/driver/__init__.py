@@ -9,6 +9,7 @@ crew_effects.py     vote, rendezvous, wait, sync
 step_effects.py     an update, and the end of a call
 recovery.py         the effects that bring a restarted rank back
 attempt.py          the collectives of a loop body, which a failure suspends
+gather.py           the differentiable all-gather of a loop body
 participants.py     rendezvous and transfer
 journal.py          the calls that the script has completed, for a rank that comes back
 storage.py          checkpoints, and the rescue of a state that would be lost

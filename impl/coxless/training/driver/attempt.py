@@ -30,13 +30,12 @@ from coxless.errors import CollectiveError, CoxlessError, IncompleteSumError
 from coxless.protocol.notes import RAISED
 from coxless.protocol.text import encode_text
 from coxless.training.data.micro_batches import MicroBatches
-from coxless.training.driver.gather import Gathered, gather_rows
-from coxless.training.driver.participants import Participants
+from coxless.training.driver.gather import Gathers
+from coxless.training.driver.participants import Participants, sum_of
 from coxless.training.driver.retry_budget import first_line
 from coxless.training.group.agreement import exchange_rows
 from coxless.training.group.bucket import with_strides_of
 from coxless.training.group.crew_interface import CrewLike
-from coxless.training.group.gradients import checked_weight
 from coxless.training.health.quarantine import SumCadence
 from coxless.training.machine.state import Need, Plan, Verdict
 from coxless.training.reports import OwnReport
@@ -50,7 +49,6 @@ logger = logging.getLogger(__name__)
 
 OnError = Literal["retry", "leave"]
 AVERAGE, SUM, BARRIER = "an average of the gradients", "a sum", "the end of an epoch"
-GATHER, GATHER_BACKWARD = "an all-gather", "the backward pass of an all-gather"
 
 
 class Host(Protocol):
@@ -77,7 +75,7 @@ class Host(Protocol):
         """Whether this rank could give the state of the attempt's beginning to one that comes back."""
 
     def seed(self, *place: int | str) -> None:
-        """Seed the global generators by the position and a place within it."""
+        """Seed the global RNGs from the script's own seeds, the global step, and labels for a point within it."""
 
     def averaged(self, seconds: float) -> None:
         """Note that the gradients are averaged."""
@@ -127,8 +125,7 @@ class Attempt:
         self._pieces: MicroBatches | None = None
         self._rows: list[float] = []
         """The lengths of the batches whose micro-batches were weighted by their rows."""
-        self._gathers: set[float] | None = None
-        """Once there is an all-gather: the weights of the step during its backward passes."""
+        self._gathers: Gathers | None = None
         self._log: list[tuple[str, Any]] = []
         """The name and the result of each collective so far; None for one that has failed."""
         self._means: list[Tensor | None] = []
@@ -249,7 +246,7 @@ class Attempt:
 
     def _check_weight(self) -> None:
         weight, cut = self.step.weight, self.step._cut
-        if self._gathers and self._gathers != {weight}:
+        if self._gathers is not None and self._gathers.weights - {weight}:
             raise RuntimeError("step.weight was set after the backward pass of step.all_gather(): set it before")
         if self._rows and weight not in (0, 1 if cut is None else cut[0], sum(self._rows), *self._rows):
             self._host.warn_once(
@@ -337,57 +334,33 @@ class Attempt:
 
     def all_gather(self, tensor: Tensor) -> Tensor:
         """See `Step.all_gather`."""
-        self._check_gather(tensor)
-        if self._gathers is None:
-            self._gathers = set()
-            if self._begun is not None:  # a hook must not start a bucket before a gather on one rank, after on another
-                self._begun.stop_overlap()
-        counts = self.rank in self.roster
-        gathered = self.collective(GATHER, partial(gather_rows, self._host.participants, tensor, counts=counts), None)
-        if gathered is None:
-            raise _Unwind
-        starts, whole = gathered
-        rows = slice(starts[self.rank], starts[self.rank] + len(tensor)) if counts else None
-        result: Tensor = Gathered.apply(tensor, whole, partial(self._gather_backward, rows, tensor.shape))
-        return result
-
-    def _check_gather(self, tensor: Tensor) -> None:
-        if not isinstance(tensor, Tensor) or not tensor.dim():
-            raise ValueError(f"step.all_gather() got {tensor!r}: give a tensor with one row for each sample")
-        if not self.unwinds:
-            raise RuntimeError(
-                "step.all_gather() has no result when a rank dies: put the loop body into `with step:`, which is then "
-                "exited and retried"
-            )
         if self._pieces is not None and self._pieces.share is not None:
             raise RuntimeError(
                 "step.all_gather() is called within a micro-batch, and the ranks can have different numbers of those: "
                 "gather the rank's whole part"
             )
-        if self._gathers is None and self._said is None and self._has_gradients():
-            raise RuntimeError(
-                "step.all_gather() comes while the gradients are on their way: call it before the first backward pass"
-            )
+        if self._gathers is None:
+            if self._said is None and self._has_gradients():
+                raise RuntimeError(
+                    "step.all_gather() comes while the gradients are on their way: call it before the first backward "
+                    "pass"
+                )
+            if self._begun is not None:  # a hook must not start a bucket before a gather on one rank, after on another
+                self._begun.stop_overlap()
+            rank = self.rank if self.rank in self.roster else None
+            self._gathers = Gathers(self.step, self._host.participants, rank, self._or_unwind)
+        return self._gathers.gather(tensor)
 
-    def _gather_backward(self, rows: slice | None, shape: torch.Size, gradient: Tensor) -> Tensor:
-        """The gradient of this rank's rows of an all-gather. rows: None if its part does not count."""
-        if not self.unwinds or self._gathers is None:
-            raise RuntimeError("backward() of step.all_gather() is called outside of its `with step:`: move it there")
-        weight = 0.0 if rows is None else checked_weight(self.step.weight)
-        self._gathers.add(weight)
-        # Half precision would overflow.
-        weighted = gradient.to(torch.promote_types(gradient.dtype, torch.float32)) * weight
-        reduce = partial(sum_of, self._host.participants, weighted, counts=weight > 0)
-        if (total := self.collective(GATHER_BACKWARD, reduce, None)) is None:
-            raise _Unwind
-        if rows is not None and weight > 0:
-            return (total[rows] / weight).to(gradient)
-        if rows is not None and total[rows].any():
+    def _or_unwind(self, name: str, perform: Callable[[], Any]) -> Any:
+        """Returns the result of a collective that the loop body cannot do without, or exits `with step:`."""
+        if not self.unwinds:
             raise RuntimeError(
-                "step.weight is 0 on a rank whose rows of step.all_gather() have a gradient, which would be lost: "
-                "give this rank a weight above 0, or no rows"
+                f"{name} has no result when a rank dies: put the loop body into `with step:`, which is then exited and "
+                "retried"
             )
-        return gradient.new_zeros(shape)
+        if (result := self.collective(name, perform, None)) is None:
+            raise _Unwind
+        return result
 
     def _has_gradients(self) -> bool:
         return any(each.grad is not None for each in self._host.state.parameters())
@@ -489,13 +462,6 @@ def _drain(parameters: Sequence[Tensor]) -> None:
             current_stream(device).synchronize()
 
 
-def sum_of(participants: Participants, tensor: Tensor, *, counts: bool) -> Tensor:
-    """All-reduce a copy of a tensor; zeros in its place if this rank's part does not count."""
-    total = tensor.detach().to(participants.device, copy=True, memory_format=torch.contiguous_format)
-    participants.group.all_reduce(total if counts else total.zero_())
-    return total
-
-
 def barrier(participants: Participants) -> bool:
     """Return True once all participants have come here."""
     participants.group.all_reduce(torch.zeros((), device=participants.device))
@@ -506,6 +472,6 @@ def incomplete_sum(position: int, reason: str) -> IncompleteSumError:
     """The error of a sum that lacks a part."""
     return IncompleteSumError(
         f"position {position}: a sum over the ranks lacks the part of one that has not come back ({reason}). To go on "
-        "without such a rank, use evaluate(), or put the loop body into `with step:` (on coxless.distributed: `with "
-        "model.attempt():`). To wait longer, raise --rejoin-timeout"
+        "without such a rank, use step.report() or evaluate(), or put the loop body into `with step:` (on "
+        "coxless.distributed: `with model.attempt():`). To wait longer, raise --rejoin-timeout"
     )

@@ -196,7 +196,7 @@ class Context(ABC):
         return base
 
     def seed(self, *place: int | str) -> None:
-        """Seed the global generators by the position and a place within it."""
+        """Seed the global RNGs from the script's own seeds, the global step, and labels for a point within it."""
         if self.generators is not None:
             self.generators.seed(self.state.position, *place)
 

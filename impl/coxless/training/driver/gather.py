@@ -8,17 +8,66 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from coxless.errors import StateMismatchError
-from coxless.training.driver.participants import Participants
+from coxless.training.driver.participants import Participants, sum_of
 from coxless.training.group.agreement import exchange_rows
+from coxless.training.group.gradients import checked_weight
+from coxless.training.step import Step
 
 
-def gather_rows(participants: Participants, tensor: Tensor, *, counts: bool) -> tuple[dict[int, int], Tensor]:
+class Gathers:
+    """The all-gathers of one attempt at an update."""
+
+    def __init__(
+        self,
+        step: Step,
+        participants: Participants,
+        rank: int | None,
+        collective: Callable[[str, Callable[[], Any]], Any],
+    ) -> None:
+        """rank: None if it has no part of the batch. collective: gets a name and a function, and returns its result."""
+        self._step, self._participants, self._rank, self._collective = step, participants, rank, collective
+        self.weights: set[float] = set()
+        """The values of `step.weight` that the backward passes have used."""
+
+    def gather(self, tensor: Tensor) -> Tensor:
+        """See `Step.all_gather`."""
+        if not isinstance(tensor, Tensor) or not tensor.dim():
+            told = "a tensor without dimensions" if isinstance(tensor, Tensor) else f"a {type(tensor).__name__}"
+            raise ValueError(f"step.all_gather() got {told}: give a tensor with one row for each sample")
+        perform = partial(_gather_rows, self._participants, tensor, counts=self._rank is not None)
+        starts, whole = self._collective("step.all_gather()", perform)
+        rows = None if self._rank is None else slice(starts[self._rank], starts[self._rank] + len(tensor))
+        result: Tensor = _Gathered.apply(tensor, whole, partial(self._own_gradient, rows, tensor.shape))
+        return result
+
+    def _own_gradient(self, rows: slice | None, shape: torch.Size, gradient: Tensor) -> Tensor:
+        """All-reduces the gradient of a gathered tensor, and returns that of this rank's input, which has `shape`.
+
+        rows: where that input lies in the gathered tensor. None if it was left out, and then its gradient is zero.
+        """
+        weight = 0.0 if rows is None else checked_weight(self._step.weight)
+        self.weights.add(weight)
+        weighted = gradient.to(torch.promote_types(gradient.dtype, torch.float32)) * weight  # half would overflow
+        perform = partial(sum_of, self._participants, weighted, counts=weight > 0)
+        total = self._collective("the backward pass of step.all_gather()", perform)
+        if rows is not None and weight > 0:
+            return (total[rows] / weight).to(gradient)
+        if rows is not None and total[rows].any():
+            raise RuntimeError(
+                "step.weight is 0 on a rank whose rows of step.all_gather() have a gradient, which would be lost: "
+                "give this rank a weight above 0, or no rows"
+            )
+        return gradient.new_zeros(shape)
+
+
+def _gather_rows(participants: Participants, tensor: Tensor, *, counts: bool) -> tuple[dict[int, int], Tensor]:
     """All-gathers along dimension 0. Returns where each rank's rows start, and the result. counts: this rank has any.
 
     Raises:
@@ -45,8 +94,8 @@ def gather_rows(participants: Participants, tensor: Tensor, *, counts: bool) -> 
     return starts, whole.to(tensor.dtype)
 
 
-class Gathered(torch.autograd.Function):  # type: ignore[misc]  # torch's types are not followed
-    """Ties the result of `gather_rows` to this rank's part in the autograd graph."""
+class _Gathered(torch.autograd.Function):  # type: ignore[misc]  # torch's types are not followed
+    """Ties the result of `_gather_rows` to this rank's part in the autograd graph."""
 
     @staticmethod
     def forward(context: Any, own: Tensor, whole: Tensor, backward: Callable[[Tensor], Tensor]) -> Tensor:

@@ -43,7 +43,10 @@ class Entry(NamedTuple):
 
 
 def as_in_the_script(state: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The state that `Journal.beside` was given: with the script's changes since its last loop."""
+    """Returns a saved or sent state whose "model" has the tensors that the script has changed after its last loop.
+
+    `Journal.beside` stores those apart, under `CHANGED`. The argument stays as it is.
+    """
     return {**state, "model": {**state["model"], **state[CHANGED]}} if CHANGED in state else state
 
 
@@ -82,7 +85,7 @@ class Journal:
         self._after_loop: dict[str, tuple[Tensor, Tensor]] = {}  # by name: the tensor, and its backup
 
     def keep_weights(self, contents: Contents) -> None:
-        """A loop has ended: back up the trained parameters and the buffers. Its gradients have left room for that."""
+        """Backs up the trained parameters and the buffers at the end of a training loop, whose gradients make room."""
         self.drop_weights()
         trained = {name: each for name, each in contents.parameters().items() if each.requires_grad}
         named = trained | contents.buffers()
@@ -90,7 +93,7 @@ class Journal:
         self._after_loop = {name: (each.detach(), backups[id(each)]) for name, each in named.items()}
 
     def drop_weights(self) -> None:
-        """The next loop begins, and takes the weights as the script has left them."""
+        """Frees the backup of `keep_weights`. Call it when the next training loop begins."""
         held, self._after_loop = [each for each, _ in self._after_loop.values()], {}
         end_copy_on_write(held)
 
@@ -103,7 +106,7 @@ class Journal:
         return next((call + at for at, each in enumerate(ahead) if (each.kind, each.total) == (kind, total)), None)
 
     def beside(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """A state together with the entries, for a checkpoint or a transfer."""
+        """Returns a state with the entries added, and with the weights of the last loop's end as its "model"."""
         if not self.entries:
             return dict(state)
         model, whole = state["model"], {**state, "calls": [tuple(entry) for entry in self.entries]}

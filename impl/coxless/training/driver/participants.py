@@ -258,3 +258,10 @@ class Participants:
             self._current.part(successor)
         if flush:
             self._current.flush(timeout=flush)
+
+
+def sum_of(participants: Participants, tensor: torch.Tensor, *, counts: bool) -> torch.Tensor:
+    """All-reduce a copy of a tensor; zeros in its place if this rank's part does not count."""
+    total = tensor.detach().to(participants.device, copy=True, memory_format=torch.contiguous_format)
+    participants.group.all_reduce(total if counts else total.zero_())
+    return total

@@ -64,7 +64,10 @@ class ParameterBackup:
     """The values that some parameters had when this was made."""
 
     def __init__(self, parameters: Iterable[Tensor], *, copies_on_device: bool) -> None:
-        """Without `copies_on_device`, a change of a parameter on a device is noticed, but cannot be undone."""
+        """Backs the parameters up now. Those on the CPU always get a copy.
+
+        Without `copies_on_device`, those on a device get only a checksum, so a change is noticed but cannot be undone.
+        """
         self._copies: list[tuple[Tensor, Tensor, Tensor]] = []  # the parameter, its memory, its backup
         self._checksums: list[tuple[Tensor, _Checksum]] = []
         for each in parameters:
@@ -111,6 +114,6 @@ class ParameterBackup:
 
 
 def _sum_of_words(tensor: Tensor) -> Tensor:
-    """A checksum in one kernel, which stays on the device. It has to notice a swap of the weights, not a bit flip."""
+    """A checksum in one kernel, which stays on the device. It is meant for replaced weights, not for bit flips."""
     words = tensor.view(_WORDS.get(tensor.itemsize, torch.uint8))
     return words.sum(dtype=torch.int64 if tensor.itemsize == 8 else torch.int32)

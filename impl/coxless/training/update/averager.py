@@ -116,7 +116,7 @@ class Averager:
         self._reducer.begin(step)
 
     def stop_overlap(self) -> None:
-        """Sends nothing during the backward passes of this step."""
+        """Keeps the gradient hooks from starting further buckets in this step. `average` sends them instead."""
         self._reducer.step = None
 
     def average(

@@ -102,7 +102,7 @@ FAULTS: tuple[Fault, ...] = (
         "with uneven shards, the ranks add other noise to the averaged gradients",
         (f"{HABITS}test_the_draws_after_the_average_do_not_depend_on_those_before",)),
     # --- gathers
-    Fault("training.driver.attempt:Attempt._gather_backward",
+    Fault("training.driver.gather:Gathers._own_gradient",
         "total[rows] / weight", "gradient[rows]",
         "a rank's features get no gradient from the other ranks' losses", (CONTRAST,)),
     Fault("training.driver.attempt:Attempt.all_gather",
