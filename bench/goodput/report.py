@@ -204,6 +204,8 @@ def headline(results: Mapping[str, Any], page: str) -> str:
         f"{ranks} ranks is killed about every {first['gap']:.0f} s, {kills} times ({first['title']} of state, on "
         f"{cores} without a GPU).{command} Brackets hold 95 % intervals."
     )
+    if not all(cell.get("logs_loss") for cell in shown):
+        text += " The loops logged no mean loss."
     return _joined([text, comparison(shown, measured(results, LARGE_STRESS))])
 
 

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from coxless.errors import DivergedError
 from coxless.runtime.crew import leaving
 
 
@@ -60,10 +61,13 @@ def test_it_stays_while_another_thread_trains_on(at_exit, alive):
     assert bool(rank.left) != alive
 
 
-def test_a_process_that_no_launcher_has_started_does_nothing_at_exit(at_exit, monkeypatch):
+@pytest.mark.parametrize(("error", "leaves"), [(None, False), (KeyError("a"), False), (DivergedError("a"), True)])
+def test_a_process_that_no_launcher_has_started_leaves_only_after_an_error_of_ours(at_exit, monkeypatch, error, leaves):
     monkeypatch.delenv("RANK")
-    Rank()
-    assert at_exit == []
+    rank = Rank()
+    monkeypatch.setattr(sys, "last_value", error, raising=False)
+    at_exit[0]()
+    assert rank.left == [(DivergedError, error)] * leaves
 
 
 def test_a_callback_that_fails_at_exit_is_printed_and_gives_exit_code_1_after_the_other_hooks(
