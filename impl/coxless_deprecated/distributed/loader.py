@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import logging
 import weakref
 import zlib
@@ -13,6 +12,7 @@ from typing import Any
 import torch
 from torch.utils.data import Dataset
 
+from coxless._internal.introspection.heap import referrers
 from coxless._internal.state.dataset_fingerprint import dataset_fingerprint
 from coxless.training.data.ahead import Ahead
 from coxless.training.data.loading import Part
@@ -142,7 +142,7 @@ class TrainingLoader:
         self._epochs = epochs
 
     def __iter__(self) -> Iterator[Any]:
-        batches = self._loop(lambda: any(type(each) is enumerate for each in gc.get_referrers(weak())))
+        batches = self._loop(lambda: any(type(each) is enumerate for each in referrers(weak(), enumerate)))
         weak = weakref.ref(batches)
         return batches
 

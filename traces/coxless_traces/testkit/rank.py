@@ -21,6 +21,7 @@ from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import Any, NamedTuple, NoReturn
 
+from coxless._internal.introspection.heap import instances
 from coxless.errors import CollectiveError
 from coxless.runtime import fault_injection
 from coxless.stores.address import TcpAddress, parse
@@ -145,7 +146,7 @@ def _end_quickly(code: object) -> NoReturn:
     atexit._run_exitfuncs()
     sys.settrace(None)
     # Files that were never closed. The objects of the fork server are frozen, and so not among these.
-    files = [each for each in gc.get_objects() if io.IOBase in type(each).__mro__]
+    files = instances(io.IOBase)
     for file in (*files, sys.stdout, sys.stderr):
         with suppress(Exception):
             file.flush()

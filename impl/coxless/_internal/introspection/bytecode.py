@@ -2,10 +2,11 @@
 
 import dis
 import functools
-import gc
 import inspect
 from collections.abc import Iterator
 from types import CodeType, FrameType, FunctionType, TracebackType
+
+from coxless._internal.introspection.heap import referrers
 
 
 def instruction(frame: FrameType) -> str:
@@ -30,7 +31,7 @@ def is_unwinding() -> bool:
     operation = dis.opname[frame.f_code.co_code[frame.f_lasti]]
     if operation in ("POP_TOP", "RERAISE", "RAISE_VARARGS"):
         return operation != "POP_TOP"
-    return any(isinstance(each, TracebackType) and each.tb_lasti == frame.f_lasti for each in gc.get_referrers(frame))
+    return any(each.tb_lasti == frame.f_lasti for each in referrers(frame, TracebackType))
 
 
 @functools.lru_cache(maxsize=4096)

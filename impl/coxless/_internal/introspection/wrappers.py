@@ -1,35 +1,35 @@
 """Finds the iterators of the standard library that wrap a tracked loop and have a position of their own."""
 
 import gc
+import itertools
 import types
-from collections.abc import Callable, Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 from coxless._internal.introspection import frames
 from coxless._internal.introspection.heap import instances
 
 DEPTH = 6
-_IMMUTABLE_TYPE = 1 << 8
-"""A flag of types that are written in C. To ask any other for its module could run its code."""
+COUNTING = (zip, *(each for each in vars(itertools).values() if type(each) is type and each.__module__ == "itertools"))
+"""The classes whose objects may have a position of their own."""
 
 
-def counting_wrapper(iterator: object, is_wanted: Callable[[type], bool]) -> str | None:
+def counting_wrapper(iterator: object, classes: Collection[type] = COUNTING) -> str | None:
     """The name of what lies around the iterator and has a position of its own, such as `islice`, or None.
 
     Such objects have no frames, so this searches the heap: call it once, while the iterator is asked for an item.
     """
     between = {id(frame) for frame in frames.stack() if frames.is_generator(frame)}
-    for each in instances(is_wanted):
-        if not _leads_to(each, iterator, between):
+    for each in instances(*classes):
+        if not _is_one_of(type(each), classes) or not _leads_to(each, iterator, between):
             continue
         if type(each) is not zip or not all(map(_resumes, each.__reduce__()[1])):
             return type(each).__name__
     return None
 
 
-def may_count(kind: type) -> bool:
-    """Whether it is `zip`, or a class of `itertools`."""
-    return kind is zip or (kind.__flags__ & _IMMUTABLE_TYPE != 0 and kind.__module__ == "itertools")
+def _is_one_of(kind: type, classes: Collection[type]) -> bool:
+    return type(kind) is type and kind in classes  # `in` would run the `__eq__` of another metaclass
 
 
 def _leads_to(wrapper: object, iterator: object, between: set[int]) -> bool:
@@ -46,7 +46,9 @@ def _leads_to(wrapper: object, iterator: object, between: set[int]) -> bool:
 def hands_on(each: Any) -> bool:
     """Whether an object of the standard library may lie between a loop and its iterator."""
     kind = type(each)
-    return (kind is tuple and len(each) < 16) or issubclass(kind, enumerate | map | filter) or may_count(kind)
+    if kind is tuple:
+        return len(each) < 16
+    return issubclass(kind, enumerate | map | filter) or _is_one_of(kind, COUNTING)
 
 
 def _resumes(member: Iterator[Any]) -> bool:

@@ -70,7 +70,7 @@ def resumed_batch(cursor: object, skipped: int, warn: Callable[..., None]) -> No
 
 def counters() -> list[Any]:
     """Return each `enumerate` on the heap."""
-    return instances(_ENUMERATE.__subclasscheck__)
+    return instances(_ENUMERATE)
 
 
 def count_of(counter: Any) -> int:

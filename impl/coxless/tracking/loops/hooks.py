@@ -185,7 +185,7 @@ class Hooks:
             )
 
     def _find_earlier_iterators(self) -> None:
-        found = instances(lambda cls: issubclass(cls, ITERATOR_CLASS))
+        found = instances(ITERATOR_CLASS) if ITERATOR_CLASS else []
         self._untracked.update({each: (0, 0) for each in found if id(each) not in self._loaders})
 
     def _check_untracked(self) -> None:

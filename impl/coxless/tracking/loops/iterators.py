@@ -17,7 +17,7 @@ from coxless._internal.introspection.frames import (
     loop_frame,
     module_of,
 )
-from coxless._internal.introspection.wrappers import counting_wrapper, may_count
+from coxless._internal.introspection.wrappers import counting_wrapper
 from coxless._internal.patching import replaced
 from coxless._internal.pytorch.loaders import attribute_of
 from coxless.tracking.extensions import extended
@@ -71,7 +71,7 @@ class Link:
         if self.callers.resumes_enumerate:
             return False
         if where not in self._enumerates:
-            self._enumerates[where] = counting_wrapper(iterator, lambda kind: kind is enumerate) is not None
+            self._enumerates[where] = counting_wrapper(iterator, [enumerate]) is not None
         return self._enumerates[where]
 
     def cut(self) -> None:
@@ -307,7 +307,7 @@ class Pass:
         count, before, self._savepoints = loops.savepoints.count, self._savepoints, loops.savepoints.count
         if before is None or before == count:
             return
-        if not self._feed.streams and counting_wrapper(self, may_count) == "cycle":
+        if not self._feed.streams and counting_wrapper(self) == "cycle":
             raise TypeError(
                 "itertools.cycle keeps the batches of a loader where no savepoint can hold them. Use a generator: "
                 "`while True: yield from loader`"
@@ -322,7 +322,7 @@ class Pass:
             loops.warn(_ENUMERATES, where)
             return False
         if where not in wrappers:
-            wrappers[where] = counting_wrapper(self, may_count)
+            wrappers[where] = counting_wrapper(self)
         if wrappers[where] is not None:
             loops.warn(
                 "The loop at %s takes its batches through %s(), which would count from 0 after a fault. So it has no "

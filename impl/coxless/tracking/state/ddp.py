@@ -37,7 +37,7 @@ class Wrappers:
         order = {id(module): number for number, (_, module) in enumerate(things.named_modules())}
         found = {id(each): each for each in (*things.given, *(module for _, module in things.named_modules()))}
         if dist.is_initialized() and not any(isinstance(each, DistributedDataParallel) for each in found.values()):
-            found = {id(each): each for each in instances(lambda cls: issubclass(cls, DistributedDataParallel))}
+            found = {id(each): each for each in instances(DistributedDataParallel)}
         places = {
             key: min(numbers)
             for key, each in found.items()

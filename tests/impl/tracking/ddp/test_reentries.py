@@ -1,6 +1,5 @@
 """DDP in an elastic function, over many re-entries."""
 
-import gc
 import os
 from datetime import timedelta
 from functools import partial
@@ -13,6 +12,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import coxless
+from coxless._internal.introspection.heap import instances
 from coxless_traces.testkit import fail_at, fail_every_collective
 from tests.impl.tracking.ddp import resumed
 
@@ -28,7 +28,7 @@ class Layer(nn.Linear):
 
 
 def held():
-    objects = gc.get_objects()
+    objects = instances(torch.Tensor, Layer)
     tensors = [each for each in objects if type(each) in (torch.Tensor, nn.Parameter)]
     return {
         "threads": len(os.listdir("/proc/self/task")),

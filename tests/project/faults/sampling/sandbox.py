@@ -129,7 +129,8 @@ class _Swapper:
             yield
         finally:
             sys.settrace(None)
-        self._functions = [each for each in gc.get_objects() if type(each) is FunctionType]
+        # No other thread runs yet, and the library's own search may be the mutant.
+        self._functions = [each for each in gc.get_objects() if type(each) is FunctionType]  # noqa: TID251
 
     def can_swap(self, file, line):
         """False for a function that an import has called: its results would not be the mutant's."""
