@@ -11,6 +11,8 @@ import os
 import random
 import signal
 import subprocess
+import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from datetime import timedelta
@@ -35,6 +37,8 @@ from coxless_traces.testkit.fork_server import ForkServer
 from tests.forked import Forked
 
 if TYPE_CHECKING:
+    from coxless.stores.etcd.address import EtcdAddress
+    from coxless.stores.etcd.session import Session
     from coxless.stores.server import StoreServer
     from coxless_traces.testkit.local_etcd import LocalEtcd
 
@@ -117,13 +121,16 @@ def pytest_runtest_setup() -> None:
     default_generator.manual_seed(0)
 
 
-def running_etcd(members: int) -> "Iterator[LocalEtcd]":
+def running_etcd(members: int, *arguments: str) -> "Iterator[LocalEtcd]":
+    """For a fixture. The stores of the cluster are closed before it ends."""
     from coxless_traces.testkit.local_etcd import LocalEtcd, find_etcd
 
     if find_etcd() is None:
         pytest.skip(NO_ETCD)
-    with LocalEtcd(members) as cluster:
+    with LocalEtcd(members, arguments=arguments) as cluster:
         yield cluster
+        endpoints = {f"127.0.0.1:{port}" for port in cluster.ports}
+        _close_etcd_stores(lambda address: not endpoints.isdisjoint(address.endpoints))
 
 
 def needs_etcd() -> pytest.MarkDecorator:
@@ -198,6 +205,35 @@ def etcd3() -> "Iterator[LocalEtcd]":
 
 
 @pytest.fixture
-def new_run(etcd: "LocalEtcd") -> NewRun:
-    """Returns the address of a new run on the shared member, at each call."""
-    return lambda options="": etcd.address(f"run-{next(_runs)}", options)
+def new_run(etcd: "LocalEtcd") -> Iterator[NewRun]:
+    """Returns the address of a new run on the shared member, at each call. Its stores are closed after the test."""
+    runs = []
+
+    def address(options: str = "") -> str:
+        runs.append(f"run-{next(_runs)}")
+        return etcd.address(runs[-1], options)
+
+    yield address
+    _close_etcd_stores(lambda address: address.run in runs)
+
+
+def _close_etcd_stores(is_meant: "Callable[[EtcdAddress], bool]") -> None:
+    for store in list(getattr(sys.modules.get("coxless.stores.etcd.store"), "_alive", {}).values()):
+        if is_meant(store.etcd):
+            store.close()
+
+
+def _renewing_sessions() -> "set[Session]":
+    targets = [getattr(each, "_target", None) for each in threading.enumerate() if each.name == "coxless-etcd-lease"]
+    return {each.__self__ for each in targets if each and not each.__self__.lost}
+
+
+@pytest.fixture(autouse=True)
+def no_etcd_lease_is_left() -> Iterator[None]:
+    """Fail a test that leaves a store of etcd open: its threads would run beside all later tests of this process."""
+    before = _renewing_sessions()
+    yield
+    left = _renewing_sessions() - before
+    for session in left:
+        session.close()
+    assert not left, f"close the stores of {[str(each.cluster.address) for each in left]}, with their clones"

@@ -6,6 +6,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -88,9 +89,10 @@ def test_tls_with_certificates_on_both_sides(keys: Keys) -> None:
         store = connect(
             cluster.address("r", f"ca={keys.ca}&cert={keys.cert}&key={keys.key}"), timeout=timedelta(seconds=30)
         )
-        store.set("k", "1")
-        store.barrier("b", 1, SOON)
-        assert store.get("k") == b"1"
+        with closing(store):
+            store.set("k", "1")
+            store.barrier("b", 1, SOON)
+            assert store.get("k") == b"1"
         for options in ("", f"ca={keys.ca}"):
             with pytest.raises(StoreUnreachableError, match="no member of etcd://"):
                 connect(cluster.address("r", options), timeout=timedelta(seconds=1))
@@ -131,9 +133,16 @@ def guarded() -> Iterator[LocalEtcd]:
         yield cluster
 
 
+@pytest.fixture
+def store(guarded: LocalEtcd) -> Iterator[EtcdStore]:
+    """That of the user `job`."""
+    with closing(connect(guarded.address("job", login=f"job:{ESCAPED}"))) as opened:
+        assert isinstance(opened, EtcdStore)
+        yield opened
+
+
 @pytest.mark.slow
-def test_a_user_with_the_rights_to_his_runs_keys_needs_no_others(guarded: LocalEtcd) -> None:
-    store = connect(guarded.address("job", login=f"job:{ESCAPED}"))
+def test_a_user_with_the_rights_to_his_runs_keys_needs_no_others(store: EtcdStore) -> None:
     store.set("k", "1")
     store.append("k", "2")
     assert store.add("n", 1) == 1
@@ -145,8 +154,7 @@ def test_a_user_with_the_rights_to_his_runs_keys_needs_no_others(guarded: LocalE
 
 
 @pytest.mark.slow
-def test_a_user_other_than_root_learns_how_full_etcd_is(guarded: LocalEtcd) -> None:
-    store = EtcdStore(guarded.address("job", login=f"job:{ESCAPED}"))
+def test_a_user_other_than_root_learns_how_full_etcd_is(store: EtcdStore) -> None:
     for _ in range(20):  # its token lasts a second
         store.set("used", "1")
         if space := store.space(timedelta(seconds=60)):
@@ -157,9 +165,7 @@ def test_a_user_other_than_root_learns_how_full_etcd_is(guarded: LocalEtcd) -> N
 
 @pytest.mark.long
 @pytest.mark.slow
-def test_a_token_that_has_expired_is_renewed(guarded: LocalEtcd) -> None:
-    store = connect(guarded.address("job", login=f"job:{ESCAPED}"))
-    assert isinstance(store, EtcdStore)
+def test_a_token_that_has_expired_is_renewed(store: EtcdStore) -> None:
     for call in (lambda: store.set("t", "1"), lambda: store.get("t"), lambda: store.barrier("late", 1, SOON)):
         store._session.cluster._token = "as good as expired.1"
         call()
@@ -203,6 +209,7 @@ def test_no_secret_is_ever_printed(guarded: LocalEtcd, caplog: pytest.LogCapture
         store.get("k")
     told += [str(caught.value), caplog.text]
     connection.close()
+    store.close()
     with pytest.raises(StoreUnreachableError) as unreachable:
         connect(where.replace(str(guarded.ports[0]), "1"), timeout=timedelta(seconds=0.1))
     told.append(str(unreachable.value))
@@ -251,8 +258,10 @@ def test_a_sum_of_more_than_64_bits_is_refused(new_run: NewRun) -> None:
 @needs_etcd()
 def test_a_full_etcd_is_said_to_be_full(wall_clock_bound) -> None:
     """Not final: an operator can make room, and the job goes on."""
-    with LocalEtcd(1, arguments=("--quota-backend-bytes", "1000000")) as cluster:
-        store = EtcdStore(cluster.address("r"), timedelta(seconds=1))
+    with (
+        LocalEtcd(1, arguments=("--quota-backend-bytes", "1000000")) as cluster,
+        closing(EtcdStore(cluster.address("r"), timedelta(seconds=1))) as store,
+    ):
         began, written = time.monotonic(), 0
         with pytest.raises(DistNetworkError, match="database space exceeded"):  # noqa: PT012  (how many fit is etcd's affair)
             while written < 50:
@@ -317,9 +326,9 @@ def test_a_cluster_that_comes_late_is_waited_for() -> None:
     found: list[bytes] = []
 
     def open_and_use() -> None:
-        store = connect(cluster.address("r"), timeout=timedelta(seconds=60))
-        store.set("k", "1")
-        found.append(store.get("k"))
+        with closing(connect(cluster.address("r"), timeout=timedelta(seconds=60))) as store:
+            store.set("k", "1")
+            found.append(store.get("k"))
 
     thread = threading.Thread(target=open_and_use)
     thread.start()

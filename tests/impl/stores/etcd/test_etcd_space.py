@@ -21,7 +21,7 @@ from coxless.stores.etcd import space_watch
 from coxless.stores.etcd.space import FULL, LONGEST_PAUSE, SHORTEST_PAUSE, Space, next_pause, warning
 from coxless.stores.etcd.store import EtcdStore
 from coxless_traces.testkit.local_etcd import LocalEtcd
-from tests.conftest import needs_etcd
+from tests.conftest import needs_etcd, running_etcd
 from tests.impl.stores.etcd.test_etcd_setup import ask
 from tests.project.tiers.polling import until
 
@@ -32,8 +32,7 @@ PATIENT = timedelta(seconds=30)
 
 @pytest.fixture
 def small() -> Iterator[LocalEtcd]:
-    with LocalEtcd(1, arguments=("--quota-backend-bytes", str(QUOTA))) as cluster:
-        yield cluster
+    yield from running_etcd(1, "--quota-backend-bytes", str(QUOTA))
 
 
 def litter(cluster: LocalEtcd, size: int) -> None:
