@@ -9,5 +9,6 @@ observers.py    keeps the error of an observer from ending the training
 patching.py     replaces an attribute for a while
 reasons.py      the types of reasons why a step cannot complete
 stacks.py       lets the launcher ask a rank for its stacks
+threads.py      passes the death of a thread on to its waiters
 words.py        formats lists and durations for messages
 """

@@ -91,12 +91,12 @@ def _agrees(contacts: tuple[Contact, ...], token: AuthToken | None) -> bool:
     """The first answer decides, so a lost machine delays nobody. False if none comes."""
     if token is None and not any(each.has_token for each in contacts):
         return bool(contacts)
-    errors: queue.SimpleQueue[OSError | None] = queue.SimpleQueue()
+    errors: queue.SimpleQueue[Exception | None] = queue.SimpleQueue()
 
     def challenge(contact: Contact) -> None:
         try:
             greet(contact, token, peers.within(_PATIENCE))
-        except OSError as error:
+        except Exception as error:  # noqa: BLE001  (raised below, unless it only says that the machine is lost)
             errors.put(error)
         else:
             errors.put(None)
@@ -108,4 +108,6 @@ def _agrees(contacts: tuple[Contact, ...], token: AuthToken | None) -> bool:
             return True
         if isinstance(error, TokenMismatchError):
             raise NotAdmittedError(error)
+        if not isinstance(error, OSError):
+            raise error
     return False

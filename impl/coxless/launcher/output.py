@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import IO, Protocol, Self
 
+from coxless._internal.threads import ThreadFailure
 from coxless.launcher.terminal.streams import Streams
 
 logger = logging.getLogger(__name__)
@@ -97,7 +98,9 @@ class OutputForwarder:
         self._changed = threading.Condition()
         self._closing = threading.Event()
         self._read_all = False
-        self._reader = threading.Thread(target=self._read, name="coxless-output-reader", daemon=True)
+        self.failure = ThreadFailure("reads the output of the ranks")
+        """Its owner has to check it, since a rank blocks when its pipe is full."""
+        self._reader = threading.Thread(target=self.failure(self._read), name="coxless-output-reader", daemon=True)
         self._writer = threading.Thread(target=self._write, name="coxless-output-writer", daemon=True)
         self._reader.start()
         self._writer.start()

@@ -90,13 +90,15 @@ def children(machines: Sequence[Machine], place: int, root: int) -> list[Machine
 
 def call_all(machines: Sequence[M], call: Callable[[M], T]) -> list[T]:
     """Call the machines at the same time. Raises OSError if one has not answered: the others may have."""
-    answers, errors = [], []
+    answers, errors, unexpected = [], [], []
 
     def attempt(machine: M) -> None:
         try:
             answers.append(call(machine))
         except OSError as error:
             errors.append(f"{machine}: {error}")
+        except Exception as error:  # noqa: BLE001  (raised below, or the caller would take the others for all)
+            unexpected.append(error)
 
     threads = [
         threading.Thread(target=attempt, args=(each,), name="coxless-call", daemon=True) for each in machines[1:]
@@ -107,6 +109,8 @@ def call_all(machines: Sequence[M], call: Callable[[M], T]) -> list[T]:
         attempt(machines[0])
     for thread in threads:
         thread.join()
+    if unexpected:
+        raise unexpected.pop()
     if errors:
         raise ConnectionError(errors[0])
     return answers

@@ -198,6 +198,8 @@ class Supervisor:
         self._stop_code: int | None = None
         self._had_to_kill = self._lacks_checkpoint = False
         self._signals_to_forward: deque[int] = deque()
+        self._failure: Exception | None = None
+        """The death of a thread that the ranks depend on. It ends the run."""
         self._closed = False
         self._reporting = threading.RLock()  # reentrant: `on_event` may call a method that reports an event
 
@@ -283,6 +285,11 @@ class Supervisor:
             self._server.check()
         if self._watcher is None:
             return False
+        if self._forwarder is not None and not self._closed:
+            of_savepoints = self._savepoints.failure if self._savepoints else None
+            self._failure = self._watcher.failure.error or self._forwarder.failure.error or of_savepoints
+        if self._failure is not None:
+            return True
         if self._failover is not None and self._marker is not None:
             self._watcher.address = self._marker.address = self._failover.store
         if self._is_displaced:
@@ -425,7 +432,7 @@ class Supervisor:
         if self._stop_code is not None:
             return KILLED if self._had_to_kill else self._stop_code
         well = not self._lost_the_store and all(state.ended is Kind.FINISHED for state in self._ranks.values())
-        return ALL_ENDED_WELL if well and not self._lacks_checkpoint else SOME_RANK_FAILED
+        return ALL_ENDED_WELL if well and not (self._lacks_checkpoint or self._failure) else SOME_RANK_FAILED
 
     def _wait_for_the_end(self, running: list[tuple[int, RankProcess]], since: float) -> None:
         killed_at = math.inf
@@ -494,7 +501,9 @@ class Supervisor:
             self._forwarder.close()
         if self._savepoints is not None:
             self._savepoints.say_last_words()
-        if self._group is not None and self._group.reason and not self._is_displaced:  # after the traceback
+        if self._failure is not None:
+            logger.error("the launcher ends: %s", printable(str(self._failure)))
+        elif self._group is not None and self._group.reason and not self._is_displaced:  # after the traceback
             logger.error("the %s ends: %s", "launcher" if self._vacates else "job", printable(self._group.reason))
         if self._folder is not None:
             if self._outcome() == ALL_ENDED_WELL and lacks_last_checkpoint(self._folder):

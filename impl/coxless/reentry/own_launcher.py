@@ -11,13 +11,17 @@ import tempfile
 import threading
 import uuid
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path
 
+from coxless._internal.threads import ThreadFailure
 from coxless.events import happened
 from coxless.launcher.drivers.job import Job
 from coxless.launcher.drivers.keeper import Keeper
 from coxless.launcher.events import backoff
+from coxless.launcher.lifecycle import events as on
+from coxless.launcher.lifecycle.state import Phase
 from coxless.launcher.rank import Rank
 from coxless.launcher.watch.external import ExternalProcess
 from coxless.launcher.watch.rank_group import RankGroup
@@ -48,16 +52,17 @@ class OwnLauncher:
         self._process = self._rank.process = ExternalProcess(os.getpid(), self._signal)
         self._leaves = threading.Event()
         self.is_terminated = False
-        self._thread = threading.Thread(target=self._run, name="coxless-launcher", daemon=True)
+        self.failure = ThreadFailure("keeps the savepoints", partial(_end_calls, self.keeper))
+        self._thread = threading.Thread(target=self.failure(self._run), name="coxless-launcher", daemon=True)
         self._thread.start()
 
     def _run(self) -> None:
         keeper = self.keeper
-        while not keeper.protects and not self._leaves.wait(_TICK):
-            pass
-        group = RankGroup([self._rank], keeper, _cannot_launch, lambda *_: None) if keeper.protects else None
         try:
-            while group and self._rank.ended is None and not self._leaves.wait(_TICK):
+            while not keeper.protects and not self._leaves.wait(_TICK):
+                pass
+            group = RankGroup([self._rank], keeper, _cannot_launch, lambda *_: None) if keeper.protects else None
+            while group and self._rank.ended is None and not keeper.failure and not self._leaves.wait(_TICK):
                 if self.is_terminated or keeper.start.rows[0][SIGNALLED]:
                     self.is_terminated = True
                     group.take_last(lambda: keeper.driver.job.grace)
@@ -103,6 +108,8 @@ def own_launcher(number: int) -> Iterator[str]:
             if launcher.is_terminated:
                 signal.raise_signal(signal.SIGTERM)  # to the script's handler, or to end the process
                 raise SystemExit(128 + signal.SIGTERM) from None
+            if error := launcher.failure.error or launcher.keeper.failure:
+                raise error
 
 
 def _job(opened: ExitStack, number: int) -> Job:
@@ -119,6 +126,14 @@ def _job(opened: ExitStack, number: int) -> Job:
     run = f"{run[:40]}-{number}" if number and run else run
     rescue = path_variable(RESCUE, os.environ) or Path(tempfile.gettempdir(), f"coxless-rescue-{uuid.uuid4().hex[:8]}")
     return Job(range(world.rank, world.rank + 1), world.world_size, store, run, "", Settings(), Path(rescue), _report)
+
+
+def _end_calls(keeper: Keeper, _: Exception) -> None:
+    """The rank leaves its function, and finds no launcher to wait for."""
+    with closing(keeper.server):
+        keeper.driver.abort_calls()
+    if keeper.driver.state.ring.phase is not Phase.LEFT:  # the other ranks would take this one for alive
+        keeper.driver.dispatch(on.Cancelled())
 
 
 def _cannot_launch(rank: int) -> None:

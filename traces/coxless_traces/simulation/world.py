@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from coxless import Iteration, StoreUnreachableError
 from coxless._internal.processes import pid_namespace
 from coxless._internal.stacks import STACK_SIGNAL
+from coxless._internal.threads import ThreadFailure
 from coxless.launcher.contacts import Listing
 from coxless.launcher.drivers.keeper import Keeper
 from coxless.launcher.events import RestartPolicy
@@ -368,7 +369,7 @@ class Forwarder:
     """As `OutputForwarder`: simulated ranks print nothing."""
 
     def __init__(self, on_line: object) -> None:
-        pass
+        self.failure = ThreadFailure("reads nothing")
 
     def write(self, rank: int, stream: str, text: str) -> None:
         pass

@@ -128,16 +128,20 @@ class Archiver:
         threading.Thread(target=work, name="coxless-disk", daemon=True).start()
 
     def _add_fingerprints(self, number: int, order: Order, ranks: range, encoded: str) -> None:
-        with suppress(OSError, CoxlessError):  # a resume then says that it is not checked
-            if encoded:
-                self._of(order.target).add_fingerprints(order.saved, ranks, encoded.encode())
-        self._driver.dispatch(on.WriteEnded(number))
+        try:
+            with suppress(OSError, CoxlessError):  # a resume then says that it is not checked
+                if encoded:
+                    self._of(order.target).add_fingerprints(order.saved, ranks, encoded.encode())
+        finally:
+            self._driver.dispatch(on.WriteEnded(number))
 
     def _find_newest(self, number: int, order: Order) -> None:
         newest = None
-        with suppress(OSError, CoxlessError):  # there is no evidence then
-            newest = self._of(order.target).newest_committed()
-        self._driver.dispatch(on.WriteEnded(number, newest=newest))
+        try:
+            with suppress(OSError, CoxlessError):  # there is no evidence then
+                newest = self._of(order.target).newest_committed()
+        finally:
+            self._driver.dispatch(on.WriteEnded(number, newest=newest))
 
     def _write(self, number: int, order: Order, held: list[Held]) -> None:
         """held: is emptied, so that the slots are free when the end is reported."""

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from coxless.errors import CheckpointError
+from coxless.errors import CheckpointError, CoxlessError
 from coxless.launcher.drivers.answers import Answers
 from coxless.launcher.drivers.archiver import UNSEEDED
 from coxless.launcher.drivers.cluster.node import Node
@@ -51,7 +51,7 @@ class Keeper:
         self._answers = Answers(self.driver, self._node.messenger)
         self._elastic: Elastic | None = None
         self._told_unseeded = False
-        self._server = Server(self._answer)
+        self.server = Server(self._answer)
 
     @property
     def start(self) -> Start:
@@ -64,13 +64,18 @@ class Keeper:
         return any(target is Target.RESCUE for target, _, _ in self.driver.state.checkpoints.written)
 
     @property
+    def failure(self) -> CoxlessError | None:
+        """The death of a thread that the ranks would wait for. The owner has to `close` then."""
+        return self._node.failure.error or self.server.failure.error
+
+    @property
     def entropy(self) -> Entropy:
         """The job's, or before the first plan this launcher's own."""
         return self.driver.state.ring.past.entropy or self.driver.job.entropy
 
     def address(self, process: int) -> str:
         """The value of `messages.ADDRESS` in the present start. The processes of a launcher count from 0."""
-        return f"{self._server.name}/{self.start.number}/{process}"
+        return f"{self.server.name}/{self.start.number}/{process}"
 
     def protect(self, *, started: bool) -> None:
         """The script keeps savepoints. started: its ranks run already."""
@@ -232,16 +237,22 @@ class Keeper:
         driver = self.driver
         driver.dispatch(on.Closed())
         self.unpark(calls.Unparked(over="the launcher has ended"))
-        self._server.close()
+        self.server.close()
         while driver.state.ring.phase is not Phase.LEFT:
             time.sleep(0.01)
-            driver.dispatch(on.Cancelled() if cancelled() else on.Tick())
+            driver.dispatch(on.Cancelled() if cancelled() or self._is_stranded() else on.Tick())
+        if self._node.failure.error is not None:
+            self._node.leave(None)
         if self.protects and (result := driver.state.end.result) is not None:
             driver.journal("left", outcome=result.outcome, cancelled=cancelled())
         if self._node.archiver.folder is not None or not finished:
             self._warn_of_later_steps(finished=finished)
         self._node.close()
         driver.close()
+
+    def _is_stranded(self) -> bool:
+        """Whether no thread is left that could take this launcher out of its crew, or write its state."""
+        return self._node.failure.error is not None and not self.driver.state.checkpoints.writes
 
     def say_last_words(self) -> None:
         """Tell again which resumes and replicas have differed, and how the drill has gone."""

@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Self
 
+from coxless._internal.threads import ThreadFailure
 from coxless.savepoints import calls, messages
 from coxless.savepoints.codec import encode
 from coxless.savepoints.exit_codes import ExitCode
@@ -95,6 +96,7 @@ class Server:
 
     def __init__(self, answer: Callable[[Peer, calls.Call[Any]], Reply]) -> None:
         """answer: called in the connection's thread. ConnectionError from it ends the connection."""
+        self.failure = ThreadFailure("accepts the connections of the ranks")
         self.name = f"coxless-savepoints-{os.urandom(12).hex()}"
         self._answer = answer
         self._connections: set[socket.socket] = set()
@@ -102,16 +104,31 @@ class Server:
         self._listener.settimeout(None)
         self._listener.bind(f"\0{self.name}")
         self._listener.listen(socket.SOMAXCONN)
-        self._thread = threading.Thread(target=self._accept, name="coxless-savepoints", daemon=True)
+        self._closing = False
+        self._thread = threading.Thread(target=self._run, name="coxless-savepoints", daemon=True)
         self._thread.start()
 
+    def _run(self) -> None:
+        try:
+            with self.failure:
+                self._accept()
+        finally:  # only this thread knows the last connection
+            for each in (self._listener, *self._connections):
+                with suppress(OSError):
+                    each.shutdown(socket.SHUT_RDWR)
+            self._listener.close()
+
     def _accept(self) -> None:
-        with suppress(OSError):
-            while True:
+        while True:
+            try:
                 connection, _ = self._listener.accept()
-                connection.settimeout(None)
-                self._connections.add(connection)
-                threading.Thread(target=self._serve, args=(connection,), name="coxless-rank", daemon=True).start()
+            except OSError:
+                if self._closing:
+                    return
+                raise
+            self._connections.add(connection)
+            connection.settimeout(None)
+            threading.Thread(target=self._serve, args=(connection,), name="coxless-rank", daemon=True).start()
 
     def _serve(self, connection: socket.socket) -> None:
         peer = Peer()
@@ -136,8 +153,7 @@ class Server:
 
     def close(self) -> None:
         """End all connections."""
-        for each in (self._listener, *self._connections):
-            with suppress(OSError):
-                each.shutdown(socket.SHUT_RDWR)
+        self._closing = True
+        with suppress(OSError):
+            self._listener.shutdown(socket.SHUT_RDWR)
         self._thread.join()
-        self._listener.close()

@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 
+from coxless._internal.threads import ThreadFailure
 from coxless.errors import CorruptStoreError, CoxlessError, StoreUnreachableError
 from coxless.launcher.contacts import Listing
 from coxless.launcher.dead_marks import Opener, connection_to, present_run
@@ -54,6 +55,7 @@ class Watcher:
         self._interval = min(max(1.0, world_size / _RANKS_A_SECOND), _LONGEST_INTERVAL)
         self.claims = Claims(self._ranks, run_id, self._interval)
         self.groups = ProcessGroups(self._ranks, world_size, join_timeout)
+        self.failure = ThreadFailure("watches the ranks in the store")
         self._hangs = Hangs(self._ranks)
         self._wake = threading.Event()
         self._farewell: Callable[[Connection], None] | None = None
@@ -69,7 +71,8 @@ class Watcher:
             # The ranks log an outage.
             connection = connection_to(self.address, outage=Outage(logging.DEBUG), opener=self.opener)
             # The thread releases the claims, so it runs whatever happens here.
-            self._thread = threading.Thread(target=self._run, args=(connection,), name="coxless-watcher", daemon=True)
+            run = self.failure(self._run)
+            self._thread = threading.Thread(target=run, args=(connection,), name="coxless-watcher", daemon=True)
             try:
                 try:
                     self._prepare(connection, cancelled)

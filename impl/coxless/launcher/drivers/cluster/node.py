@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 import xxhash
 
+from coxless._internal.threads import ThreadFailure
 from coxless.errors import CheckpointError, CorruptStateError, CoxlessError, SupersededError
 from coxless.launcher import peers
 from coxless.launcher.drivers.archiver import Archiver, Progress
@@ -93,6 +94,7 @@ class Node:
         self.messenger = Messenger(driver)
         self.archiver = Archiver(driver, lambda: self.messenger.wire)
         self._driver, self._opened = driver, ExitStack()
+        self.failure = ThreadFailure("commits the savepoints")
         self._has_crew, self._checked_at = False, 0.0
         self._bound: socket.socket | None = None
         self._lease: Leaseholder | None = None
@@ -111,17 +113,20 @@ class Node:
         if not self._driver.job.alone:
             threads |= {"link": self.messenger.watch_link, "files": self.messenger.spread_notes}
         for name, run in threads.items():
-            threading.Thread(target=self._guarded, args=(run,), name=f"coxless-{name}", daemon=True).start()
+            guarded = self.failure(self._guarded) if run == self._run else self._guarded
+            threading.Thread(target=guarded, args=(run,), name=f"coxless-{name}", daemon=True).start()
 
     def _guarded(self, run: Callable[[], None]) -> None:
-        """After a fault of the launcher itself the job ends with its state saved, and nothing waits for this thread."""
-        driver, reason = self._driver, "the launcher has a fault of its own: see above"
-        for _ in range(3):
+        """After a fault of the launcher itself the job ends, with its state saved if a second or third try can."""
+        for is_last in (False, False, True):
             try:
                 return run()
-            except Exception:
+            except (Exception, SystemExit) as error:
                 logger.exception("the launcher cannot keep the savepoints")
-                driver.dispatch(on.CrewLost(reason) if run == self._run else on.Fatal(reason))
+                reason = f"the launcher has a fault of its own, {error!r:.300}: see above"
+                self._driver.dispatch(on.CrewLost(reason) if run == self._run else on.Fatal(reason))
+                if is_last and run == self._run:  # only that thread could have ended the job
+                    self.failure.record(error)
         return None
 
     def _run(self) -> None:
