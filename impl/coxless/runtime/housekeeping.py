@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 
 from coxless._internal.introspection.frames import function_of, line_of, stack_of
+from coxless._internal.threads import ThreadFailure
 from coxless.errors import CorruptStoreError, CoxlessError, StoreUnreachableError
 from coxless.events import happened
 from coxless.metrics.counts import COUNTS
@@ -49,7 +50,7 @@ _POLL_INTERVAL = 0.05
 
 
 class Housekeeper:
-    """Sends heartbeats and deletes old keys in a daemon thread. Its errors are logged once and never propagate.
+    """Sends heartbeats and deletes old keys in a daemon thread. Errors of the store are only logged, once.
 
     A heartbeat that is not sent can only make others suspect this rank. A key that is not deleted stays as garbage.
     """
@@ -116,7 +117,8 @@ class Housekeeper:
         """The training loop's state at the last check: its iteration, and whether it was waiting for the others."""
         self._loop_since = 0.0
         self._thread_of_loop = 0
-        self._thread = threading.Thread(target=self._run, name="coxless-heartbeat", daemon=True)
+        self.failure = ThreadFailure("sends the heartbeats")
+        self._thread = threading.Thread(target=self.failure(self._run), name="coxless-heartbeat", daemon=True)
 
     def beat_as(self, member: Member) -> None:
         """Send heartbeats for this member from now on, the first one at once. The first call starts the thread."""

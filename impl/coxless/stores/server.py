@@ -79,9 +79,10 @@ class RotatingFile:
         Data that cannot be written is dropped, so that the process at the other end of the pipe is never blocked for
         long.
         """
-        while data := os.read(pipe, 1 << 16):
-            with contextlib.suppress(OSError):  # for example a full disk
-                self.write(data)
+        with open(pipe, "rb", buffering=0) as source:  # closed after an error too, or the writer would block
+            while data := source.read(1 << 16):
+                with contextlib.suppress(OSError):  # for example a full disk
+                    self.write(data)
 
 
 def serve(

@@ -17,6 +17,7 @@ import time
 import weakref
 from typing import Protocol
 
+from coxless._internal.threads import ThreadFailure
 from coxless.stores.blocking_calls import at_end
 
 _TICK = 0.1
@@ -75,7 +76,16 @@ class Watchdog:
             self._connections[connection] = None
             if self._pid != os.getpid():  # threads do not survive a fork
                 self._pid = os.getpid()
-                threading.Thread(target=self._run, name="coxless-watchdog", daemon=True).start()
+                self._start()
+
+    def _start(self) -> None:
+        failure = ThreadFailure("watches the calls to the store", self._replace)
+        threading.Thread(target=failure(self._run), name="coxless-watchdog", daemon=True).start()
+
+    def _replace(self, _: Exception) -> None:
+        """The thread has died. A call that it has left unwatched fails as a broken connection does."""
+        self._start()
+        self.free_all()
 
     def forget(self, connection: Watched) -> None:
         """Watch the connection no longer."""
@@ -89,7 +99,7 @@ class Watchdog:
         self._signals.after_fork()
 
     def free_all(self) -> None:
-        """Free every blocked call, because the process ends."""
+        """Free every blocked call."""
         with self._lock:
             connections = list(self._connections)
         for connection in connections:

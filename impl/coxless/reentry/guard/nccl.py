@@ -12,6 +12,7 @@ import torch.distributed as dist
 
 from coxless._internal.pytorch.c10d import dispatching, is_backend
 from coxless._internal.pytorch.error_texts import is_bad_argument, reason_of
+from coxless._internal.threads import ThreadFailure
 from coxless.protocol.variables import variable
 from coxless.reentry.guard.channel import (
     POINT_TO_POINT,
@@ -68,7 +69,7 @@ class NcclChannel:
         self._lock = threading.RLock()  # never held while the device is asked, so that it cannot hold up an abort
         self._advancing = threading.Lock()
         self._wake = threading.Event()
-        start_in_torch(self._run, "coxless-receipts")
+        start_in_torch(ThreadFailure("confirms the collectives", self._fail)(self._run), "coxless-receipts")
 
     def start(self, name: str, arguments: tuple[Any, ...], named: dict[str, Any]) -> Transfer:
         """As `Channel.start`."""
@@ -185,6 +186,10 @@ class NcclChannel:
             if awaited:
                 self._awaited += [operation for _, operation in operations]
                 self._wake.set()
+
+    def _fail(self, error: Exception) -> None:
+        self._failure = self._failure or str(error)
+        self._advance()
 
     def _run(self) -> None:
         """The peers need this rank's receipts also while it waits for nothing."""

@@ -348,6 +348,7 @@ class Crew:
             raise ValueError(f"timeout must be a datetime.timedelta longer than zero, not {timeout!r}")
         fast, iteration = self._fast, None
         try:
+            self._housekeeper.failure.check()
             if fast is not None and ok:
                 iteration = fast(self._iteration, began)
             if iteration is None:

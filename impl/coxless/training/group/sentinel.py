@@ -100,8 +100,8 @@ class Sentinel:
             reason = self._lookout() if self._lookout is not None else None
             if reason is None and now - since > self._timeout and (work is None or not work.is_completed()):
                 reason = overdue(self._timeout)
-        except RuntimeError as error:
-            reason = str(error)
+        except Exception as error:  # noqa: BLE001  (without this thread, a wait inside the backend would never end)
+            reason = str(error) if isinstance(error, RuntimeError) else f"the collective cannot be watched: {error!r}"
         return reason if self._pending is not None else None
 
 
