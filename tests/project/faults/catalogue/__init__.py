@@ -18,6 +18,7 @@ from tests.project.faults.catalogue import (
     in_storage,
     in_stores,
     in_streams,
+    in_threads,
     in_training,
     in_training_group,
     in_training_loops,
@@ -51,4 +52,5 @@ FAULTS: tuple[Fault, ...] = (
     *in_variables.FAULTS,
     *in_aliases.FAULTS,
     *in_streams.FAULTS,
+    *in_threads.FAULTS,
 )
