@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import difflib
+import logging
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
@@ -11,6 +13,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import xxhash
 from torch import Tensor
+
+logger = logging.getLogger(__name__)
 
 WIDTH = 3
 """Doubles in which a rank sends one name: its key, and the sum and the mean of what the rank has reported."""
@@ -24,6 +28,21 @@ class Totals(NamedTuple):
     any: bool = False
 
 
+class Names:
+    """The names that this process has reported. One that it reads and does not report is legal, but may be a typo."""
+
+    def __init__(self) -> None:
+        self.reported: set[str] = set()
+        self._checked: set[str] = set()
+
+    def check(self, name: str) -> None:
+        """Warns once if this name was never reported here, and a similar one was."""
+        if self.reported and name not in self.reported and name not in self._checked:
+            self._checked.add(name)
+            for similar in difflib.get_close_matches(name, self.reported, 1, 0.7):
+                logger.warning("no rank has reported %r in the last update: did you mean %r?", name, similar)
+
+
 class Reported:
     """The numbers that the ranks gave to `Step.report` in the last committed update. They are equal on all ranks.
 
@@ -31,8 +50,8 @@ class Reported:
     has reported in that update counts as an empty list of numbers. Before the first update, all names do.
     """
 
-    def __init__(self, totals: Mapping[str, Sequence[Any]]) -> None:
-        self._totals = totals
+    def __init__(self, totals: Mapping[str, Sequence[Any]], names: Names) -> None:
+        self._totals, self._names = totals, names
 
     def mean(self, name: str) -> float:
         """Returns the mean over the ranks, each weighted by its `step.weight`. Without any number it is NaN.
@@ -54,7 +73,12 @@ class Reported:
         return self._of(name).any
 
     def _of(self, name: str) -> Totals:
-        return Totals(*self._totals.get(str(_key_of(name)), ()))
+        if not isinstance(name, str):
+            raise TypeError(f"the name is {name!r}: give the keyword of step.report() as a string")
+        totals = self._totals.get(str(_key_of(name)), ())
+        if self._totals and not totals:
+            self._names.check(name)
+        return Totals(*totals)
 
 
 class OwnReport:
@@ -70,11 +94,13 @@ class OwnReport:
         for name, value in numbers.items():
             if isinstance(value, Tensor) and value.numel() == 1 and not value.is_complex():
                 value = value.detach().clone()  # the script may go on to write into it
-            elif not isinstance(value, Real | np.bool_):
-                told = f"a tensor of shape {tuple(value.shape)}" if isinstance(value, Tensor) else type(value).__name__
-                raise TypeError(
-                    f"step.report() got {told} for {name!r}: give one real number, a bool, or a tensor with one element"
-                )
+            elif isinstance(value, np.ndarray | np.generic) and value.size == 1 and value.dtype.kind in "biuf":
+                value = float(value.item())
+            elif isinstance(value, Real):
+                value = float(value)
+            else:
+                told = f"{value.dtype} {tuple(value.shape)}" if isinstance(value, Tensor) else type(value).__name__
+                raise TypeError(f"step.report() got {told} for {name!r}: give one real number, or a tensor of one")
             self._numbers.setdefault(name, []).append((value, share))
 
     def row(self) -> list[float]:

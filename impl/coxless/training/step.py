@@ -144,6 +144,7 @@ class Step:
 
         Raises:
             TypeError: A value is none of these.
+            RuntimeError: At the end of the loop body, if the call came after the last `step.average()`.
         """
         assert self._work is not None
         self._work.report(numbers)

@@ -234,7 +234,7 @@ class DataParallel:
 
         Before the first update each mean is NaN, and each sum 0.
         """
-        return Reported(self._state.reported)
+        return Reported(self._state.reported, self._driver.report_names)
 
     @property
     def first(self) -> bool:

@@ -38,8 +38,9 @@ from coxless.training.group.bucket import with_strides_of
 from coxless.training.group.crew_interface import CrewLike
 from coxless.training.health.quarantine import SumCadence
 from coxless.training.machine.state import Need, Plan, Verdict
-from coxless.training.reports import OwnReport
+from coxless.training.reports import Names, OwnReport
 from coxless.training.state.buffers import Snapshot, put_buffers
+from coxless.training.state.pending_buffers import PendingBuffers
 from coxless.training.state.rollback import StepSnapshot
 from coxless.training.state.training_state import TrainingState
 from coxless.training.step import Step
@@ -59,6 +60,7 @@ class Host(Protocol):
     participants: Participants
     snapshot: StepSnapshot
     cadence: SumCadence
+    report_names: Names
 
     @property
     def average_needs(self) -> Need | None:
@@ -119,6 +121,11 @@ class Attempt:
         self.failure: CollectiveError | None = None
         """Why this attempt cannot count."""
         self.update: Update | None = None
+        self.reported: Mapping[str, Any] = {}
+        """The totals of the ranks' reports, once the gradients are averaged."""
+        self._buffers_from: int | None = None
+        """The rank whose buffers all take after the loop body, unless they have come with the gradients."""
+        self.pending_buffers = PendingBuffers(host.state.contents, {})
         self._said: tuple[float, float | None, int] | None = None
         """Weight, metric and the number of reports, once the gradients are averaged."""
         self._report = OwnReport()
@@ -162,7 +169,8 @@ class Attempt:
 
     def parcel(self) -> dict[str, Any]:
         """What other ranks need to come to the collective in which this one is suspended."""
-        buffers = {} if self._own_buffers or self._pending == AVERAGE else self._host.state.contents.buffers()
+        buffers = self.pending_buffers.values if self._own_buffers else self._host.state.contents.buffers()
+        buffers = {} if self._pending == AVERAGE else buffers
         return {"log": self._log, "means": self._means, "buffers": buffers, "roster": self.roster, "first": self.first}
 
     def resume(self, parcel: dict[str, Any]) -> None:
@@ -192,6 +200,7 @@ class Attempt:
                 result = None
             else:
                 self.first = self._host.plan.first  # until here a rank that came back has played its old part
+                self._show_buffers()
             self._log.append((name, result))
             # A body whose changes cannot be rolled back has to go on, and undo them itself.
             if self.unwinds and not self._connected and (need is not Need.ANYBODY or self._host.can_suspend()):
@@ -216,8 +225,19 @@ class Attempt:
             for parameter, mean in zip(self._host.state.parameters(), self._means, strict=True):
                 own = None if mean is None else mean.to(parameter.device, copy=True)
                 parameter.grad = None if own is None else with_strides_of(parameter, own)
-            put_buffers(self._host.state.model, self._parcel["buffers"])
+            if self._own_buffers:
+                self._postpone(self._parcel["buffers"])
+            else:
+                put_buffers(self._host.state.model, self._parcel["buffers"])
         return result
+
+    def _postpone(self, buffers: Mapping[str, Tensor]) -> None:
+        self.pending_buffers.hide()
+        self.pending_buffers = PendingBuffers(self._host.state.contents, buffers)
+
+    def _show_buffers(self) -> None:
+        if self.first == self.rank and self._buffers_from not in (None, self.rank):
+            self.pending_buffers.show()
 
     def _fail(self, error: CollectiveError) -> None:
         self.failure, self._connected = error, False
@@ -236,8 +256,10 @@ class Attempt:
         self._said = self._saying()
         self._means = [None if mean is None else mean.clone() for mean in self._means]  # the buckets are used again
         need = self._host.average_needs if early and self.failure is None else None
-        fields = self.collective(AVERAGE, lambda: self._average(early=early), need)
+        averaged = self.collective(AVERAGE, lambda: self._average(early=early), need)
+        fields, self.reported, self._buffers_from = averaged or (None, {}, None)
         self.update = None if fields is None else Update(*fields)
+        self._show_buffers()
         if early and self._own_buffers:
             self._host.seed("averaged", self.collectives)  # the ranks have drawn different amounts
 
@@ -256,7 +278,7 @@ class Attempt:
                 weight,
             )
 
-    def _average(self, *, early: bool) -> Update:
+    def _average(self, *, early: bool) -> tuple[Update, Mapping[str, Any], int | None]:
         if self.failure is not None:
             raise self.failure
         host, group = self._host, self._host.participants.group
@@ -275,8 +297,10 @@ class Attempt:
         self._means, self._digest = averager.means() if early else [], None
         if update.total == 0:
             host.snapshot.buffers.roll_back()
+        if early:
+            self._postpone(averager.buffers)
         host.averaged(time.monotonic() - started)
-        return update
+        return update, averager.reported, averager.buffers_from
 
     def all_reduce(self, tensor: Tensor, need: Need | None) -> Tensor | None:
         """The sum of a tensor over the roster, or None if it cannot be had."""
@@ -326,7 +350,7 @@ class Attempt:
             put_buffers(self._host.state.model, {name: each for name, each in own.values().items() if name in replaced})
 
     def _sync_buffers(self) -> bool:
-        participants, source = self._host.participants, None if self.update is None else self.update.buffers_from
+        participants, source = self._host.participants, self._buffers_from
         ranks = [row.rank for row in participants.rows]
         index = next((ranks.index(rank) for rank in (source, *self.roster) if rank in ranks), 0)
         participants.averager.sync_buffers(self.step.iteration, self._host.snapshot.buffers.kept, index)
@@ -406,6 +430,7 @@ class Attempt:
     def report(self, numbers: Mapping[str, Any]) -> None:
         """See `Step.report`."""
         share = None if self._pieces is None else self._pieces.share
+        self._host.report_names.reported.update(numbers)
         self._report.add(numbers, 1.0 if share is None else share)
 
     def failed(self, error: BaseException) -> bool:
@@ -440,9 +465,10 @@ class Attempt:
             raise RuntimeError("the weight and the metric of a step have to be set before step.average()")
         if self.failure is None:
             self.average(early=False)
-        if self.failure is None and self.update is not None and self.update.buffers_from is not None:
+        if self.failure is None and self._buffers_from is not None:
             self.collective("a broadcast of the buffers", self._sync_buffers, None)
         self.agree(None)
+        self.pending_buffers.hide()
         self._log, self._means, self._parcel, self._pieces = [], [], {"log": []}, None
         if self.failure is not None:
             self._fail(self.failure)

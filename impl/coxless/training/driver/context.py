@@ -51,7 +51,7 @@ from coxless.training.machine.restore import Ending
 from coxless.training.machine.state import Event, Kind, Need, Phase, Plan, Replica, Waiting
 from coxless.training.machine.steps import has_result, may_save, transition
 from coxless.training.recorded_steps import RecordedSteps
-from coxless.training.reports import without_flags
+from coxless.training.reports import Names, without_flags
 from coxless.training.requirements import OwnSteps
 from coxless.training.restart.termination import Terminated
 from coxless.training.state.delta import Base
@@ -128,6 +128,7 @@ class Context(ABC):
         """The replica, hashed before this rank was admitted. Void once anything may have written into it."""
         self.snapshot = StepSnapshot(state)
         self.journal = Journal()
+        self.report_names = Names()
         self.attempt: Attempt | None = None
         """The latest one."""
         self.cadence = SumCadence()
@@ -309,6 +310,11 @@ class Context(ABC):
             with suppress(Exception):  # as in `keep_final`
                 self.at_break = {self.state.position: FinalState(self.checkpoint())}
 
+    def save_if_missing(self, position: int) -> None:
+        """Write the checkpoint of a loop's end at this position, if the rank that was to write it has died."""
+        kept = self.at_break.get(position) if position == self.state.position else None
+        self.storage.save_if_missing(position, kept.state_dict if kept else lambda: None)
+
     def _has_loaded_optimizer(self) -> bool:
         """Whether the loop body has called `load_state_dict` of an optimizer, which replaces its `state`."""
         return any(map(operator.is_not, self.optimizer_states, states_of(self.state.optimizer)))
@@ -340,6 +346,8 @@ class Context(ABC):
         is_last_copy = isinstance(error, StateLostError) and now.replica is Replica.STALE and self.trained
         if not (is_chosen or is_last_copy or (now.holds and isinstance(error, _HIDES_OTHERS))):
             return
+        if is_chosen and ends_all and not isinstance(error, DivergedError) and self.state.position in self.at_break:
+            self.save_if_missing(self.state.position)
         final = self.journal.at_last_call()
         state = self.checkpoint if final is None else partial(dict, final)
         folder = None
@@ -354,7 +362,7 @@ class Context(ABC):
         if ends_all and folder is not None:
             logger.warning("the state of position %d is saved in %s", self.state.position, printable(str(folder)))
         elif ends_all and (self.trained or self.state.position):
-            storage.set_aside(state)
+            storage.set_aside(state, now.rank)
 
     def _is_deputy(self, error: BaseException) -> bool:
         """Whether this rank is the lowest holder that is left, where the first participant may not be."""

@@ -95,6 +95,8 @@ class Driver(Context):
         if self._loop is token and by_error:
             self.settle(by_error=True)
         elif self._loop is token and not self.broke:
+            if self.attempt is not None and self.machine.phase is Phase.COMPUTE:
+                self.attempt.pending_buffers.take()
             self.save_at_break()
             self.broke = True
             self.own_steps.release()

@@ -101,6 +101,8 @@ def catch_up(rank: Context) -> Event:
             committed = rank.state_dict()
             state = rank.journal.beside({"model": committed["model"], "values": committed.get("values", {})})
             state.pop(CHANGED, None)  # the state follows when the script has caught up
+        if (kept := rank.at_break.get(rank.state.position)) is not None and kept.copied and now.stopped:
+            state["at_break"] = kept.state_dict()  # this rank may die before the job ends, too
         return state | {"owner": now.owner, "roster": sorted(now.roster), "closing": now.kind is Kind.CLOSE}
 
     is_final = participants.broadcast(lambda: rank.journal.at_last_call() is not None, source.rank)
@@ -122,6 +124,8 @@ def catch_up(rank: Context) -> Event:
             "variables of that script. A rank that is to leave alone calls crew.leave() in the loop body",
             *(source.rank, source.position),
         )
+    if (at_break := came.pop("at_break", None)) is not None:
+        rank.at_break = {at_break["position"]: FinalState(at_break)}
     rank.journal.read(came)
     return machine.Behind()
 

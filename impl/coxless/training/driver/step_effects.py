@@ -106,7 +106,7 @@ def apply(rank: Context) -> Event:
     state, update = rank.state, rank.attempt.update
     rank.seed_update()
     state.apply(update.total, update.metric, update.positions)
-    state.reported = update.reported or {}
+    state.reported = rank.attempt.reported
     return machine.Applied(state.position)
 
 
@@ -129,6 +129,8 @@ def applied(rank: Context) -> Event:
 def roll_back(rank: Context) -> Event:
     """Drop the gradients, and restore the snapshot."""
     rank.state.optimizer.zero_grad()
+    if rank.attempt is not None:
+        rank.attempt.pending_buffers.hide()
     has_ended = rank.attempt is not None and rank.attempt.has_ended
     if changes := rank.snapshot.changes(lasting=has_ended):
         rank.undone = rank.state.position, changes
@@ -171,8 +173,7 @@ def work(rank: Context) -> Event:
         loops = [entry for entry in rank.journal.entries if entry.kind == Kind.LOOP]
         total = loops[-1].total if loops else 0
         if loops and now.first:
-            kept = rank.at_break.get(loops[-1].position) if loops[-1].position == rank.state.position else None
-            rank.storage.save_if_missing(loops[-1].position, kept.state_dict if kept else lambda: None)
+            rank.save_if_missing(loops[-1].position)
         rank.progress.ended(Ending(now.position, total, now.owner, now.roster | now.ranks), now.number)
     else:
         rank.result = rank.work()

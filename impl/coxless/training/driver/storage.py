@@ -239,8 +239,8 @@ class Storage:
         """Whether `coxless run` has given this rank a rescue folder."""
         return self._rescue is not None
 
-    def set_aside(self, state: Callable[[], Mapping[str, Any]]) -> None:
-        """Save a state in a temporary folder, which no job reads by itself, and log that.
+    def set_aside(self, state: Callable[[], Mapping[str, Any]], rank: int) -> None:
+        """Save the state of this `rank` in a temporary folder, which no job reads by itself, and log that.
 
         The ranks of one machine that have the same state choose the same folder, and only the first of them writes.
         """
@@ -249,17 +249,19 @@ class Storage:
             whole = state()
             members = None if crew is None else (_place_of(crew), crew.iteration.participants)
             name = hashlib.sha256(ascii((members, position, digest_of(whole["model"]))).encode()).hexdigest()[:12]
-            folder = Path(tempfile.gettempdir(), f"coxless-rescue-{name}")
-            folder.mkdir(mode=0o700)
+            # A launcher names what lies in its rescue folder when the job fails.
+            folder = Path(path_variable(RESCUE, os.environ) or tempfile.gettempdir(), f"coxless-rescue-{name}")
+            folder.mkdir(mode=0o700, parents=True)
         except FileExistsError:
-            logger.warning("another rank saves the same state of position %d in %s", position, printable(str(folder)))
+            logger.warning("rank %d has the same state as the one that is saved in %s", rank, printable(str(folder)))
         except Exception as error:  # noqa: BLE001  (it must not hide the error that ends the script)
             logger.error("the state of position %d cannot be saved: %s", position, error)
         else:
             if self._write(Checkpoints(folder, keep=1), lambda: whole):
                 logger.error(
-                    "the state of position %d is saved in %s. To go on from it, give that as the checkpoint folder",
-                    *(position, printable(str(folder))),
+                    "rank %d: the state of position %d is saved in %s. To go on from it, give that as the checkpoint "
+                    "folder",
+                    *(rank, position, printable(str(folder))),
                 )
             else:
                 shutil.rmtree(folder, ignore_errors=True)

@@ -37,15 +37,20 @@ class Delivery:
                 self._sent.copy_(self._copies.memory)
         group.start_broadcast(self._sent, source)
 
-    def take(self) -> None:
-        """Gives this participant the buffers that came."""
+    def values(self) -> dict[str, Tensor]:
+        """Returns the buffers that came, by name. The next `start` overwrites them."""
         if self._sent is not self._copies.memory:
             self._copies.memory.copy_(self._sent)
+        return dict(zip(self._names, self._copies.each, strict=True))
+
+    def take(self) -> None:
+        """Gives this participant the buffers that came."""
+        values = self.values()
         try:
             with torch.no_grad():
                 copy_each(self._buffers(), self._copies.each)
         except RuntimeError:  # one of them cannot be written to, and has to be another tensor
-            put_buffers(self._contents.model, dict(zip(self._names, self._copies.each, strict=True)))
+            put_buffers(self._contents.model, values)
 
     def _buffers(self) -> list[Tensor]:
         held = self._contents.buffers()

@@ -18,6 +18,7 @@ from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.group.gradients import all_finite, checked_weight
 from coxless.training.reports import WIDTH, totals_of
 from coxless.training.state.buffers import Snapshot
+from coxless.training.state.delivery import Delivery
 from coxless.training.state.training_state import TrainingState
 from coxless.training.step import Step
 from coxless.training.update.bucket_pool import BucketPool
@@ -46,10 +47,6 @@ class Update(NamedTuple):
     """`total` is above 0, but no participant has any gradient."""
     agreed: bool = True
     """All participants gave the same `settings`."""
-    reported: Mapping[str, Any] | None = None
-    """The totals of the participants' reports."""
-    buffers_from: int | None = None
-    """The rank whose buffers have yet to be broadcast, after the loop body."""
 
 
 class Averager:
@@ -89,6 +86,12 @@ class Averager:
         self._step: Step | None = None
         self._flags: list[bool] = []  # which of the trained parameters have a mean
         self._in_buckets = False  # whether the gradients were last put there
+        self.reported: Mapping[str, Any] = {}
+        """The totals of the participants' reports in the last `average`."""
+        self.buffers_from: int | None = None
+        """The rank whose buffers the last `average` has left to `sync_buffers`, if it has."""
+        self.buffers: Mapping[str, Tensor] = {}
+        """Those of that rank's buffers that had changed by then. They are valid until the next `average`."""
         self._agree()
         self._late_buffers = BufferSync(group, state, device)
 
@@ -142,8 +145,7 @@ class Averager:
         if step.metric is not None:
             row = row._replace(has_metric=1.0, metric=float(step.metric))
         row = row._replace(reports=len(report) // WIDTH)
-        before = None if early and own_buffers else self._before
-        rows, reports, flags = self._exchange(step.iteration, row, report, before, same=same)
+        rows, reports, flags = self._exchange(step.iteration, row, report, self._before, same=same)
         self._consistency.check_samples(step, rows)
         self._consistency.check_weights(step, rows, self._before)
         # Whoever has no gradient at all, while others have, has skipped its samples (out of memory, say).
@@ -154,12 +156,16 @@ class Averager:
         source = next((index for index, weight in enumerate(weights) if weight > 0), 0)
         has_buffers, is_late = self._group.size > 1 and bool(self._buffers.names), goes_on and own_buffers
         wholes = {row.whole for row in rows if row.has_gradient}
-        self._reduce(weights, total, wholes, flags, source if has_buffers and not is_late else None, early=early)
+        came = self._reduce(weights, total, wholes, flags, source if has_buffers else None, early=early)
+        if came is not None and not is_late and self._group.index != source:
+            came.take()
+        self.buffers = came.values() if came is not None and is_late else {}
+        self.buffers_from = step.iteration.participants[source].rank if has_buffers and is_late else None
+        self.reported = totals_of(reports, weights)
         given = [(w, row.metric) for w, row in zip(weights, rows, strict=True) if w > 0 and row.has_metric]
         mean = math.fsum(w * value for w, value in given) / math.fsum(w for w, _ in given) if given else None
-        agreed, reported = len({row.settings for row in rows}) == 1, totals_of(reports, weights)
-        late = step.iteration.participants[source].rank if has_buffers and is_late else None
-        return Update(total, mean, step.positions, goes_on, total > 0 and not some, agreed, reported, late)
+        agreed = len({row.settings for row in rows}) == 1
+        return Update(total, mean, step.positions, goes_on, total > 0 and not some, agreed)
 
     def sync_buffers(self, iteration: IterationLike, before: Snapshot, source: int) -> None:
         """Gives everybody those buffers of participant `source` that have changed anywhere since `before`.
@@ -181,7 +187,8 @@ class Averager:
         if any(each.again for each in rows):
             self._late_buffers = BufferSync(self._group, self._state, self._device)
         moved = [counts[number % _BUFFER_FLAGS] > 0 for number in range(len(moved))]
-        if came := self._late_buffers.fetch(source, moved, prefetched=True):
+        came = self._late_buffers.fetch(source, moved, prefetched=True)
+        if came is not None and self._group.index != source:
             came.take()
 
     def means(self) -> list[Tensor | None]:
@@ -243,8 +250,8 @@ class Averager:
         source: int | None,
         *,
         early: bool,
-    ) -> None:
-        """Completes all collectives, and only then replaces gradients and buffers. source: of the buffers, if any."""
+    ) -> Delivery | None:
+        """Completes all collectives, and only then replaces the gradients. Returns the buffers of `source`, if any."""
         reducer, count, several = self._reducer, len(self._reducer.trained), self._group.size > 1
         if reducer.steady and len(wholes) > 1:
             raise CollectiveError(f"the ranks have cut up batches of different lengths: {sorted(wholes)}")
@@ -261,7 +268,6 @@ class Averager:
                 bucket.scale(whole, total)
         self._flags, self._in_buckets = flags[:count], bool(reducer.buckets) and not early
         reducer.give(self._flags, copy=early)
-        if came is not None:
-            came.take()
         if wholes:
             reducer.steady = several and known
+        return came

@@ -35,7 +35,7 @@ class BufferSync:
             self._expected.start(self._group, self._source, fits=fits)
 
     def fetch(self, source: int, moved: list[bool], *, prefetched: bool) -> Delivery | None:
-        """Returns what this rank has to take of participant `source`. The model is not touched."""
+        """Returns the changed buffers of participant `source`, if there are any. The model is not touched."""
         came = self._expected if prefetched and source == self._source else None
         if source != self._source or moved != self._moved:
             if any(new and not old for new, old in zip(moved, self._moved, strict=True)):
@@ -49,4 +49,4 @@ class BufferSync:
             came = self._expected
             came.start(self._group, source)
             self._group.finish()
-        return came if self._group.index != source else None
+        return came

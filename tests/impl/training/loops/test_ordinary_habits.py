@@ -73,6 +73,37 @@ def test_an_evaluation_after_the_average_has_the_statistics_of_the_lowest_rank(s
     assert_close(results, ([norm.eval()(X).square().sum().item() for norm in norms], reference.running_mean))
 
 
+@pytest.mark.parametrize("place", ["top", "averaged"])
+def test_the_first_rank_saves_the_lowest_ranks_statistics_whoever_it_is(store, place):
+    def script(crew):
+        model, optimizer = normalized()
+        model.register_buffer("passes", torch.zeros(()))
+        trainer = DataParallel(crew, model, optimizer, timeout=TIMEOUT)
+        for step in trainer.steps(TOTAL):
+            dies(crew, 0, when=(step.position, place) == (1, "top"))
+            loss_of(model, step.shard(rows_at(step.position))).backward()
+            model.passes += 1 + step.index
+            step.average()
+            dies(crew, 0, when=(step.position, place) == (1, "averaged"))
+            model.passes.fill_(trainer.sum(model.passes.item()) % 7)
+            if step.first:
+                saved[step.position] = (
+                    model[0].state_dict()["running_mean"].clone(),
+                    model.state_dict()["passes"].item(),
+                )
+            if step.position == 3:
+                break
+        assert not any(each._state_dict_hooks for each in model.modules())
+        return model[0].running_mean
+
+    saved, expected, reference, passes = {}, {}, nn.BatchNorm1d(6), 0.0
+    for position in range(4):
+        reference(X[shard(rows_at(position), 0, 2)])
+        expected[position] = reference.running_mean.clone(), (passes := (2 * passes + 3) % 7)
+    assert_close(job(store, 2, script), reference.running_mean)
+    assert_close([saved], expected)
+
+
 def test_a_buffer_that_grows_after_the_average_is_broadcast(store):
     def script(crew):
         model, optimizer = counting()

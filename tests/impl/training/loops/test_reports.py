@@ -164,6 +164,14 @@ def test_what_is_no_number_is_refused_by_its_name(store, value):
     steps.close()
 
 
+def test_a_mistyped_name_is_told_once_and_one_that_is_rarely_reported_is_not(store, caplog):
+    trainer = alone(store)
+    for step in trainer.steps(3):
+        assert not trainer.reported.any("lates") and not trainer.reported.any("preempted")
+        step.report(late=True)
+    assert caplog.messages == ["no rank has reported 'lates' in the last update: did you mean 'late'?"]
+
+
 def test_a_report_after_the_average_is_refused(store):
     trainer = alone(store)
     with pytest.raises(RuntimeError, match=r"call it before step\.average"):

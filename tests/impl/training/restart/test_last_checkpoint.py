@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from coxless.errors import CheckpointError
+from coxless.errors import CheckpointError, UnfinishedJobError
 from coxless.launcher.run_folder import lacks_last_checkpoint
 from coxless.savepoints.checkpoints.ownership import FolderTakenError, read_leases
 from coxless.training import DataParallel
@@ -17,6 +17,7 @@ from coxless.training.restart import saver
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.termination import Termination
 from tests.impl.training.joining import learn
+from tests.impl.training.loops.returning import dies, job
 from tests.impl.training.ranks import Crew, Harbour, Killed, build, leave, together
 from tests.impl.training.restart.test_checkpoints import positions
 from tests.impl.training.restart.test_restart import written
@@ -163,3 +164,37 @@ def test_a_later_checkpoint_makes_up_for_that_of_an_earlier_loop(train, outage):
         learn(trainer, step, 0)
     leave(trainer)
     assert positions(outage.folder) == [LAST + 1]
+
+
+def until_a_break(crew, folder):
+    """Rank 0 dies in place of its `break`, so it writes no checkpoint there."""
+    trainer = DataParallel(crew, *build(0), checkpoint=folder)
+    for step in trainer.steps(LAST + 1):
+        if step.position == LAST:
+            dies(crew, 0)
+            break
+        learn(trainer, step, 0)
+    return trainer
+
+
+def test_the_checkpoint_of_a_break_is_written_although_the_job_fails_for_the_lost_writer(store, tmp_path):
+    def script(crew):
+        trainer = until_a_break(crew, tmp_path)
+        with pytest.raises(UnfinishedJobError):
+            leave(trainer)
+        return trainer
+
+    (survivor,) = job(store, 2, script, returns=False)
+    assert_holds(tmp_path, survivor)
+
+
+def test_the_checkpoint_of_a_break_is_written_although_each_rank_dies_in_turn(store, tmp_path):
+    def script(crew):
+        trainer = until_a_break(crew, tmp_path)
+        trainer.once(list)
+        dies(crew, 1)
+        trainer.once(list)
+        leave(trainer)
+        return trainer
+
+    assert_holds(tmp_path, job(store, 2, script)[0])

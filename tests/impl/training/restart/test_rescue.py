@@ -73,7 +73,7 @@ def test_each_of_the_states_that_have_diverged_is_saved_and_none_as_a_checkpoint
 
     first, odd, _ = job(store, 3, script, returns=False)
     assert biases(told_of(caplog.text)) == biases([first, odd])
-    assert not list(tmp_path.rglob("position-*.pt"))
+    assert all(path.parent.name.startswith("coxless-rescue-") for path in tmp_path.rglob("position-*.pt"))
 
 
 def test_when_the_store_is_lost_with_the_lowest_ranks_another_one_saves(store, caplog, options, monkeypatch):

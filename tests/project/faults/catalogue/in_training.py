@@ -237,7 +237,7 @@ FAULTS: tuple[Fault, ...] = (
         "prefetched and source == self._source", "source == self._source",
         "with weights of the user's own, all ranks but one have zeros for running means",
         (f"{BUFFERS}test_buffers_arrive_where_the_user_sets_the_weights",)),
-    Fault("training.update.buffer_sync:BufferSync.fetch",
+    Fault("training.update.averager:Averager.average",
         "self._group.index != source", "self._group.index == source",
         "each rank has its own running means, and the ranks drift apart",
         (f"{BUFFERS}test_constants_stay_as_they_are_to_the_bit_whatever_their_type",)),

@@ -7,10 +7,12 @@ SWAPS = "impl/training/loops/test_swapped_weights.py::"
 HABITS = "impl/training/loops/test_ordinary_habits.py::"
 GATHER = "impl/training/loops/test_all_gather.py::"
 RESCUE = "impl/training/restart/test_rescue.py::"
+LAST = "impl/training/restart/test_last_checkpoint.py::"
 IN_BODY = f"{SWAPS}test_a_death_while_an_average_is_swapped_in_changes_neither_weights_nor_average"
 BETWEEN = f"{SWAPS}test_a_swap_between_two_loops_is_undone_on_a_rank_that_comes_back"
 MODES = f"{HABITS}test_modes_are_rolled_back_saved_as_before_the_step_and_optional_in_a_state"
 OWN_BUFFERS = f"{HABITS}test_the_body_sums_its_own_buffers_and_all_end_with_the_same"
+FIRST_SAVES = f"{HABITS}test_the_first_rank_saves_the_lowest_ranks_statistics_whoever_it_is"
 CONTRAST = f"{GATHER}test_the_weights_are_those_of_the_whole_batch_through_a_death"
 LOSSES = f"{REPORTS}test_each_rank_reads_the_loss_of_each_global_batch_through_a_death"
 
@@ -85,6 +87,12 @@ FAULTS: tuple[Fault, ...] = (
     Fault("training.driver.attempt:Attempt._on_shared_buffers",
         "replaced = own.changed()", "pass",
         "after once(), the loop body sums the buffers of the lowest rank", (OWN_BUFFERS,)),
+    Fault("training.driver.attempt:Attempt._show_buffers",
+        "self.pending_buffers.show()", "pass",
+        "after a fault, `step.first` saves other BatchNorm statistics", (FIRST_SAVES,)),
+    Fault("training.driver.driver:Driver.leave",
+        "self.attempt.pending_buffers.take()", "self.attempt.pending_buffers.hide()",
+        "after a `break`, each rank has other BatchNorm statistics", (FIRST_SAVES,)),
     Fault("training.driver.attempt:Attempt.between_passes",
         "self._said is not None and self._own_buffers", "False",
         "each rank evaluates with its own BatchNorm statistics",
@@ -111,11 +119,20 @@ FAULTS: tuple[Fault, ...] = (
         (f"{GATHER}test_no_bucket_is_sent_between_the_backward_passes_of_the_gathers",)),
     # --- the rescue
     Fault("training.driver.context:Context.rescue",
-        "storage.set_aside(state)", "pass",
+        "self.save_if_missing(self.state.position)", "pass",
+        "when the first rank is lost at a `break`, the next run repeats the steps since the last checkpoint",
+        (f"{LAST}test_the_checkpoint_of_a_break_is_written_although_the_job_fails_for_the_lost_writer",)),
+    Fault("training.driver.recovery:catch_up",
+        "rank.at_break = {at_break['position']: FinalState(at_break)}", "pass",
+        "when each rank dies in turn after a `break`, the job ends without its checkpoint",
+        (f"{LAST}test_the_checkpoint_of_a_break_is_written_although_each_rank_dies_in_turn",)),
+    Fault("training.driver.context:Context.rescue",
+        "storage.set_aside(state, now.rank)", "pass",
         "without a launcher, an error of ours loses the model",
         (f"{RESCUE}test_the_survivors_of_an_incomplete_sum_save_their_state_once",)),
     Fault("training.driver.context:Context.rescue",
-        "isinstance(error, DivergedError)", "False",
+        "isinstance(error, DivergedError) or is_last_copy or (final is None and self.journal.final is not None)",
+        "False",
         "a state that has diverged becomes the newest checkpoint",
         (f"{RESCUE}test_each_of_the_states_that_have_diverged_is_saved_and_none_as_a_checkpoint",)),
     Fault("training.driver.context:Context.rescue",

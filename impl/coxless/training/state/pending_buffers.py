@@ -1,0 +1,63 @@
+"""The buffers that all ranks are about to take, while the loop body still sees its own.
+
+Without a fault, `step.first` is the lowest rank, whose buffers count. After a fault it can be another one. What that
+rank saves with `model.state_dict()` has to be the same, so there its state dicts show the lowest rank's buffers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
+
+from coxless._internal.trees.pieces import same_bits
+from coxless.training.state.buffers import all_owners, put_buffers
+from coxless.training.state.contents import Contents
+
+_shown: WeakKeyDictionary[nn.Module, list[tuple[PendingBuffers, str, str]]] = WeakKeyDictionary()
+"""For each hooked module its buffers, with their names in the model and in the module. A deep copy of it has none."""
+
+
+class PendingBuffers:
+    """The lowest rank's buffers at `step.average()`. Each applies until the loop body changes this rank's own."""
+
+    def __init__(self, contents: Contents, values: Mapping[str, Tensor]) -> None:
+        self._contents, held = contents, contents.buffers() if values else {}
+        self.values = {name: value for name, value in values.items() if name in held}
+        self._own = {name: held[name].detach().clone() for name in self.values}
+        self._hooks: dict[nn.Module, RemovableHandle] = {}
+
+    def applies(self, name: str, own: Tensor | None) -> bool:
+        """Whether this rank's buffer of that name, `own`, is as it was when this was made."""
+        return own is not None and same_bits(own, self._own[name])
+
+    def show(self) -> None:
+        """From now on `state_dict` of the model and of its modules returns these values."""
+        for name, module, own in all_owners(self._contents.model) if self.values and not self._hooks else ():
+            if name in self.values:
+                if module not in self._hooks:
+                    self._hooks[module], _shown[module] = nn.Module.register_state_dict_post_hook(module, _show), []
+                _shown[module].append((self, name, own))
+
+    def hide(self) -> None:
+        """Undoes `show`."""
+        while self._hooks:
+            module, hook = self._hooks.popitem()
+            hook.remove()
+            _shown.pop(module, None)
+
+    def take(self) -> None:
+        """Writes the values that still apply into the model."""
+        self.hide()
+        held = self._contents.buffers()
+        values = {name: each for name, each in self.values.items() if self.applies(name, held.get(name))}
+        put_buffers(self._contents.model, values)
+
+
+def _show(module: nn.Module, state: dict[str, Any], prefix: str, _: object) -> None:
+    for pending, name, own in _shown.get(module, ()):
+        if pending.applies(name, state.get(prefix + own)):
+            state[prefix + own] = pending.values[name].clone()
