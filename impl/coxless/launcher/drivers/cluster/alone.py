@@ -51,7 +51,7 @@ class Alone:
         self._crew: Crew | None = None
         self._bulletin: Bulletin
         self._changed = threading.Condition()
-        self._unpublished, self._closing = 0, False
+        self._unpublished, self._closing, self._has_left = 0, False, False
         self._thread = threading.Thread(target=self._run, name="coxless-status", daemon=True)
         self._thread.start()
 
@@ -84,6 +84,7 @@ class Alone:
             self._closing = True
             self._changed.notify_all()
         self._thread.join(_TO_LEAVE)
+        self._has_left = True  # its store may be gone, so the thread tries no more
 
     def _run(self) -> None:
         closing, published_at = False, -PUBLISH_EVERY
@@ -104,7 +105,7 @@ class Alone:
                 logger.debug("the savepoints cannot be published: %s", error)
                 self._close()
                 time.sleep(PUBLISH_EVERY)
-            if closing:
+            if closing or self._has_left:
                 self._close()
                 return
             with self._changed:
