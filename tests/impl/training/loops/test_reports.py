@@ -117,8 +117,8 @@ def test_a_report_costs_no_collective(store, monkeypatch):
         return ends.count(0)
 
     def finish(group, **options):
-        ends.append(group.index)
-        return real(group, **options)
+        real(group, **options)
+        ends.append(group.index)  # only of those that succeed: a death can fail one at its start or at its end
 
     ends, real = [], EpochGroup.finish_unconfirmed
     monkeypatch.setattr(EpochGroup, "finish_unconfirmed", finish)
