@@ -14,8 +14,8 @@ docs/limits.md has the silent limits. These show as an error or a wait:
 - A link fault that the probes miss, as on InfiniBand, shows only at the collective timeout. The probes need IPv4 or a
   host name, and were tested with three hosts.
 
-On a GPU, a step waits for the device three times. With NCCL, `backward()` runs on the training thread, so a model that
-spans GPUs loses its parallel backward pass.
+On a GPU, a plain step waits for the device three times. With NCCL, `backward()` runs on the training thread, so a model
+that spans GPUs loses its parallel backward pass.
 """
 
 from typing import TYPE_CHECKING

@@ -23,12 +23,12 @@ from coxless._internal.state.values import Values
 from coxless.errors import TrainingFinishedError
 from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings, check_duration, duration_from_env
 from coxless.runtime.fault_injection import observers_of_training
-from coxless.training.driver.attempt import OnError, barrier
+from coxless.training.driver.attempt import OnError
 from coxless.training.driver.context import Policy
 from coxless.training.driver.driver import Driver
 from coxless.training.driver.evaluation import Evaluation
 from coxless.training.driver.loop import Loop
-from coxless.training.driver.participants import Transport, sum_of
+from coxless.training.driver.participants import Transport, barrier, sum_of
 from coxless.training.driver.storage import Storage
 from coxless.training.group.bucket import BUCKET_BYTES
 from coxless.training.group.crew_interface import CrewLike, IterationLike

@@ -1,7 +1,7 @@
 import tempfile
 import threading
-from functools import cache
 from types import SimpleNamespace
+from uuid import uuid4
 
 import pytest
 
@@ -16,8 +16,8 @@ def end_of_the_process(tmp_path_factory, monkeypatch):
     def mkdtemp(prefix):
         return tempfile.mkdtemp(prefix=prefix, dir=tmp_path_factory.getbasetemp())
 
-    gettempdir = cache(lambda: tmp_path_factory.mktemp("rescued"))
-    monkeypatch.setattr(storage, "tempfile", SimpleNamespace(mkdtemp=mkdtemp, gettempdir=gettempdir))
+    rescued = tmp_path_factory.getbasetemp() / f"rescued-{uuid4().hex}"
+    monkeypatch.setattr(storage, "tempfile", SimpleNamespace(mkdtemp=mkdtemp, gettempdir=lambda: rescued))
     yield
     for thread in threading.enumerate():
         if thread.name == lease.THREAD and (run := getattr(thread, "_target", None)):

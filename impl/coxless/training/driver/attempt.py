@@ -31,7 +31,7 @@ from coxless.protocol.notes import RAISED
 from coxless.protocol.text import encode_text
 from coxless.training.data.micro_batches import MicroBatches
 from coxless.training.driver.gather import Gathers
-from coxless.training.driver.participants import Participants, sum_of
+from coxless.training.driver.participants import Participants, barrier, sum_of
 from coxless.training.driver.retry_budget import first_line
 from coxless.training.group.agreement import exchange_rows
 from coxless.training.group.bucket import with_strides_of
@@ -486,12 +486,6 @@ def _drain(parameters: Sequence[Tensor]) -> None:
         device = parameters[0].device
         if current_stream := getattr(getattr(torch, device.type, None), "current_stream", None):
             current_stream(device).synchronize()
-
-
-def barrier(participants: Participants) -> bool:
-    """Return True once all participants have come here."""
-    participants.group.all_reduce(torch.zeros((), device=participants.device))
-    return True
 
 
 def incomplete_sum(position: int, reason: str) -> IncompleteSumError:

@@ -265,3 +265,9 @@ def sum_of(participants: Participants, tensor: torch.Tensor, *, counts: bool) ->
     total = tensor.detach().to(participants.device, copy=True, memory_format=torch.contiguous_format)
     participants.group.all_reduce(total if counts else total.zero_())
     return total
+
+
+def barrier(participants: Participants) -> bool:
+    """Return True once all participants have come here."""
+    participants.group.all_reduce(torch.zeros((), device=participants.device))
+    return True

@@ -134,10 +134,12 @@ def roll_back(rank: Context) -> Event:
     has_ended = rank.attempt is not None and rank.attempt.has_ended
     if changes := rank.snapshot.changes(lasting=has_ended):
         rank.undone = rank.state.position, changes
-    if not has_ended and not rank.snapshot.weights.can_roll_back():  # such as an EMA that was not swapped out again
+    # Such as an EMA that was not swapped out again. After an error a merged adapter counts too, or it would be saved.
+    needed = rank.snapshot if rank.machine.interrupted and not rank.policy.keeps_ranks else rank.snapshot.weights
+    if not has_ended and not needed.can_roll_back():
         logger.error(
-            "position %d: the loop body was left while it had changed weights on a device that have no copy yet, so "
-            "this rank's state is lost. Put the weights back in a `finally` block",
+            "position %d: the loop body was left while it had changed large tensors that have no copy yet, so this "
+            "rank's state is lost. Put them back in a `finally` block",
             rank.state.position,
         )
         rank.feed(machine.Loading())

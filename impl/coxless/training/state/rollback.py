@@ -94,6 +94,10 @@ class StepSnapshot:
         """Whether `put_into` can give the state of the step's beginning. It reads all tensors that have no copy."""
         return self.weights.is_complete() and all(part.is_complete() for part in self._objects())
 
+    def can_roll_back(self) -> bool:
+        """Whether each tensor is unchanged or has a copy. It reads all that have none."""
+        return self.weights.can_roll_back() and all(part.is_complete() for part in self._objects())
+
     def changes(self, *, lasting: bool) -> set[str]:
         """What a rollback would undo of the things that scripts change once, in words.
 

@@ -239,6 +239,25 @@ def test_a_large_frozen_body_into_which_an_adapter_is_merged_is_not_sent(store, 
     assert_close(job(store, 2, script), plain()[0] | {"body": torch.zeros(4)})
 
 
+def test_a_large_frozen_body_that_an_error_has_left_merged_is_not_saved(store, tmp_path, monkeypatch, caplog):
+    def body(step):
+        if step.position == 3:
+            model.body.data += 1
+            raise MemoryError
+        loss_of(model, rows_at(step.position)).backward()
+
+    monkeypatch.setattr(rollback, "FROZEN_BODY", 0)
+    model, optimizer = build(0)
+    model.body = nn.Parameter(torch.zeros(4), requires_grad=False)
+    trainer = DataParallel(Crew(Harbour(store, 1), 0), model, optimizer, checkpoint=tmp_path, every=2)
+    with pytest.raises(MemoryError) as error:
+        loop(trainer, TOTAL, body)
+    trainer._driver.close(error.value)
+    written()
+    assert {torch.load(path)["model"]["body"].sum().item() for path in tmp_path.glob("position-*.pt")} == {0}
+    assert "this rank's state is lost. Put them back in a `finally` block" in caplog.text
+
+
 def test_a_change_of_the_weights_that_only_the_failed_attempt_made_is_told(store, caplog):
     trainer, model, _ = trainer_of(Crew(Harbour(store, 1), 0))
     is_pruned = False
