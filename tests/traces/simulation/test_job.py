@@ -140,7 +140,7 @@ def test_ranks_that_wait_for_each_other_go_on_when_the_store_loses_its_data():
 
 @pytest.mark.long
 def test_a_restarted_rank_finds_the_state_that_another_rank_of_its_launcher_has_rescued():
-    faults = (Fault(31.0, "hang disk", -1, 100.0), Fault(99.5, "kill all", -1, 0.5))
+    faults = (Fault(31.0, "hang disk", -1, 100.0), Fault(66.0, "kill all", -1, 0.5))
     outcome = apart(Task(1, Setup(3, loop="job"), 100.0, faults).run)
     assert outcome.wrong == []
     assert any("rank0" in line and re.search("position 400 is saved in .*rescue", line) for line in outcome.log)
