@@ -248,7 +248,8 @@ class Storage:
         try:
             whole = state()
             members = None if crew is None else (_place_of(crew), crew.iteration.participants)
-            name = hashlib.sha256(ascii((members, position, digest_of(whole["model"]))).encode()).hexdigest()[:12]
+            weights = digest_of([whole.get(part) for part in ("model", "buffers", "parameters")])
+            name = hashlib.sha256(ascii((members, position, weights)).encode()).hexdigest()[:12]
             # A launcher names what lies in its rescue folder when the job fails.
             folder = Path(path_variable(RESCUE, os.environ) or tempfile.gettempdir(), f"coxless-rescue-{name}")
             folder.mkdir(mode=0o700, parents=True)
