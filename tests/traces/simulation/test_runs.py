@@ -133,9 +133,7 @@ def training(seed: int) -> Task:
 
 
 CHECKS = {
-    "has a wrong model": Mutant(
-        Snapshot.restore, "put_buffers(self._contents.model, self.values())", "pass", training
-    ),
+    "has a wrong model": Mutant(Snapshot.restore, "put_buffers(self._contents.model, self.values())", "pass", training),
     "a wrong model at position 1": Mutant(
         Bucket.copy_out, "self._views", "[2 * view for view in self._views]", training
     ),
