@@ -53,13 +53,13 @@ def plain(*skipped):
 class Job:
     """Ranks that have run a loop body until its end, or until an error."""
 
-    def __init__(self, store, body, *, size=2, make_scaler=lambda: None, **options):
+    def __init__(self, store, body, *, size=2, make=build, make_scaler=lambda: None, **options):
         self.harbour, self.trainers = Harbour(store, size), {}
 
         def rank(number):
             scaler = make_scaler()
             trainer = self.trainers[number] = DataParallel(
-                Crew(self.harbour, number), *build(), scaler=scaler, timeout=TIMEOUT, **options
+                Crew(self.harbour, number), *make(), scaler=scaler, timeout=TIMEOUT, **options
             )
             for step in trainer.steps(TOTAL):
                 body(trainer.model if scaler is None else (trainer.model, scaler), step, number)
@@ -160,7 +160,14 @@ def test_a_scaler_that_is_switched_off_leaves_the_check_on(store):
 
 
 @pytest.mark.slow
-def test_an_update_that_fails_on_one_rank_after_the_average_is_made_by_none_and_repeated(store):
+def without_buffers():
+    model, _ = build_with_sgd(0)
+    return model, torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+
+
+@pytest.mark.parametrize("make", [build, without_buffers])
+def test_an_update_that_fails_on_one_rank_after_the_average_is_made_by_none_and_repeated(store, make):
+    """With buffers their broadcast fails on all ranks. Without, only the vote tells the others."""
     fails = [3]
 
     def body(model, step, rank):
@@ -170,7 +177,7 @@ def test_an_update_that_fails_on_one_rank_after_the_average_is_made_by_none_and_
             if rank == 1 and step.position in fails:
                 raise MemoryError(fails.pop())
 
-    Job(store, body).equals(plain(), failed=1)
+    Job(store, body, make=make).equals(plain(), failed=1)
 
 
 def without_backward(positions, *, on_purpose=False):

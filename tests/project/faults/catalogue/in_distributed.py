@@ -57,7 +57,7 @@ FAULTS: tuple[Fault, ...] = (
         (DELICATE,)),
     Fault("distributed.epochs:Epochs.place",
         "now.behind", "False",
-        "a restarted rank 0 saves again what it saved after the epochs, with weights that it has loaded since",
+        "a restarted rank 0 saves again what it saved after the epochs, with an optimizer that has not trained",
         (DELICATE,)),
     Fault("distributed.epochs:Epochs.check_exchange",
         "self._driver.settle()", "pass",

@@ -63,7 +63,7 @@ for epoch in model.epochs(0, 20, loader):
         break
 
 if dist.get_rank() == 0:
-    save(net.state_dict(), "last.pt")
+    save({"model": net.state_dict(), "optimizer": optimizer.state_dict()}, "last.pt")
 net.load_state_dict(kept.weights)
 score = mean_loss(test)
 if dist.get_rank() == 0:
