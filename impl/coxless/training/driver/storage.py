@@ -254,7 +254,8 @@ class Storage:
             folder = Path(path_variable(RESCUE, os.environ) or tempfile.gettempdir(), f"coxless-rescue-{name}")
             folder.mkdir(mode=0o700, parents=True)
         except FileExistsError:
-            logger.warning("rank %d has the same state as the one that is saved in %s", rank, printable(str(folder)))
+            told = "rank %d does not save: a rank with the same state has begun to, in %s. See that rank's log"
+            logger.warning(told, rank, printable(str(folder)))
         except Exception as error:  # noqa: BLE001  (it must not hide the error that ends the script)
             logger.error("the state of position %d cannot be saved: %s", position, error)
         else:
