@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary
 from torch import __version__ as torch_version
 from torch.distributed import DistNetworkError, Store, TCPStore
 
+from coxless._internal import tcp
 from coxless._internal.pytorch.error_texts import is_no_store, is_silent_server
 from coxless.errors import CoxlessError, StoreUnreachableError, UnfitStoreError
 from coxless.protocol import keys
@@ -44,6 +45,8 @@ _NO_BARRIER = (
     "was started by an older torch, which has no barrier command; "
     f"start it with the one that the ranks have ({torch_version})"
 )
+_IDLE, _DEAD_AFTER = 10, 900.0
+"""Seconds before an idle client sends a keep-alive probe, and before it gives up: as late as Linux does with data."""
 _names: WeakKeyDictionary[Store, str] = WeakKeyDictionary()
 """The original host name of each TCPStore client that was connected by IP address."""
 
@@ -90,7 +93,7 @@ class TcpStoreKind(StoreKind):
         if not hasattr(store, "clone") or (store is origin and needs_dns(where.host)):
             return _client(where, address, origin.timeout)
         with contextlib.nullcontext() if needs_dns(origin.host) else without_dns():
-            return store.clone()
+            return _kept_alive(store.clone())
 
     def refuse_unfit(self, store: TCPStore, timeout: timedelta) -> None:
         """Raise UnfitStoreError for a server that wakes too few waiters. One round trip, on a connection of its own."""
@@ -119,7 +122,7 @@ class TcpStoreKind(StoreKind):
     def socket_of(self, store: TCPStore) -> socket.socket | None:
         """Return a duplicate of the client's socket. Only the store's text has its number."""
         match = re.search(r"client=.*?\bfd=(\d+)", repr(store))
-        return None if match is None else socket.socket(fileno=os.dup(int(match.group(1))))
+        return None if match is None else tcp.wrap(os.dup(int(match.group(1))))
 
 
 def connect_guarded(address: str, timeout: timedelta, guard: Guard, *, only_reads: bool) -> TCPStore:
@@ -166,6 +169,15 @@ def _client(where: TcpAddress, address: str, timeout: timedelta) -> TCPStore:
         client = TCPStore(host, where.port, is_master=False, wait_for_workers=False, timeout=timeout, use_libuv=True)
     if host != where.host:
         _names[client] = where.host
+    return _kept_alive(client)
+
+
+def _kept_alive(client: T) -> T:
+    """Turn on keep-alive for a client, so that a NAT does not forget it during a long step."""
+    with contextlib.suppress(OSError):  # it is cut already, which its first use shows
+        if (own_socket := TcpStoreKind().socket_of(base_of(client))) is not None:
+            with own_socket:
+                tcp.keep_alive(own_socket, _IDLE, timeout=_DEAD_AFTER)
     return client
 
 

@@ -30,7 +30,11 @@ def exchange_rows(
     if flags:
         table[group.size * width :] = torch.tensor(flags, dtype=torch.float64)
     table = table.to(device)
-    group.all_reduce(table)
+    if (direct := group.direct_sum(table)) is not None:
+        group.start_direct(direct)
+        group.finish()
+    else:
+        group.all_reduce(table)
     numbers = table.tolist()
     rows = [numbers[index * width : (index + 1) * width] for index in range(group.size)]
     return rows, [int(count) for count in numbers[group.size * width :]]

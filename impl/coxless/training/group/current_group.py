@@ -13,8 +13,9 @@ from torch.distributed.distributed_c10d import Store
 from coxless.protocol.operations import ConnectionBroken
 from coxless.stores.connection import LazyConnection, quiet_connection
 from coxless.training.group.crew_interface import CrewLike, IterationLike
-from coxless.training.group.epoch_group import EpochGroup, MakeBackend, Watch, open_group, prefix_of_meeting
+from coxless.training.group.epoch_group import EpochGroup, IsCalm, MakeBackend, Watch, open_group, prefix_of_meeting
 from coxless.training.group.pending_work import Background
+from coxless.training.group.spare_connections import Spares
 
 RECONNECT_LIMIT = 5.0  # seconds
 
@@ -30,6 +31,7 @@ class CurrentGroup:
         timeout: timedelta,
         watch: Watch,
         lookout: Watch | None = None,
+        is_calm: IsCalm = lambda waited, usual: False,
     ) -> None:
         """Nothing is made yet.
 
@@ -39,6 +41,7 @@ class CurrentGroup:
             timeout: How long a collective may take.
             watch: Says why a collective cannot complete, or None.
             lookout: The same for another thread: see `EpochGroup`.
+            is_calm: See `open_group`.
         """
         self.group: EpochGroup | None = None
         """None before the first meeting, and after the participants have parted."""
@@ -52,7 +55,8 @@ class CurrentGroup:
         self._cleaner = Cleaner(crew.store)
         weakref.finalize(self, self._background.end, self._cleaner.close).atexit = False
         self._tried = False  # the backend
-        self._lookout = lookout
+        self._lookout, self._is_calm = lookout, is_calm
+        self._spares = Spares()
 
     def meet(self, iteration: IterationLike, device: torch.device | None = None) -> EpochGroup:
         """Makes the group of an iteration's participants. device: see `open_group`. Raises CollectiveError."""
@@ -70,6 +74,8 @@ class CurrentGroup:
             timeout=self._timeout,
             device=device,
             lookout=self._lookout,
+            spares=self._spares,
+            is_calm=self._is_calm,
         )
         return self.group
 

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import timedelta
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -33,29 +33,39 @@ from coxless.errors import CollectiveError, CoxlessError
 from coxless.stores.blocking_calls import leak_in_forks, start_in_torch
 from coxless.stores.torch_stores import close_store, fresh_clone, interrupt_waits, is_transient
 from coxless.training.group.direct_sum import DirectSum, suits
+from coxless.training.group.gloo_sockets import keep_gloo_alive
 from coxless.training.group.nccl import ALIASES, current_accelerator, make_current, make_nccl, prepare_environment
 from coxless.training.group.pending_work import Background, drop_gloo, poll, wait_in_gloo
 from coxless.training.group.scheduling import batch_threads
 from coxless.training.group.sealed_store import NamedPrefix, SealedStore
 from coxless.training.group.sentinel import Sentinel, overdue
+from coxless.training.group.spare_connections import Spares
 from coxless.training.group.watch_schedule import WATCH_AFTER, WATCH_EVERY, WatchSchedule
 
 logger = logging.getLogger(__name__)
 
 Watch = Callable[[], "str | None"]
+IsCalm = Callable[[float, float], bool]
+"""Takes how long (s) a wait has lasted, and how long a usual one may. Returns whether `Watch` can be skipped."""
 MakeBackend = Callable[[Store, int, int, timedelta], Any]
 
 
 def make_gloo(store: Store, rank: int, size: int, timeout: timedelta) -> Any:
-    """A Gloo group.
+    """A Gloo group whose connections are kept alive.
 
     The interface is chosen as everywhere in torch: GLOO_SOCKET_IFNAME, else the one of the host name.
     """
-    sealed = SealedStore(store)
+    sealed = SealedStore(store, size)
     with batch_threads():
         group = dist.ProcessGroupGloo(sealed, rank, size, timeout)
     weakref.finalize(group, _forget, sealed).atexit = False  # keeps it alive as long as the group
+    if size > 1:
+        keep_gloo_alive(sealed.addresses.values())
     return group
+
+
+def _never(waited: float, usual: float) -> bool:
+    return False
 
 
 def _forget(store: SealedStore) -> None:
@@ -106,6 +116,7 @@ class EpochGroup:
         """For how long (s) `finish` has waited so far."""
         self.progressed: Callable[[], object] = lambda: None
         """A callback that a state transfer calls between its collectives, to show that this rank does not hang."""
+        self._is_calm: IsCalm = _never
         self._backend = backend  # None when closed, or when there is nobody to talk to
         self._watch, self._schedule, self._background = watch, WatchSchedule(size), background
         self._timeout, self._device, self._name = timeout.total_seconds(), device, name
@@ -353,11 +364,13 @@ class EpochGroup:
         # Gloo's own wait wakes this thread at once, and nothing happens to the work when it returns too early. Other
         # backends abort it.
         wait = wait_in_gloo if self._sentinel is None else poll
-        deadline = time.monotonic() + self._timeout
+        began = time.monotonic()
+        deadline = began + self._timeout
         for seconds, early in self._schedule.pauses():
             if wait(work, seconds):
                 break
-            trouble = self._aborted() or self._watch()
+            is_calm = self._is_calm(time.monotonic() - began, self._schedule.usual)
+            trouble = self._aborted() or (None if is_calm else self._watch())
             if early and trouble is not None and not isinstance(trouble, Death):
                 trouble = self._aborted()
             if self._sentinel is not None:
@@ -393,16 +406,6 @@ def _park(pending: deque[_Pending], background: Background, sentinel: Sentinel |
             background.hold(*entry)
 
 
-class SpareConnections(Protocol):
-    """Clones of a store that outlive a meeting."""
-
-    def take(self, origin: Store) -> Store:
-        """As `fresh_clone`."""
-
-    def keep(self, origin: Store, clone: Store) -> bool:
-        """Says whether it has taken the clone back."""
-
-
 def open_group(
     store: Store,
     epoch: str,
@@ -415,14 +418,16 @@ def open_group(
     timeout: timedelta = timedelta(minutes=5),
     device: torch.device | None = None,
     lookout: Watch | None = None,
-    spares: SpareConnections | None = None,
+    spares: Spares | None = None,
+    is_calm: IsCalm = _never,
 ) -> EpochGroup:
     """Creates an abortable process group of `size` ranks, which rendezvous in `store` under the name `epoch`.
 
     The rendezvous blocks inside the backend until all have come, and, on a store that is stopped, until it resumes. It
     runs on a thread and a connection of its own, so that it can be abandoned when `watch` reports a problem, or after
     `timeout`. Use each name once: its keys keep the addresses of the ranks that used it. `device` and `lookout`: see
-    `EpochGroup`. The connection comes from `spares`, and goes back there when Gloo has connected.
+    `EpochGroup`. The connection comes from `spares`, and goes back there when Gloo has connected. While
+    `is_calm(seconds waited, seconds of a usual wait)` is true, a wait does not call `watch`.
 
     A group of one needs no backend. One other than "gloo" is tried out all the same, and a failure is logged.
 
@@ -476,7 +481,7 @@ def open_group(
     # When it is left behind, `made` dies with this thread: an unused group without work is destroyed without waiting.
     start_in_torch(meet, f"coxless-group-{epoch}", timeout.total_seconds())
     try:
-        _await_meeting(met, failures, watch, timeout.total_seconds())
+        _await_meeting(met, failures, watch, is_calm, timeout.total_seconds())
     except BaseException as error:
         left.set()
         failures.clear()  # a traceback holds the connection to the store
@@ -491,7 +496,7 @@ def open_group(
         while made:
             made.pop().close()
         return EpochGroup(None, index, size, watch=watch, background=background)
-    made[0]._watch = watch  # only now: it belongs to this thread
+    made[0]._watch, made[0]._is_calm = watch, is_calm  # only now: they belong to this thread
     return made.pop()
 
 
@@ -500,11 +505,13 @@ def _interrupt(stores: list[Store]) -> None:
         interrupt_waits(store)
 
 
-def _await_meeting(met: threading.Event, failures: list[BaseException], watch: Watch, timeout: float) -> None:
-    wait = WATCH_AFTER
-    deadline = time.monotonic() + timeout + WATCH_EVERY  # the backend's own error says more
+def _await_meeting(
+    met: threading.Event, failures: list[BaseException], watch: Watch, is_calm: IsCalm, timeout: float
+) -> None:
+    wait, began = WATCH_AFTER, time.monotonic()
+    deadline = began + timeout + WATCH_EVERY  # the backend's own error says more
     while not met.wait(wait):
-        trouble = watch()
+        trouble = None if is_calm(time.monotonic() - began, 0.0) else watch()
         if trouble is None and time.monotonic() > deadline:
             trouble = f"not all have met within {timeout:g} s"
         if trouble is not None and not met.is_set():

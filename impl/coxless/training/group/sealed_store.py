@@ -49,18 +49,35 @@ class SealedStore(Store):  # type: ignore[misc]
     Torch's side does not keep this object alive: whoever makes a group with it has to, as long as the group lives.
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, size: int = 0) -> None:
+        """Wrap the store. With the group's `size`, all addresses are read at once, and not in 3 round trips each."""
         super().__init__()
-        self._store = store
+        self._store, self._size = store, size
+        self.addresses: dict[str, bytes] = {}
+        """With `size`, the values that Gloo has written or read, by key."""
         self._prefix = f"{store.prefix}/" if isinstance(store, NamedPrefix) else ""
 
     def set(self, key: str, value: str | bytes) -> None:
         """Writes the value with its seal."""
-        self._store.set(key, seal(value.encode() if isinstance(value, str) else bytes(value)))
+        value = value.encode() if isinstance(value, str) else bytes(value)
+        self._store.set(key, seal(value))
+        if self._size:
+            self.addresses[key] = value
 
     def get(self, key: str) -> bytes:
         """Waits for a value, and returns it without its seal. Raises CorruptStoreError for one without."""
-        sealed = self._store.get(key)
+        self._prefetch(key)
+        return self.addresses[key] if key in self.addresses else self._opened(key, self._store.get(key))
+
+    def _prefetch(self, key: str) -> None:
+        """If the key is that of a participant's address, such as "0/3", wait for those of all and read them."""
+        interface, _, index = key.rpartition("/")
+        if key not in self.addresses and index.isdigit() and int(index) < self._size:
+            wanted = [each for other in range(self._size) if (each := f"{interface}/{other}") not in self.addresses]
+            for each, sealed in zip(wanted, self._store.multi_get(wanted), strict=True):
+                self.addresses[each] = self._opened(each, sealed)
+
+    def _opened(self, key: str, sealed: bytes) -> bytes:
         # A wait and then a look: of a key that was deleted between the two TCPStore says that it is empty. That is no
         # foreign value: its participant has gone on, and this meeting will not come about.
         if not sealed and not self._store.check([key]):
@@ -71,7 +88,10 @@ class SealedStore(Store):  # type: ignore[misc]
 
     def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
         """Waits until all keys are there."""
-        self._store.wait(list(keys), *(() if timeout is None else (timeout,)))
+        for key in keys:
+            self._prefetch(key)
+        if missing := [key for key in keys if key not in self.addresses]:
+            self._store.wait(missing, *(() if timeout is None else (timeout,)))
 
     def check(self, keys: Sequence[str]) -> bool:
         """Returns whether all keys are there."""

@@ -30,12 +30,17 @@ class WatchSchedule:
         """A wait has taken so long."""
         self._waits.append(seconds)
 
+    @property
+    def usual(self) -> float:
+        """The longest wait (s) that is not unusual."""
+        return 2 * sorted(self._waits)[-1 - _OUTLIERS]
+
     def pauses(self) -> Iterator[tuple[float, bool]]:
         """For one wait: the seconds until each question, and whether it comes before WATCH_AFTER.
 
         Only a death counts then. A peer may vote no just after its part of a collective that is about to complete.
         """
-        waited = max(self._soonest, 2 * sorted(self._waits)[-1 - _OUTLIERS])
+        waited = max(self._soonest, self.usual)
         if waited >= WATCH_AFTER:
             yield WATCH_AFTER, False
         else:

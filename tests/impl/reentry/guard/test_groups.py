@@ -8,8 +8,8 @@ import torch
 from torch.distributed import distributed_c10d as c10d
 
 from coxless.reentry.guard.groups import Groups
-from coxless.reentry.guard.leftovers import Spares
 from coxless.reentry.unwinding import Reenter
+from coxless.training.group.spare_connections import Spares
 from tests.impl.reentry.guard import lifetimes, on_nccl, results, waits
 
 processes = pytest.mark.processes

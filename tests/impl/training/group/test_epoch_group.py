@@ -50,16 +50,12 @@ def test_a_participant_that_has_gone_on_ends_the_meeting_and_not_the_training(
     address = "process_group:e/0/1"
     store.set(address, seal(b"somewhere"))
 
-    get = NamedPrefix.get
-
-    def deleted_meanwhile(self: NamedPrefix, key: str) -> bytes:
-        if key != "0/1":
-            own: bytes = get(self, key)
-            return own
+    def deleted_meanwhile(self: NamedPrefix, keys: list[str]) -> list[bytes]:
+        assert keys == ["0/1"]
         store.delete_key(address)
-        return b""
+        return [b""]
 
-    monkeypatch.setattr(NamedPrefix, "get", deleted_meanwhile)
+    monkeypatch.setattr(NamedPrefix, "multi_get", deleted_meanwhile)
     with pytest.raises(CollectiveError, match=f"{address}' was deleted: its participant has left this meeting"):
         open_group(store, "e", 0, 2, watch=lambda: None, background=Background(), timeout=timedelta(seconds=10))
 
@@ -139,8 +135,8 @@ def test_the_store_of_a_gloo_group_lives_as_long_as_the_group(store: Any, monkey
     """Torch does not keep it alive, and asks it whenever a connection has to be made."""
     made: list[weakref.ref[SealedStore]] = []
 
-    def sealing(inner: Any) -> SealedStore:
-        sealed = SealedStore(inner)
+    def sealing(inner: Any, size: int) -> SealedStore:
+        sealed = SealedStore(inner, size)
         made.append(weakref.ref(sealed))
         return sealed
 

@@ -3,10 +3,12 @@
 The neighbours of a peer that is gone get an error, and the others hang until a neighbour gives up.
 A collective may complete for some and fail for others, and leaves rubbish in the tensor where it fails.
 Across a cut link it fails at once if packets are refused, and waits for the link if they are dropped.
+On connections that a NAT has forgotten it hangs, unless they have a keep-alive, which then makes it fail.
 """
 
 import math
 import weakref
+from collections.abc import Iterable
 from datetime import timedelta
 from functools import partial, reduce
 from itertools import combinations
@@ -16,7 +18,9 @@ from typing import Any, Literal, NoReturn
 import torch
 import torch.distributed as dist
 
+from coxless.training.group import gloo_sockets
 from coxless.training.group.sealed_store import NamedPrefix
+from coxless_traces.simulation.machine.scheduler import Process
 from coxless_traces.simulation.machine.standins import Overlay
 from coxless_traces.simulation.machine.threads import Event
 from coxless_traces.simulation.network.links import Network
@@ -37,7 +41,23 @@ class Gloo:
     def standins(self) -> list[tuple[object, object]]:
         """What the library has to find in place of torch's own."""
         group = type("ProcessGroupGloo", (ProcessGroup,), {"gloo": self})
-        return [(dist, Overlay(dist, self.network.scheduler, ProcessGroupGloo=group)), (NamedPrefix, Prefixed)]
+        return [
+            (dist, Overlay(dist, self.network.scheduler, ProcessGroupGloo=group)),
+            (NamedPrefix, Prefixed),
+            (gloo_sockets.keep_gloo_alive, self._keep_alive),
+        ]
+
+    def _keep_alive(self, published: Iterable[bytes]) -> None:
+        for peer in (self.peers[int(address)] for address in published):
+            peer.is_kept_alive |= peer.owner is self.network.scheduler.running()
+
+    def forget(self, process: Process) -> None:
+        """A NAT forgets the connections of a process's groups, and drops their packets. New ones work."""
+        scheduler = self.network.scheduler
+        for each in (other for peer in self.peers if peer.owner is process and not peer.closed for other in peer.ring):
+            each.is_forgotten = True
+            if each.is_kept_alive:
+                scheduler.call_at(scheduler.now + gloo_sockets.TIMEOUT, each.close)
 
 
 class Prefixed:
@@ -51,6 +71,9 @@ class Prefixed:
 
     def get(self, key: str) -> Any:
         return self._store.get(f"{self.prefix}/{key}")
+
+    def multi_get(self, keys: list[str]) -> Any:
+        return self._store.multi_get([f"{self.prefix}/{key}" for key in keys])
 
     def wait(self, keys: list[str], timeout: timedelta) -> None:
         self._store.wait([f"{self.prefix}/{key}" for key in keys], timeout)
@@ -94,7 +117,7 @@ class Peer:
         self.network, self.index, self.timeout = network, index, timeout
         self.owner = network.scheduler.running()
         self.ring: list[Peer] = []
-        self.closed = False
+        self.closed = self.is_kept_alive = self.is_forgotten = False
         self.started = self.completed = 0
         self.pending: dict[int, Work] = {}
         self._last = 0.0
@@ -108,7 +131,7 @@ class Peer:
             self.close()
         self.notice()
         parts = [peer.pending[number] for peer in self.ring if number in peer.pending and not peer.closed]
-        if len(parts) == len(self.ring):
+        if len(parts) == len(self.ring) and not self.is_forgotten:
             forms = {(each.source, each.tensor.dtype, source == "each" or each.tensor.numel()) for each in parts}
             assert len(forms) == 1, f"the participants started different collectives: {forms}"
             results = _results(parts, source)
@@ -128,6 +151,8 @@ class Peer:
 
     def close(self) -> None:
         self.closed = True
+        if (back := self.network.cut_off.get(self.owner, 0.0)) > self.network.scheduler.now:
+            self.network.scheduler.call_at(back, self.close)
         for peer in self.ring:
             peer.notice()
 
@@ -135,7 +160,9 @@ class Peer:
         """Fail what a neighbour that is gone had not completed."""
         for offset in (-1, 0, 1) if self.ring else ():
             other = self.ring[(self.index + offset) % len(self.ring)]
-            for number in [number for number in self.pending if other.closed and number >= other.completed]:
+            is_away = self.is_forgotten or self.network.cut_off.get(other.owner, 0.0) > self.network.scheduler.now
+            is_gone = other.closed and (other is self or not is_away)
+            for number in [number for number in self.pending if is_gone and number >= other.completed]:
                 self.pending.pop(number).end("Connection closed by peer")
 
 

@@ -195,6 +195,10 @@ class SimulatedStore:
         value: bytes = self._ask("get", key)
         return value
 
+    def multi_get(self, keys: list[str]) -> list[bytes]:
+        self.wait(keys, self.timeout)
+        return [self._ask("get", key) for key in keys]
+
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
         self._await("wait", f"keys: /{', /'.join(keys)}", timeout, keys)
 

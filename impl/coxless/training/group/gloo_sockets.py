@@ -1,0 +1,55 @@
+"""Turns on TCP keep-alive for the sockets of a Gloo group, which has no option for it.
+
+Without it, a NAT or firewall forgets the connections during a long step, and the next collective hangs until its
+timeout. The sockets are found by the addresses that the participants have published, so no other socket is changed.
+"""
+
+import logging
+import socket
+import struct
+import sys
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import cache
+from typing import Any
+
+from coxless._internal import tcp
+
+logger = logging.getLogger(__name__)
+
+IDLE = 4
+"""Seconds without a packet before a connection is probed."""
+TIMEOUT = 10.0
+"""Seconds without an acknowledgement before a connection fails. After an outage of 3 s, TCP may resend only at 6 s."""
+
+
+def keep_gloo_alive(published: Iterable[bytes]) -> None:
+    """Turn on keep-alive for each socket that has an end at one of Gloo's `published` addresses; warn if none has."""
+    if sys.platform != "linux":
+        return
+    addresses, found = b"".join(published), False
+    with suppress(OSError):
+        for each in tcp.sockets_of_this_process():
+            with suppress(OSError):  # it listens, or is not connected
+                if _packed(each.family, each.getsockname()) in addresses or (
+                    _packed(each.family, each.getpeername()) in addresses
+                ):
+                    tcp.keep_alive(each, IDLE, timeout=TIMEOUT)
+                    found = True
+    if not found:
+        _warn_once()
+
+
+def _packed(family: int, address: tuple[Any, ...]) -> bytes:
+    """Return the address as in C's `sockaddr`, which Gloo publishes as it is: family, port, and IP address."""
+    flow = bytes(4) if family == socket.AF_INET6 else b""
+    host = socket.inet_pton(family, address[0].partition("%")[0])
+    return struct.pack("=H", family) + struct.pack("!H", address[1]) + flow + host
+
+
+@cache
+def _warn_once() -> None:
+    logger.warning(
+        "Gloo's sockets were not found in /proc/self/fd, so they get no keep-alive. If a NAT or firewall forgets them "
+        "during a long step, a collective waits for its timeout"
+    )
