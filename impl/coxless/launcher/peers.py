@@ -10,7 +10,7 @@ from typing import TypeVar
 from coxless.launcher.auth_token import AuthToken, TokenMismatchError
 from coxless.launcher.wire import Check, greet
 from coxless.protocol.variables import AUTH_TOKEN
-from coxless.runtime.peers.links import Address, address_of_interface, own_host, unreachable
+from coxless.runtime.peers.links import Address, address_of_interface, is_scoped, own_host, unreachable
 from coxless.savepoints.records import Machine
 from coxless.stores.address import TcpAddress, host_and_port, is_loopback, parse
 
@@ -24,14 +24,18 @@ _PROBE_TIMEOUT = 1.5
 
 
 def own_address(store: str) -> str:
-    """Gloo's address, unless that is on the loopback and the store is not, as where only NCCL is used."""
-    address, where = own_host() or "127.0.0.1", parse(store)
+    """Gloo's address, unless that is on the loopback and the store is not, as where only NCCL is used.
+
+    A link-local address counts as one on the loopback: another machine may have another name for its interface.
+    """
+    address, where = own_host(), parse(store)
+    address = address if address and not is_scoped(address) else "127.0.0.1"
     ends = [where] if isinstance(where, TcpAddress) else map(host_and_port, getattr(where, "endpoints", ()))
     remote = [each for each in ends if each is not None and not each.is_local]
     if not remote or not is_loopback(address):
         return address
     found = [*map(source_of_route, remote), *(address_of_interface(name) for _, name in socket.if_nameindex())]
-    return next((each for each in found if each and not is_loopback(each)), address)
+    return next((each for each in found if each and not is_loopback(each) and not is_scoped(each)), address)
 
 
 def source_of_route(end: TcpAddress) -> str | None:
@@ -40,7 +44,7 @@ def source_of_route(end: TcpAddress) -> str | None:
         family, kind, _, _, address = socket.getaddrinfo(end.host, end.port, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind) as route:
             route.connect(address)  # it sends nothing
-            return str(route.getsockname()[0])
+            return socket.getnameinfo(route.getsockname(), socket.NI_NUMERICHOST)[0]
     return None
 
 

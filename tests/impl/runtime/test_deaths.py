@@ -172,7 +172,9 @@ def test_a_bare_crew_opens_no_port(job):
 def test_a_firewall_causes_no_suspicion_and_no_delay_and_the_heartbeat_notices_a_death(job, refuses):
     job.site.network.cuts.append(Cut(frozenset({1}), frozenset({0, 2}), 1e9, refuses))
     ranks = job.running()
-    assert job.log(20) == [] and job.last[0].number >= 22 / STEP
+    warnings = job.log(20)
+    assert [line.partition(",")[0] for line in warnings].count("no connection to rank 1") == 2 == len(warnings) - 1
+    assert job.last[0].number >= 22 / STEP
     job.site.clock.kill(ranks[1])
     assert job.log(32)[-1] == "rank 1 is dropped: no heartbeat for 30 s"
 
@@ -180,7 +182,57 @@ def test_a_firewall_causes_no_suspicion_and_no_delay_and_the_heartbeat_notices_a
 def test_a_firewall_that_resets_established_connections_causes_no_suspicion(job):
     job.running(step=5.0)
     job.site.network.cuts.append(Cut(frozenset({2}), frozenset({0, 1}), 1e9, True))
+    job.site.network.changed()
     assert job.log(65) == [] and len(job.site.probes.lines) == 2
+    assert not [key for key in job.site.server.data if "closed" in key]
+
+
+def cut_off(job, process, seconds):
+    job.site.network.cut_off[process] = job.site.clock.now + seconds
+    job.site.network.changed()
+
+
+@pytest.mark.parametrize("phase", [0.0, 1.3, 2.6, 2.95, 4.4])
+def test_the_survivors_of_a_machine_that_vanishes_go_on_within_seven_seconds(job, phase):
+    ranks = job.running()
+    job.site.run(phase)
+    cut_off(job, ranks[1], 1e9)
+    job.site.clock.kill(ranks[1])
+    assert job.log(4) == []
+    assert job.log(3) == ["rank 1 is dropped: its machine does not answer, and its heartbeat is overdue"]
+
+
+def test_outages_of_three_seconds_drop_nobody(job):
+    ranks = job.running()
+    for _ in range(12):
+        cut_off(job, ranks[1], 3.0)
+        assert not [line for line in job.log(7.3) if "dropped" in line or "left behind" in line]
+    assert not [key for key in job.site.server.data if "closed" in key]
+
+
+def test_a_rank_that_was_unreachable_for_long_is_dropped_and_comes_back_each_time(job):
+    ranks = job.running()
+    for _ in range(3):
+        cut_off(job, ranks[1], 12.0)
+        changes = [line.partition(":")[0] for line in job.log(25) if line.startswith("rank 1 is")]
+        assert changes == ["rank 1 is dropped", "rank 1 is back"]
+
+
+@pytest.mark.parametrize("forgotten", [False, True], ids=["with its lines", "after a NAT has forgotten its lines"])
+def test_a_frozen_rank_has_the_whole_heartbeat_timeout(job, forgotten):
+    ranks = job.running()
+    if forgotten:
+        job.site.probes.forget_lines(1)
+    job.site.clock.freeze(ranks[1])
+    assert not [line for line in job.log(29) if "dropped" in line]
+    assert job.log(3) == ["rank 1 is dropped: no heartbeat for 30 s"]
+
+
+def test_ranks_behind_a_cut_link_do_not_report_each_other(job):
+    job.running(step=5.0)
+    job.site.network.cuts.append(Cut(frozenset({2}), frozenset({0, 1}), 1e9, False))
+    job.site.network.changed()
+    assert job.log(65) == []
     assert not [key for key in job.site.server.data if "closed" in key]
 
 

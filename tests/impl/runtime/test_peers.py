@@ -225,7 +225,7 @@ def test_an_eviction_counts_only_for_its_member_and_its_barrier(store, marked, k
     peers.evictions.policy = EvictionPolicy(look_every=0)
     store.data[keys.eviction(1)] = encode_note(Eviction(marked, k, "hung", "it hangs"))
     assert peers.suspects(member(1)) == counts
-    assert peers.absences._cause_of_drop(member(1), K) == ("it hangs" if counts else "no heartbeat for 30 s")
+    assert peers.absences.cause_of_drop(member(1), K) == ("it hangs" if counts else "no heartbeat for 30 s")
 
 
 @pytest.mark.parametrize(("interval", "timeout", "seconds"), [(1, 12, 4), (3.5, 12, 7), (1, 300, 30)])

@@ -1,7 +1,7 @@
 """Failure detection between ranks: finds out which of the others are dead, hung, unreachable or slow.
 
 absences.py    logs which ranks are waited for, dropped or back
-deaths.py      detects a dead rank by its closed TCP connection, and reports.py writes that to the store
+deaths.py      detects a dead rank by its closed or silent TCP connection, and reports.py writes that to the store
 evictions.py   stops waiting for a rank that is alive but hangs
 culprits.py    chooses the ranks to drop when steps keep failing
 stragglers.py  finds the ranks that are slow in every step
@@ -11,16 +11,19 @@ releases.py    refuses ranks with an incompatible version of coxless
 
 import logging
 import time
+from contextlib import suppress
 
-from coxless.errors import CrewEndedError
+from coxless.errors import CorruptStoreError, CrewEndedError
 from coxless.events import happened
 from coxless.protocol import RankState, keys
+from coxless.protocol.operations import ConnectionBroken
+from coxless.protocol.text import printable
 from coxless.protocol.values import DEAD, LEFT, Member, parse_heartbeat
 from coxless.runtime.abandoned_ranks import nobody_will_come
 from coxless.runtime.failure_detector import ALL_MONITOR, FailureDetector, is_monitor
 from coxless.runtime.peers.absences import Absences
 from coxless.runtime.peers.evictions import Evictions, may_evict
-from coxless.runtime.peers.reports import is_reported
+from coxless.runtime.peers.reports import Report, report_on
 from coxless.stores.connection import Connection
 from coxless.stores.outage import WARN_AFTER
 
@@ -46,9 +49,9 @@ class Peers:
         self._failure_detector = failure_detector
         self.join_timeout = join_timeout
         self.reads_reports = False
-        """Whether the ranks watch each other's connections, and report those that are closed."""
-        self.absences = Absences(connection, state, timeout=failure_detector.timeout)
-        self.absences.is_reported = self._is_reported
+        """Whether the ranks watch each other's connections, and report those that are closed or silent."""
+        self.absences = Absences(state, timeout=failure_detector.timeout)
+        self.absences.cause_of_drop = self._cause_of_drop
         self.evictions = Evictions(connection, state, self.absences)
         self._founding: tuple[str, float] = ("", 0.0)
         """The generation of the register during founding, and when this rank first saw it (time.monotonic())."""
@@ -56,8 +59,12 @@ class Peers:
         self._left: set[Member] = set()
         self._silent: set[Member] = set()
         """The members whose suspicion for missing heartbeats has been logged."""
-        self._closed: dict[int, Member] = {}
-        """By rank, the last member whose closed connection has been logged."""
+        self._reported: dict[int, tuple[Member, Report]] = {}
+        """By rank, the last report that has been logged."""
+        self._heartbeats: dict[int, str | None] = {}
+        """By rank, the heartbeat that was read last."""
+        self._causes: dict[int, tuple[Member, int, str]] = {}
+        """By rank, the member that this rank has last found gone, with the iteration and the cause."""
         self._waiting: tuple[int, float] = (0, 0.0)
         """At which iteration members are missing, and since when (time.monotonic())."""
         self._monitors: tuple[tuple[Member, ...], bool] = ((), True)
@@ -114,12 +121,38 @@ class Peers:
         return gone or self.evictions.evicts(member, time.monotonic())
 
     def _is_reported(self, member: Member) -> bool:
-        if not (self.reads_reports and is_reported(self._connection, member)):
+        """Return whether a rank has reported the member as gone. Call it right after `is_dead`."""
+        report = report_on(self._connection, member, self._heartbeats[member.rank]) if self.reads_reports else None
+        if report is None:
             return False
-        if self._closed.get(member.rank) != member and member.rank not in self.absences.launched:
-            self._closed[member.rank] = member
-            self._tell_suspicion(member, "has closed its connections")
+        self._causes[member.rank] = (member, self._state.record.iteration, report.value)
+        if self._reported.get(member.rank) != (member, report) and member.rank not in self.absences.launched:
+            self._reported[member.rank] = (member, report)
+            self._tell_suspicion(member, "has closed its connections" if report is Report.CLOSED else "is unreachable")
         return True
+
+    def _cause_of_drop(self, member: Member, barrier: int) -> str | None:
+        """Return why the member was dropped at the end of iteration `barrier`, or None if it left voluntarily.
+
+        Another rank may have dropped it before this one saw it missing. Then the cause is read from the store.
+        """
+        with suppress(ConnectionBroken, CorruptStoreError):  # the next advance deals with both
+            if (mark := self.evictions.mark_at(member, barrier)) is not None:
+                return printable(mark.reason)
+            if (known := self._causes.get(member.rank)) is not None and known[:2] == (member, barrier):
+                return known[2]
+            heartbeat = self._connection.read(keys.heartbeat(member))
+            if heartbeat in (DEAD, LEFT):
+                return "marked dead by a supervisor" if heartbeat == DEAD else None
+            if self.reads_reports and (report := report_on(self._connection, member, heartbeat)):
+                return report.value
+            return f"no heartbeat for {self._failure_detector.timeout:g} s"
+        return "the store does not say why"
+
+    @property
+    def knows_who_is_late(self) -> bool:
+        """Whether a member that this rank waits for is known to be busy in its own loop, or to send no heartbeats."""
+        return self.evictions.sees_a_busy_loop or self.absences.sees_a_silent_member
 
     def is_dead(self, member: Member) -> bool:
         """Read the member's heartbeat, and return whether it has timed out or says that the member died or left.
@@ -127,7 +160,7 @@ class Peers:
         The reading also updates the heartbeat's history, and a new suspicion is logged. Raises ConnectionBroken.
         """
         key = keys.heartbeat(member)
-        value = self._connection.read(key)
+        value = self._heartbeats[member.rank] = self._connection.read(key)
         if value is not None:
             parse_heartbeat(key, value)
         if value == LEFT and member not in self._left:
@@ -135,6 +168,7 @@ class Peers:
             self._end_if_deserted()
         suspected = self._failure_detector.observe(member, value, time.monotonic())
         self.absences.observe(member, value, self._failure_detector.silence(member))
+        self._causes.pop(member.rank, None)
         if not suspected:
             self._silent.discard(member)
         elif value not in (DEAD, LEFT) and member not in self._silent:

@@ -8,17 +8,11 @@ import logging
 import math
 import time
 from collections.abc import Callable, Container, Iterable
-from contextlib import suppress
 
 from coxless._internal.words import ranks_named, span
-from coxless.errors import CorruptStoreError
-from coxless.protocol import RankState, keys
-from coxless.protocol.notes import Eviction, parse_as
-from coxless.protocol.operations import ConnectionBroken
-from coxless.protocol.text import printable
+from coxless.protocol import RankState
 from coxless.protocol.values import DEAD, LEFT, Member
 from coxless.runtime.iteration import Iteration
-from coxless.stores.connection import Connection
 from coxless.stores.outage import WARN_AFTER
 
 logger = logging.getLogger(__name__)
@@ -36,17 +30,17 @@ def long_silence(interval: float, timeout: float) -> float:
 class Absences:
     """Tracks the members that this rank sees missing, and logs them. It has no effect on the protocol."""
 
-    def __init__(self, connection: Connection, state: RankState, *, timeout: float) -> None:
+    def __init__(self, state: RankState, *, timeout: float) -> None:
         """Start with no member missing. `timeout` is the seconds without a heartbeat after which one is dropped."""
-        self._connection, self._state, self._timeout = connection, state, timeout
+        self._state, self._timeout = state, timeout
         self.long_silence = math.inf
         """Seconds without a heartbeat after which the wait for a member is logged."""
         self.launched: Container[int] = ()
         """The ranks whose ends and restarts this process's launcher logs."""
         self.on_wait: Callable[[], object] = bool
         """Called when a wait is logged. `decided` must then get the next iteration, which the fast path would skip."""
-        self.is_reported: Callable[[Member], bool] = lambda _: False
-        """Whether a rank has reported that the member's connection was closed."""
+        self.cause_of_drop: Callable[[Member, int], str | None] = lambda member, iteration: None
+        """Returns why a member was dropped at the end of an iteration, or None if it left voluntarily."""
         self._iteration = -1
         self._silence: dict[Member, float] = {}
         self._ended: dict[Member, float] = {}
@@ -55,6 +49,12 @@ class Absences:
         self._logged: dict[Member, float] = {}
         """The members whose wait is in the log, and when that wait began."""
         self._known: set[int] = set()
+
+    @property
+    def sees_a_silent_member(self) -> bool:
+        """Whether a member's heartbeat has been missing for long in the present iteration."""
+        self._follow_iteration()
+        return any(seconds >= self.long_silence for seconds in self._silence.values())
 
     def observe(self, member: Member, heartbeat: str | None, silence: float) -> None:
         """Record a member's heartbeat, unchanged for `silence` seconds, and warn once if the wait for it gets long."""
@@ -156,7 +156,7 @@ class Absences:
         news: dict[str, list[int]] = {}
         for member in iteration.left:
             if member.rank not in joined and member.rank not in self.launched:
-                cause = self._cause_of_drop(member, iteration.number - 1)
+                cause = self.cause_of_drop(member, iteration.number - 1)
                 if cause is not None:
                     news.setdefault(f"dropped: {cause}", []).append(member.rank)
         for rank, number, _ in iteration.joined:
@@ -166,23 +166,6 @@ class Absences:
             verb = "is" if len(ranks) == 1 else "are"
             logger.warning("%s %s %s. %s", ranks_named(ranks), verb, what, _crew(iteration))
         return {rank for ranks in news.values() for rank in ranks}
-
-    def _cause_of_drop(self, member: Member, barrier: int) -> str | None:
-        """Return why the member was dropped at the end of iteration `barrier`, or None if it left voluntarily.
-
-        The reason is read from the store, since another rank may have dropped it before this one saw it missing.
-        """
-        with suppress(ConnectionBroken, CorruptStoreError):  # the next advance deals with both
-            mark = parse_as(Eviction, self._connection.read(keys.eviction(member.rank)))
-            if mark is not None and mark[:2] == (str(member), barrier):
-                return printable(mark.reason)
-            heartbeat = self._connection.read(keys.heartbeat(member))
-            if heartbeat in (DEAD, LEFT):
-                return "marked dead by a supervisor" if heartbeat == DEAD else None
-            if self.is_reported(member):
-                return "connection closed"
-            return f"no heartbeat for {self._timeout:g} s"
-        return "the store does not say why"
 
 
 def _crew(iteration: Iteration) -> str:

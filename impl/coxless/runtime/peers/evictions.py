@@ -68,6 +68,8 @@ class Evictions:
         self._warned: dict[Member, float] = {}
         self._marks: dict[Member, Eviction] = {}
         self._told: dict[int, tuple[str, int]] = {}
+        self._busy: set[Member] = set()
+        self._final: dict[int, tuple[Member, int, Eviction | None]] = {}
 
     def evicts(self, member: Member, now: float) -> bool:
         """Evict a live member if its training loop hangs, and return whether the iteration may go on without it.
@@ -120,6 +122,21 @@ class Evictions:
             self.quiet.pop(member, None)
         return mark
 
+    def mark_at(self, member: Member, barrier: int) -> Eviction | None:
+        """Return the record that evicted the member at the end of iteration `barrier`, which is over, or None.
+
+        Only the first call for a member asks the store, and may raise ConnectionBroken.
+        """
+        if self._final.get(member.rank, ())[:2] != (member, barrier):
+            mark = parse_as(Eviction, self._connection.read(keys.eviction(member.rank)))
+            self._final[member.rank] = (member, barrier, mark if mark and mark[:2] == (str(member), barrier) else None)
+        return self._final[member.rank][2]
+
+    @property
+    def sees_a_busy_loop(self) -> bool:
+        """Whether a member that this rank waits for was last seen in its own code, and not in a call of the crew."""
+        return bool(self._busy) and self._iteration == self._state.record.iteration
+
     def has_marked(self, member: Member) -> bool:
         """Return whether this rank already knows that the member is evicted, without asking the store."""
         return member in self._marks
@@ -127,7 +144,7 @@ class Evictions:
     def _count(self, now: float) -> None:
         if self._iteration != self._state.record.iteration:
             self._iteration, self._waited, self._asked_at = self._state.record.iteration, 0.0, now
-            self.quiet, self._looked, self._warned, self._marks = {}, {}, {}, {}
+            self.quiet, self._looked, self._warned, self._marks, self._busy = {}, {}, {}, {}, set()
         self._waited += min(now - self._asked_at, _LONGEST_GAP)
         self._asked_at = now
 
@@ -136,6 +153,7 @@ class Evictions:
         if note is None or note.member != str(member):
             return None
         self.quiet[member] = note.quiet if may_write and not note.waits else 0
+        (self._busy.add if note.quiet and not note.waits else self._busy.discard)(member)
         told = f"its loop on host {note.host} has not called the crew for {note.quiet} s"
         told += f", and is at {note.place}" if note.place else ""
         if may_write and is_hung(note, self._waited, self.policy.hung_after):

@@ -2,7 +2,7 @@
 
 A *probe* is a short connection that tests whether a rank is reachable. The peer's kernel answers it, so a rank that
 computes, or holds the GIL, is still found reachable. A *line* is an idle connection that stays open as long as the
-peer's process lives.
+peer's process lives. Its keep-alive probes show whether the peer's machine is still there.
 """
 
 import enum
@@ -11,6 +11,7 @@ import fcntl
 import ipaddress
 import math
 import os
+import select
 import selectors
 import socket
 import struct
@@ -21,8 +22,10 @@ import time
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
-from typing import NamedTuple
+from pathlib import Path
+from typing import Any, NamedTuple
 
+from coxless._internal import tcp
 from coxless.errors import PeerUnreachableError
 from coxless.protocol.notes import HealthReport
 from coxless.protocol.variables import variable
@@ -30,6 +33,9 @@ from coxless.protocol.variables import variable
 INTERFACE = "GLOO_SOCKET_IFNAME"
 _PAYLOAD = bytes(12 << 10)
 """More than a jumbo frame, so that a path which drops only large packets fails the probe."""
+NO_ANSWER = "no answer"
+LARGE_PACKETS_LOST = "it connects, but large packets are lost"
+"""Why a probe fails on such a path, and sometimes on one that is only congested."""
 _AT_ONCE = 256
 """Open sockets of one probe; the usual limit of a process is 1024."""
 _TICK = 0.005
@@ -38,15 +44,21 @@ _ANSWER = b"\x06"
 CONNECT_TIMEOUT = 0.5
 """The timeout (s) for connecting a line. Where packets to a closed port are dropped, a death is noticed so much
 later."""
-KEEP_ALIVE = 60
-"""Seconds between the packets of an idle line. Without any, a NAT forgets it, and drops the close."""
+KEEP_ALIVE = 1
+"""Seconds between the keep-alive probes of a line. After 9 lost ones, Linux ends it."""
+SILENT_AFTER = 1.2 * KEEP_ALIVE
+"""A line is silent when the peer's kernel has acknowledged nothing for so many seconds."""
+_ACCEPTED_IDLE = 60
+"""Seconds without a probe after which the accepting side checks whether a line is still there."""
+_LINK_SCOPE = "20"
+"""In /proc/net/if_inet6, the scope of a link-local address."""
 
 
 class Address(NamedTuple):
     """The IP address and port at which a rank accepts connections from other ranks."""
 
     host: str
-    """An IP address."""
+    """An IP address. A link-local one of IPv6 ends with its interface, as in "fe80::1%eth0"."""
     port: int
 
     @property
@@ -67,10 +79,10 @@ def own_host() -> str | None:
     """Return this host's IP address for traffic between ranks, chosen as Gloo chooses it.
 
     That is the address of the interface in GLOO_SOCKET_IFNAME if the variable is set, else that of the host name, else
-    the loopback address.
+    the loopback address. A link-local IPv6 address is taken only if there is no other.
 
     Returns:
-        The address, or None if an interface is named, and it has no IPv4 address or this is not Linux.
+        The address, or None if an interface is named, and it has no address or this is not Linux.
 
     Raises:
         PeerUnreachableError: GLOO_SOCKET_IFNAME names an interface that this host does not have.
@@ -90,20 +102,44 @@ def own_host() -> str | None:
 
 
 def address_of_interface(name: str) -> str | None:
-    """Return the IPv4 address of a network interface, or None if it has none or this is not Linux."""
-    if sys.platform == "linux":
-        with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
-            return socket.inet_ntoa(fcntl.ioctl(any_socket, _SIOCGIFADDR, struct.pack("256s", name.encode()))[20:24])
-    return None
+    """Return an interface's IPv4 address, else one of IPv6; None if it has none or this is not Linux."""
+    if sys.platform != "linux":
+        return None
+    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
+        return socket.inet_ntoa(fcntl.ioctl(any_socket, _SIOCGIFADDR, struct.pack("256s", name.encode()))[20:24])
+    hosts = []
+    with suppress(OSError):
+        for digits, _, _, scope, _, interface in map(str.split, Path("/proc/net/if_inet6").read_text().splitlines()):
+            if interface == name:
+                hosts.append(f"{ipaddress.IPv6Address(int(digits, 16))}{f'%{name}' * (scope == _LINK_SCOPE)}")
+    return usable(list(filter(_can_listen, hosts)))
+
+
+def is_scoped(host: str) -> bool:
+    """Return whether this is a link-local IPv6 address, which means something only together with an interface."""
+    return "%" in host
+
+
+def usable(hosts: list[str]) -> str | None:
+    """Return the first of these IP addresses. If that is link-local, prefer any other that is not on the loopback."""
+    if hosts and is_scoped(hosts[0]):
+        return next((each for each in hosts if not is_scoped(each) and not Address(each, 0).is_loopback), hosts[0])
+    return next(iter(hosts), None)
 
 
 def _address_of_host_name() -> str:
+    hosts = []
     with suppress(OSError, UnicodeError):
-        for family, kind, _, _, address in socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM):
-            with suppress(OSError), socket.socket(family, kind) as candidate:
-                candidate.bind(address)
-                return str(address[0])
-    return "127.0.0.1"
+        for *_, address in socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM):
+            hosts.append(socket.getnameinfo(address, socket.NI_NUMERICHOST)[0])  # with its interface, if it needs one
+    return usable(list(filter(_can_listen, hosts))) or "127.0.0.1"
+
+
+def _can_listen(host: str) -> bool:
+    with suppress(OSError), socket.socket(_family(host)) as candidate:
+        candidate.bind(_endpoint(Address(host, 0)))
+        return True
+    return False
 
 
 class Listener:
@@ -113,7 +149,7 @@ class Listener:
     """
 
     def __init__(self, host: str) -> None:
-        server = socket.create_server((host, 0), family=_family(host), backlog=4096)
+        server = socket.create_server(_endpoint(Address(host, 0)), family=_family(host), backlog=4096)
         self.address = Address(host, server.getsockname()[1])
         self.name = ""
         """A connection that sends this is a line: it is answered, and stays open."""
@@ -167,7 +203,7 @@ class Listener:
         try:
             came = connection.recv(len(_PAYLOAD))
             if came and came == self.name.encode():
-                _keep_alive(connection)
+                tcp.keep_alive(connection, _ACCEPTED_IDLE)
                 connection.send(_ANSWER)
                 self._accepted[connection] = math.inf
         except OSError as error:
@@ -213,23 +249,30 @@ class Line:
         self._is_closed = False
         self._lock = threading.Lock()
 
-    def hold(self, address: Address, name: str, on_answer: Callable[[], object]) -> End:
+    def hold(
+        self, address: Address, name: str, on_answer: Callable[[], object], on_idle: Callable[[float], float]
+    ) -> End:
         """Connect to the process `name` at `address`, block until the connection ends, and return how it ended.
 
-        `on_answer` is called once the peer has acknowledged the connection.
+        Args:
+            address: Where the process listens.
+            name: Its identity. Another process at this address does not answer.
+            on_answer: Called once the peer has acknowledged the connection.
+            on_idle: Called now and then with the seconds since the peer's kernel last acknowledged anything. It may
+                block for a moment, and returns the seconds until its next call.
         """
         end = End.UNANSWERED
         try:
             connection = self._socket = socket.socket(_family(address.host))
-            _keep_alive(connection)
+            tcp.keep_alive(connection, KEEP_ALIVE)
             connection.settimeout(CONNECT_TIMEOUT)
-            connection.connect(address)
+            connection.connect(_endpoint(address))
             connection.settimeout(None)  # the listener's process may be stopped, or hold the GIL
             connection.sendall(name.encode())
-            if not self._is_closed and connection.recv(64) == _ANSWER:
+            if not self._is_closed and _receive(connection, on_idle) == _ANSWER:
                 end = End.BROKEN
                 on_answer()
-                return end if connection.recv(64) else End.CLOSED
+                return end if _receive(connection, on_idle) else End.CLOSED
         except OSError:
             pass
         finally:
@@ -250,10 +293,12 @@ class Line:
                     self._socket.close()
 
 
-def _keep_alive(connection: socket.socket) -> None:
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    if sys.platform == "linux":
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEP_ALIVE)
+def _receive(connection: socket.socket, on_idle: Callable[[float], float]) -> bytes:
+    readable, pause = select.poll(), float(KEEP_ALIVE)
+    readable.register(connection, select.POLLIN)
+    while not readable.poll(1000 * max(pause, _TICK)):
+        pause = on_idle(tcp.silence(connection))
+    return connection.recv(64)
 
 
 def unreachable(addresses: Mapping[int, Address], timeout: float) -> dict[int, str]:
@@ -268,6 +313,11 @@ def unreachable(addresses: Mapping[int, Address], timeout: float) -> dict[int, s
     return failed
 
 
+def answers(address: Address, timeout: float) -> bool:
+    """Probe an address, and return whether a machine answers there within `timeout` seconds, if only with a refusal."""
+    return unreachable({0: address}, timeout).get(0) in (None, LARGE_PACKETS_LOST, os.strerror(errno.ECONNREFUSED))
+
+
 def _probe(addresses: Mapping[int, Address], timeout: float) -> dict[int, str]:
     failed: dict[int, str] = {}
     deadline = time.monotonic() + timeout
@@ -280,10 +330,12 @@ def _probe(addresses: Mapping[int, Address], timeout: float) -> dict[int, str]:
                 continue
             probe.setblocking(False)
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # no TIME_WAIT
-            if (code := probe.connect_ex(address)) in (0, errno.EINPROGRESS):
+            try:
+                with suppress(BlockingIOError):
+                    probe.connect(_endpoint(address))
                 connecting.register(probe, selectors.EVENT_WRITE, (rank, probe))
-            else:
-                failed[rank] = os.strerror(code)
+            except OSError as error:
+                failed[rank] = error.strerror or "no connection"
         while connecting.get_map() or sending:
             late = time.monotonic() > deadline  # before the last look: this process may have been stopped
             for key, _ in connecting.select(_TICK):
@@ -295,8 +347,8 @@ def _probe(addresses: Mapping[int, Address], timeout: float) -> dict[int, str]:
                     failed[rank] = error.strerror or "no connection"
             sending = {rank: probe for rank, probe in sending.items() if _unacknowledged(probe)}
             if late:
-                failed |= {key.data[0]: "no answer" for key in connecting.get_map().values()}
-                return failed | dict.fromkeys(sending, "it connects, but large packets are lost")
+                failed |= {key.data[0]: NO_ANSWER for key in connecting.get_map().values()}
+                return failed | dict.fromkeys(sending, LARGE_PACKETS_LOST)
     return failed
 
 
@@ -306,6 +358,12 @@ def _unacknowledged(probe: socket.socket) -> int:
         return 0
     count: int = struct.unpack("i", fcntl.ioctl(probe, termios.TIOCOUTQ, bytes(4)))[0]
     return count
+
+
+def _endpoint(address: Address) -> tuple[Any, ...]:
+    """Return the address as `bind` and `connect` take it. Raises OSError if it names an unknown interface."""
+    host, _, interface = address.host.partition("%")
+    return (host, address.port, 0, socket.if_nametoindex(interface)) if interface else address
 
 
 def _family(host: str) -> socket.AddressFamily:

@@ -45,6 +45,7 @@ from coxless.training.group.crew_interface import CrewLike, IterationLike
 from coxless.training.health.keep_alive import KeepAlive
 from coxless.training.health.monitor import Monitor
 from coxless.training.health.quarantine import SumCadence
+from coxless.training.health.waits import Waits
 from coxless.training.machine import state as machine
 from coxless.training.machine.overwrite import may_overwrite
 from coxless.training.machine.restore import Ending
@@ -120,7 +121,8 @@ class Context(ABC):
             self.health = Monitor(crew, gloo=gloo, timeout=seconds, max_attempts=policy.max_attempts)
         self.watch = self.termination.or_trouble((self.health or crew).trouble)
         """Says why a collective cannot complete, or None."""
-        self.participants = Participants(crew, state, transport, observer, self.watch)
+        waits = Waits(crew, self.watch, partial(getattr, self.termination, "asked"))
+        self.participants = Participants(crew, state, transport, observer, waits)
         links_work = self.health.links_work if self.health else lambda: None
         self.keep_alive = KeepAlive(crew, self.termination.or_trouble(lambda: None), links_work)
         self.size_hints = SizeHints(crew)

@@ -21,6 +21,7 @@ from coxless.training.group.crew_interface import CrewLike, IterationLike
 from coxless.training.group.current_group import CurrentGroup
 from coxless.training.group.epoch_group import EpochGroup, MakeBackend, Watch
 from coxless.training.health.lookout import Lookout
+from coxless.training.health.waits import Waits
 from coxless.training.machine.state import Plan, Replica, Status
 from coxless.training.state.delta import Base, synchronize
 from coxless.training.state.delta.replica import replicated_in
@@ -54,9 +55,9 @@ class Participants:
     """Those that train together now, as seen by one of them. Its collectives raise CollectiveError."""
 
     def __init__(
-        self, crew: CrewLike, state: TrainingState, transport: Transport, observer: Observer, watch: Watch
+        self, crew: CrewLike, state: TrainingState, transport: Transport, observer: Observer, waits: Waits
     ) -> None:
-        """watch: says why a collective cannot complete, or None."""
+        """waits: says why a collective cannot complete, and when to ask."""
         self._crew, self._state, self._transport, self._observer = crew, state, transport, observer
         elsewhere: Watch | None = None
         if transport.backend != "gloo" and hasattr(crew, "timing"):
@@ -64,7 +65,12 @@ class Participants:
             elsewhere = lookout.trouble
             weakref.finalize(self, lookout.close).atexit = False
         self._current = CurrentGroup(
-            crew, backend=transport.backend, timeout=transport.timeout, watch=watch, lookout=elsewhere
+            crew,
+            backend=transport.backend,
+            timeout=transport.timeout,
+            watch=waits.trouble,
+            lookout=elsewhere,
+            is_calm=waits.is_calm,
         )
         self.rows: tuple[Status, ...] = ()
         """What they said at their rendezvous, by index."""

@@ -42,6 +42,10 @@ class Evidence:
         """The last eviction of a process of this rank."""
         return parse_as(Eviction, self._read(keys.eviction(rank)))
 
+    def eviction_at(self, member: Member, barrier: int) -> Eviction | None:
+        """The eviction of this member at the end of iteration `barrier`, which is over."""
+        return self._driver.ask(lambda _: self._driver.peers.evictions.mark_at(member, barrier))
+
     def step_aside(self, mark: Eviction) -> None:
         """Tell the others that they need not wait for this member."""
 

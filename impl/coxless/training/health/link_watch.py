@@ -1,9 +1,10 @@
 """Which participants this rank cannot reach, and since when."""
 
 import logging
+import math
 import socket
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from coxless.errors import PeerUnreachableError
 from coxless.events import happened
@@ -11,6 +12,7 @@ from coxless.protocol.notes import HealthReport
 from coxless.protocol.text import printable
 from coxless.protocol.values import Member
 from coxless.runtime.peers import links
+from coxless.runtime.peers.deaths import DeathWatch
 from coxless.training.health.evidence import Evidence
 
 logger = logging.getLogger(__name__)
@@ -19,6 +21,8 @@ _NAMED = 4
 """A message names so many ranks."""
 _FORGIVING = 4
 """So many seconds without an outage make up for one second of it."""
+_PARTIAL = 3
+"""A link that flaps, or loses only large packets as a full one can, gets so many times as long as a dead one."""
 
 
 class LinkWatch:
@@ -31,30 +35,32 @@ class LinkWatch:
     def __init__(
         self,
         evidence: Evidence,
-        listen: Callable[[], links.Address | None],
+        deaths: DeathWatch,
         *,
         gloo: bool,
         timeout: float,
-        memory: float,
+        patience: float,
     ) -> None:
         """Listen to nothing yet.
 
         Args:
             evidence: Where the addresses of the others are.
-            listen: Opens the crew's port, as `DeathWatch.listen`.
+            deaths: Has the crew's port, and knows which machines are silent.
             gloo: The backend is Gloo, whose interface is known.
             timeout: Of a probe, in seconds.
-            memory: So much (s) of earlier outages counts for the next one at most.
+            patience: For how long (s) a link may be cut.
         """
-        self._evidence, self._gloo, self._timeout, self._memory = evidence, gloo, timeout, memory
-        self._listen = listen
+        self._evidence, self._gloo, self._timeout, self._patience = evidence, gloo, timeout, patience
+        self._deaths = deaths
         self.address: links.Address | None = None
         self.misconfigured: PeerUnreachableError | None = None
         """Why Gloo cannot listen on this host."""
         self.failed: dict[int, str] = {}
         """The ranks that failed the last probe, each with a sentence about it."""
-        self._since = 0.0
-        self._last_outage = (0.0, 0.0)  # its `cut_for`, and when it ended
+        self.probed_at = -math.inf
+        """When (time.monotonic()) the last probe ended."""
+        self._failing_since = self._dead_since = 0.0
+        self._last_outage = (0.0, 0.0)  # how long it counted, and when it ended
         self._peers: dict[Member, HealthReport] = {}
         self._reachable: dict[Member, bool] = {}  # just after a process group was made
 
@@ -63,16 +69,20 @@ class LinkWatch:
         if self.address is not None:
             return
         try:
-            self.misconfigured, self.address = None, self._listen()
+            self.misconfigured, self.address = None, self._deaths.listen()
         except PeerUnreachableError as error:
             self.misconfigured = error if self._gloo else None
         except OSError as error:
-            logger.info("this rank answers no probes: %s", error)
+            logger.info("this rank answers no probes: %s", error)  # the death watch has warned
 
     @property
     def cut_for(self) -> float:
-        """For how long (s) probes have failed. Recent outages count too, so that a link which flaps is found."""
-        return time.monotonic() - self._since if self.failed else 0.0
+        """For how long (s) a link has let no connection through, or a third of the time for which probes have failed.
+
+        Recent outages count for the latter, so that a link which flaps is found.
+        """
+        dead, failing = self.probed_at - self._dead_since, self.probed_at - self._failing_since
+        return max(dead, failing / _PARTIAL) if self.failed else 0.0
 
     @property
     def reason(self) -> str:
@@ -100,22 +110,31 @@ class LinkWatch:
         """Probe those of the members whose probe says something. Raises StoreUnreachableError."""
         trusted = self._gloo or any(self._reachable.values())
         addresses = self._addresses(each for each in members if everybody or self._reachable.get(each, trusted))
-        began = time.monotonic()
-        failed = links.unreachable({member.rank: address for member, address in addresses.items()}, self._timeout)
+        began, left = time.monotonic(), self._patience - self.cut_for
+        # The probe that may use up the patience ends with it.
+        timeout = min(self._timeout, max(left, self._timeout / 4)) if left > 0 else self._timeout
+        silent = self._deaths.silent & addresses.keys()  # their probes would only block this thread
+        failed = links.unreachable({each.rank: at for each, at in addresses.items() if each not in silent}, timeout)
+        failed |= {member.rank: links.NO_ANSWER for member in sorted(silent)}
         if not failed:
             self.end_outage()
+        self.probed_at = time.monotonic()
+        if not failed:
             return
         before, rank = self.failed, self._evidence.me.rank
         self.failed = {each.rank: self._told(each, failed[each.rank]) for each in addresses if each.rank in failed}
         if not before:
             seconds, ended = self._last_outage
-            self._since = began - max(0.0, seconds - (began - ended) / _FORGIVING)
+            self._failing_since, self._dead_since = began - max(0.0, seconds - (began - ended) / _FORGIVING), began
             happened("link_down", logger, logging.WARNING, "rank %d: %s", rank, self.reason, rank=rank, peers=[*failed])
+        if all(reason == links.LARGE_PACKETS_LOST for reason in failed.values()):
+            self._dead_since = self.probed_at
 
     def end_outage(self) -> None:
         """All links work."""
         if self.failed:
-            self._last_outage, self.failed = (min(self.cut_for, self._memory), time.monotonic()), {}
+            counted = min(self.probed_at - self._failing_since, _PARTIAL * self._patience)
+            self._last_outage, self.failed = (counted, time.monotonic()), {}
             logger.warning("rank %d reaches the others again", self._evidence.me.rank)
 
     def _addresses(self, members: Iterable[Member]) -> dict[Member, links.Address]:

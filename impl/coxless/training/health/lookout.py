@@ -12,7 +12,7 @@ from coxless.errors import CoxlessError
 from coxless.protocol import keys
 from coxless.protocol.operations import ConnectionBroken
 from coxless.runtime.failure_detector import FailureDetector
-from coxless.runtime.peers.reports import is_reported
+from coxless.runtime.peers.reports import report_on
 from coxless.runtime.progress_check import moved_on
 from coxless.runtime.run_identity import prefix_of
 from coxless.stores.connection import REPLY_LIMIT, Connection, LazyConnection, quiet_connection
@@ -48,5 +48,6 @@ class Lookout:
         members = iteration.participants
         member = members[(iteration.index + 1) % len(members)]
         self._detector.forget_all_but({member})
-        gone = self._detector.observe(member, connection.read(keys.heartbeat(member)), time.monotonic())
-        return death_of(member.rank) if gone or is_reported(connection, member) else None
+        heartbeat = connection.read(keys.heartbeat(member))
+        gone = self._detector.observe(member, heartbeat, time.monotonic())
+        return death_of(member.rank) if gone or report_on(connection, member, heartbeat) else None

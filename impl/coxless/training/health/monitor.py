@@ -45,12 +45,13 @@ class Monitor:
         self._heartbeat_timeout = crew.timing.heartbeat_timeout.total_seconds()
         self._tick = min(0.25, self._heartbeat_timeout / 20)
         self._evidence = Evidence(crew)
+        self._deaths, self._patience = watch_deaths(crew), patience_with_links(self._heartbeat_timeout)
         self._watch = LinkWatch(
             self._evidence,
-            watch_deaths(crew).listen,
+            self._deaths,
             gloo=gloo,
             timeout=max(0.5, self._heartbeat_timeout / 15),
-            memory=patience_with_links(True, self._heartbeat_timeout),
+            patience=self._patience,
         )
         self._quarantine = Quarantine(self._evidence, self._watch, crew.timing)
         self._evictions = driver_of(crew).peers.evictions
@@ -118,7 +119,7 @@ class Monitor:
         if number != iteration.number or now - asked_at > _NEW_WAIT:
             self._waits_since = now
             self._probe_due = now + probe_interval(0.0, size, self._heartbeat_timeout)
-        if now >= self._probe_due:
+        if now >= self._probe_due or (self._deaths.silent and now > watch.probed_at + self._tick):
             with suppress(StoreUnreachableError):
                 watch.probe(iteration.participants)
                 self._probed_in = iteration.number
@@ -126,8 +127,7 @@ class Monitor:
             healthy = probe_interval(now - self._waits_since, size, self._heartbeat_timeout)
             self._probe_due = time.monotonic() + (self._tick if watch.failed else healthy)
         self._asked = iteration.number, time.monotonic()
-        patience = patience_with_links(iteration.holds or not any(iteration.holders), self._heartbeat_timeout)
-        return watch.reason if self._probed_in == iteration.number and watch.cut_for >= patience else None
+        return watch.reason if self._probed_in == iteration.number and watch.cut_for >= self._patience else None
 
     # -- a failed attempt
 
@@ -178,8 +178,11 @@ class Monitor:
             in_body,
         )
         self._refuse_loopback()
+        is_known = self._probed_in == iteration.number and self._watch.cut_for >= self._patience
         while not self._evidence.is_past(iteration) and not self._evidence.is_shrinking(iteration):
-            self._watch.probe(iteration.participants, everybody=not self._connected)
+            if not is_known:
+                self._watch.probe(iteration.participants, everybody=not self._connected)
+            is_known = False
             self._evidence.publish(self._report(str(error)))
             reports = self._evidence.reports(iteration)
             match verdict(attempt, reports, self._heartbeat_timeout):
@@ -283,10 +286,11 @@ class Monitor:
                     hung_after, evictions.quiet = self._timeout, {}
         finally:
             evictions.policy = patient
+        if iteration.committed and not (iteration.left or iteration.rejoined):
+            self._watch.end_outage()
         with suppress(StoreUnreachableError):  # another rank may have closed the barrier before this one has looked
             for member in () if iteration.rejoined else iteration.left:
-                mark = self._evidence.eviction_of(member.rank)
-                if mark is not None and mark[:2] == (str(member), iteration.number - 1):
+                if (mark := self._evidence.eviction_at(member, iteration.number - 1)) is not None:
                     evictions.tell(member, mark)
         return iteration
 

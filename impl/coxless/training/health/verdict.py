@@ -43,9 +43,9 @@ def backoff(failed: int, longest: float) -> float:
     return 0.0 if failed < 2 else min(longest, _FIRST_BACKOFF * 2.0 ** min(failed - 2, 30))
 
 
-def patience_with_links(holds: bool, heartbeat_timeout: float) -> float:
-    """For how long (s) a link may be cut before a rank gives way. One without the state loses nothing by it."""
-    return heartbeat_timeout / (2 if holds else 6)
+def patience_with_links(heartbeat_timeout: float) -> float:
+    """For how long (s) a link may be cut before a rank gives way."""
+    return heartbeat_timeout / 6
 
 
 def probe_interval(waited: float, participants: int, heartbeat_timeout: float) -> float:
@@ -65,11 +65,11 @@ def verdict(attempt: FailedAttempt, reports: Mapping[int, HealthReport], heartbe
     mine, cut = reports[rank], cut_links(ranks, reports)
     if any(cut.values()):
         longest = max(reports[each].cut_for for each in reports if cut.get(each))
-        if may_go and (attempt.last or longest >= patience_with_links(not dispensable, heartbeat_timeout)):
+        if may_go and (attempt.last or longest >= patience_with_links(heartbeat_timeout)):
             return Reaction.CUT_OFF
         # Where nobody can go, attempts come at a pace that a link has time to return in.
         needed = heartbeat_timeout * attempt.number if len(ranks - guilty) < attempt.min_ranks else 0.0
-        patient = mine.cut_for < max(needed, patience_with_links(True, heartbeat_timeout))
+        patient = mine.cut_for < max(needed, patience_with_links(heartbeat_timeout))
         return Reaction.HOLD if mine.unreachable and patient else Reaction.VOTE
     lasting = attempt.number > 1 and attempt.seconds >= heartbeat_timeout / 2
     if may_go and (attempt.last or (not attempt.in_body and (lasting or (dispensable and attempt.number > 1)))):

@@ -117,10 +117,10 @@ def cut_off(seconds):
 @pytest.mark.parametrize(
     ("failed", "reports", "expected"),
     [
-        (attempt(2), cut_off(5), Reaction.HOLD),
-        (attempt(0), cut_off(5), Reaction.HOLD),
-        (attempt(2), cut_off(15), Reaction.CUT_OFF),
-        (attempt(0), cut_off(15), Reaction.VOTE),
+        (attempt(2), cut_off(4.9), Reaction.HOLD),
+        (attempt(0), cut_off(4.9), Reaction.HOLD),
+        (attempt(2), cut_off(5), Reaction.CUT_OFF),
+        (attempt(0), cut_off(5), Reaction.VOTE),
         (attempt(2, holders=(0, 1)), cut_off(5), Reaction.CUT_OFF),
         (attempt(2, min_ranks=3), cut_off(59), Reaction.HOLD),
         (attempt(2, min_ranks=3), cut_off(61), Reaction.VOTE),
@@ -140,7 +140,7 @@ def cut_off(seconds):
         "so do the others",
         "the culprit of a lasting cut steps aside",
         "and the others vote",
-        "a rank without the state steps aside sooner",
+        "so does a rank without the state",
         "below min_ranks nobody does, and the attempts slow down",
         "until the next is due",
         "a holder is allowed a few errors",
@@ -210,7 +210,7 @@ def test_a_sum_is_expected_wherever_it_fits_the_earlier_ones(seen, expected):
 
 
 def test_an_address_that_a_peer_has_deleted_is_no_error_of_a_ranks_own():
-    emptied = SimpleNamespace(set=lambda *_: None, wait=lambda *_: None, get=lambda _: b"", check=lambda _: False)
+    emptied = SimpleNamespace(set=lambda *_: None, multi_get=lambda keys: [b""] * len(keys), check=lambda _: False)
     with pytest.raises(CollectiveError, match="its participant has left this meeting") as raised:
         open_group(
             HashStore(),

@@ -4,6 +4,8 @@ import math
 import os
 import socket
 import struct
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -66,7 +68,7 @@ def hold():
     """Holds a line in a thread, and returns the future of its end."""
     line = links.Line()
     with ThreadPoolExecutor(1) as pool:
-        yield lambda address: pool.submit(line.hold, links.Address(*address), "1.1-a", bool)
+        yield lambda address: pool.submit(line.hold, links.Address(*address), "1.1-a", bool, float)
         line.close()
 
 
@@ -126,3 +128,44 @@ def test_a_stranger_gets_no_answer_and_disturbs_no_line(listener, hold, sent):
         stranger.shutdown(socket.SHUT_WR)
         assert stranger.recv(64) == b""
     assert not end.done() and listener._thread.is_alive()
+
+
+@pytest.mark.parametrize(
+    ("hosts", "taken"),
+    [
+        ([], None),
+        (["127.0.1.1", "10.1.2.3"], "127.0.1.1"),  # as Gloo does
+        (["fe80::1%eth0", "127.0.0.2", "10.1.2.3", "fd00::1"], "10.1.2.3"),
+        (["fe80::1%eth0", "::1"], "fe80::1%eth0"),
+    ],
+)
+def test_a_link_local_address_is_taken_only_where_no_other_reaches_another_host(hosts, taken):
+    assert links.usable(hosts) == taken
+
+
+ON_ITS_OWN_ADDRESS = """
+from coxless.runtime.peers import links
+listener = links.Listener(links.own_host())
+print(listener.address.host, links.unreachable({0: listener.address}, 30))
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("addresses", "taken"),
+    [(["fe80::5", "fd77::5"], "fd77::5"), (["fe80::5"], "fe80::5%eth0")],
+    ids=["global", "local"],
+)
+def test_an_interface_with_only_ipv6_answers_probes(addresses, taken):
+    if subprocess.run(["unshare", "-rn", "true"], check=False).returncode:
+        pytest.skip("needs network namespaces")
+    set_up = [
+        "ip link set lo up",
+        "ip link add eth0 type veth peer name far",
+        "ip link set eth0 addrgenmode none up",
+        "ip link set far up",
+        *(f"ip address add {each}/64 dev eth0 nodad" for each in addresses),
+    ]
+    script = f'{" && ".join(set_up)} && GLOO_SOCKET_IFNAME=eth0 exec "$0" -c "$1"'
+    command = ["unshare", "-rn", "sh", "-c", script, sys.executable, ON_ITS_OWN_ADDRESS]
+    assert subprocess.run(command, check=True, capture_output=True, text=True).stdout == f"{taken} {{}}\n"

@@ -4,6 +4,7 @@ from tests.project.faults.fault import Fault
 
 DECISIONS = "impl/launcher/health/test_decisions.py::"
 DEATHS = "impl/runtime/test_deaths.py::"
+WATCH = "impl/runtime/test_death_watch.py::"
 LINKS = "impl/training/health/test_links.py::"
 JOBS = "impl/launcher/health/test_jobs.py::"
 
@@ -42,10 +43,18 @@ FAULTS: tuple[Fault, ...] = (
         "may_evict(self._state)", "True",
         "a wrong report makes a joiner go on without the last holder",
         (f"{DEATHS}test_a_rank_without_the_state_does_not_go_on_without_its_holder_because_of_a_report",)),
-    Fault("runtime.peers.reports:is_reported",
-        "heartbeat == str(connection.read(keys.heartbeat(member)))", "True",
+    Fault("runtime.peers.reports:report_on",
+        "text.removesuffix(_SILENT) != f'{member} {heartbeat}'", "not text.startswith(str(member))",
         "a wrong report stays for ever",
         (f"{DEATHS}test_a_heartbeat_voids_a_wrong_report",)),
+    Fault("runtime.peers.deaths:_Watch._hear",
+        "self._heartbeats.forget_all_but(set())", "pass",
+        "short outages add up, and drop a live rank",
+        (f"{WATCH}test_nobody_is_reported_whose_kernel_or_heartbeat_gets_through",)),
+    Fault("runtime.peers.deaths:_Watch._run",
+        "not self._probe()", "False",
+        "a machine that vanishes while its line is broken takes the heartbeat timeout",
+        (f"{WATCH}test_a_machine_that_vanishes_is_reported_a_heartbeat_interval_after_its_line_falls_silent",)),
     Fault("runtime.peers.links:_close_in_child",
         "listener._accepted", "()",
         "a worker that outlives its rank hides the death",

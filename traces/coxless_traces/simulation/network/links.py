@@ -38,8 +38,15 @@ class Network:
         """Until when the messages of a process wait."""
         self.ranks: dict[Process, int] = {}
         self.cuts: list[Cut] = []
+        self.on_fault: list[Callable[[], object]] = []
+        """Called by `changed`."""
         self._at_message: dict[Process, list[tuple[int, Callable[[], object]]]] = {}
         self._seen: dict[tuple[Any, ...], int] = {}
+
+    def changed(self) -> None:
+        """Note that a link was cut, or a process cut off, so that idle connections notice it."""
+        for callback in self.on_fault:
+            callback()
 
     def at_message(self, process: Process, count: int, action: Callable[[], object]) -> None:
         """Call the action when the next so many-th message of the process arrives, at the server or from there."""

@@ -1,0 +1,82 @@
+"""Decides whether a rank that waits in a collective asks the store for trouble, and logs a wait that gets long."""
+
+import logging
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import nullcontext
+
+from coxless._internal.words import ranks_named
+from coxless.runtime.crew import Crew, driver_of, in_call, watch_deaths
+from coxless.stores.outage import WARN_AFTER
+from coxless.training.group.crew_interface import CrewLike
+from coxless.training.group.epoch_group import Watch
+
+logger = logging.getLogger(__name__)
+
+WORTH = 4
+"""The first question comes after so many times its own duration, since a rank cannot go on while it asks."""
+_LONGEST_FOR_A_QUESTION = 2.0
+"""The longest delay (s) of the first question that a slow store causes."""
+_LONGEST_UNWATCHED = 1.0
+"""The longest delay (s) of the first question where no connection tells of a death."""
+
+
+def calm_until(usual: float, question: float, longest: float) -> float:
+    """Return for how many seconds a collective waits without asking the store.
+
+    Args:
+        usual: A wait up to this long is like the last ones.
+        question: How long it takes to ask.
+        longest: The upper bound of the result.
+    """
+    return min(longest, max(usual, min(WORTH * question, _LONGEST_FOR_A_QUESTION)))
+
+
+class Waits:
+    """Watches this rank's waits in collectives. A usual wait reads nothing from the store, unless a peer seems gone."""
+
+    def __init__(self, crew: CrewLike, watch: Watch, must_end: Callable[[], bool]) -> None:
+        """Prepare for the first wait.
+
+        Args:
+            crew: Whose participants are waited for.
+            watch: Asks the store why a collective cannot complete.
+            must_end: Whether this process has been asked to end.
+        """
+        self._crew, self._watch, self._must_end = crew, watch, must_end
+        self._questions: deque[float] = deque(maxlen=4)
+        self._waited = 0.0
+
+    def trouble(self) -> str | None:
+        """Return why a collective cannot complete, or None."""
+        began = time.monotonic()
+        try:
+            return self._watch()
+        finally:
+            self._questions.append(time.monotonic() - began)
+
+    def is_calm(self, waited: float, usual: float) -> bool:
+        """Return whether a wait of `waited` seconds can go on without calling `trouble`; `usual` as in `calm_until`."""
+        crew, longest, before, self._waited = self._crew, _LONGEST_UNWATCHED, self._waited, waited
+        with in_call(crew) if isinstance(crew, Crew) else nullcontext():
+            if before < WARN_AFTER <= waited and usual < WARN_AFTER:
+                self._log(waited)
+        if isinstance(crew, Crew):
+            if watch_deaths(crew).misses_a_peer:
+                return False
+            longest = crew.timing.heartbeat_timeout.total_seconds()
+        return not self._must_end() and waited < calm_until(usual, min(self._questions, default=0.0), longest)
+
+    def _log(self, waited: float) -> None:
+        crew, iteration = self._crew, self._crew.iteration
+        me = iteration.participants[iteration.index].rank
+        # Where a rank is known to be late, one line for the whole crew names it.
+        is_explained = isinstance(crew, Crew) and driver_of(crew).peers.knows_who_is_late
+        logger.log(
+            logging.INFO if is_explained else logging.WARNING,
+            "rank %d has waited for %.0f s in a collective of iteration %d with %s. The network may be slow or lose "
+            "packets: `coxless doctor` tests it",
+            *(me, waited, iteration.number),
+            ranks_named([member.rank for member in iteration.participants if member.rank != me]),
+        )
