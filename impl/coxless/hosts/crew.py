@@ -60,7 +60,6 @@ class CrewOfHosts:
         self._incomplete_since = math.inf
         self._written = ""  # the key of the last decision
         self._connection = Connection(local.store)
-        self._connection.prefix = prefix_of(local.run_id)
 
     @property
     def local(self) -> Crew:
@@ -140,6 +139,7 @@ class CrewOfHosts:
     def _share(self, decision: str | None, deadline: float, attempts: int = 20) -> str | None:
         local, connection = self._local, self._connection
         assert local.iteration is not None
+        connection.prefix = prefix_of(local.run_id)  # final only now that the local crew has an iteration
         key = f"{KEY}:{local.iteration.epoch}:{local.iteration.number}"
         try:
             if local.rank == 0:

@@ -4,6 +4,7 @@ The driver performs their operations, answers their questions about time, and ke
 """
 
 import logging
+import os
 import time
 from collections.abc import Callable
 from dataclasses import InitVar, dataclass, field
@@ -26,14 +27,26 @@ from coxless.protocol.operations import (
     Steps,
     Wait,
 )
-from coxless.protocol.state import NOBODY
+from coxless.protocol.state import NOBODY, NOTHING
 from coxless.protocol.values import Member, corrupt, parse_counter, parse_record
 from coxless.runtime.failure_detector import FailureDetector
 from coxless.runtime.patience import Patience
 from coxless.runtime.peers import Peers
 from coxless.runtime.peers.releases import agree_on_release, heed_refusal
 from coxless.runtime.recording import Recorder, now
-from coxless.runtime.run_identity import generation_of, prefix_of, refuse_foreign_generation, refuse_other
+from coxless.runtime.run_identity import (
+    HEIR,
+    Move,
+    claim_provisionally,
+    decide_heir,
+    generation_of,
+    hold_store,
+    is_made_up,
+    move,
+    prefix_of,
+    refuse_foreign_generation,
+    refuse_other,
+)
 from coxless.stores.connection import REPLY_LIMIT, Connection
 from coxless.stores.torch_stores import address
 
@@ -110,6 +123,10 @@ class Driver:
     in_progress: Advance | None = None
     recover_first: bool = False
     """The next operation must be recovery. The connection was replaced, and the store may have lost its data."""
+    follow: Callable[[str], None] = lambda run_id: None
+    """Called with the run that this rank joins instead of its provisional one, before the driver uses that run."""
+    provisional: bool = False
+    """The run's name is made up, and this rank knows of no iteration of it. So it may still follow another run."""
     peers: Peers = field(init=False)
     waits: Patience = field(init=False)
     """Says how long each wait for the others may take: at most `patience`."""
@@ -142,10 +159,16 @@ class Driver:
             JoinTimedOut: lambda op: peers.join_timed_out(time.monotonic()),
         }
 
-    def belong_to(self, run_id: str) -> None:
-        """Use the key prefix of the run (one launch of a job) `run_id` for all store operations from now on."""
-        self._run_id, self.connection.prefix = run_id, prefix_of(run_id)
-        self.state.generation = generation_of(run_id)
+    def belong_to(self, run_id: str, *, named: bool = True) -> None:
+        """Use the key prefix of the run (one launch of a job) `run_id` for all store operations from now on.
+
+        `named` says whether the rank has asked for this very run.
+        """
+        provisional, prefix, generation = not named and is_made_up(run_id), prefix_of(run_id), generation_of(run_id)
+        self._run_id, self.connection.prefix, self.state.generation = run_id, prefix, generation
+        self.provisional = provisional
+        if provisional and self.recorder is not None:
+            self.recorder.provisional(run_id)
 
     # --- an advance
 
@@ -214,8 +237,8 @@ class Driver:
                 current.in_doubt = True
                 current.asked_at = 0 if recorder is None else now()
                 try:
-                    if operation.step in _WRITES_A_RECORD:
-                        self._refuse_other_run()
+                    if self._depends_on_the_run(operation) and not self._keeps_its_run(operation):
+                        continue
                     reply = perform[operation.__class__](operation)
                 except ConnectionBroken:
                     if self._has_decided(current.since):  # it was the wake, which only shortens a wait of the others
@@ -270,7 +293,7 @@ class Driver:
 
     def _finish(self) -> Decision:
         state, finished = self.state, self.in_progress
-        decision = Decision(state.record, state.listed, state.me)
+        decision, self.provisional = Decision(state.record, state.listed, state.me), False
         if self.recorder is not None and self._last_logged != state.record.iteration:
             if finished is not None and finished.operation is not None:
                 self.recorder.broken(finished.operation, finished.asked_at)
@@ -308,16 +331,6 @@ class Driver:
         self.connection.reconnect(deadline)
         self.failure_detector.pause()
 
-    def _refuse_other_run(self) -> None:
-        """Raise if another job, or an incompatible coxless version, has taken over the store.
-
-        That can happen while this process is frozen, or after the store has lost its data.
-        """
-        if self._run_id:
-            refuse_other(self.connection.claim("", self._run_id), self._run_id, address(self.connection.store))
-            if self._reconnected:  # else what `join` wrote is still there
-                agree_on_release(self.connection)
-
     def _refuse_foreign_count(self) -> None:
         """Raise CorruptStoreError if the store's counter of arrivals at the present barrier is not a number.
 
@@ -331,6 +344,51 @@ class Driver:
         text = self.connection.peek(key)
         if text is not None:
             parse_counter(key, text)
+
+    # --- whose store it is
+
+    def _depends_on_the_run(self, operation: Operation) -> bool:
+        """Return whether this rank has to make sure that the store is still its run's before the operation."""
+        if self.provisional and self.state.record.iteration > 0:
+            self.provisional = False
+        if self.provisional and (isinstance(operation, Wait) or operation.step == "write_members"):
+            return True
+        return operation.step in _WRITES_A_RECORD and bool(self._run_id)
+
+    def _keeps_its_run(self, operation: Operation) -> bool:
+        """Claim the store for this rank's run. Return False if the rank has followed another run instead.
+
+        Raises if another job, or an incompatible coxless version, has taken over the store. That can happen while this
+        process is frozen, or after the store has lost its data.
+        """
+        connection, mine = self.connection, self._run_id
+        if isinstance(operation, Set) and is_made_up(mine):  # a list of members: the run is about to have an iteration
+            decide_heir(connection, mine, mine)
+        owner = claim_provisionally(connection, mine) if self.provisional else hold_store(connection, mine)
+        heir = connection.read(HEIR) if self.provisional and owner != mine else None
+        if move(mine, owner, provisional=self.provisional, heir=heir) is Move.FOLLOW:
+            self._follow(owner)
+            return False
+        refuse_other(owner, mine, address(connection.store))
+        if self._reconnected and operation.step in _WRITES_A_RECORD:  # else what `join` wrote is still there
+            agree_on_release(connection)
+        return True
+
+    def _follow(self, run_id: str) -> None:
+        """Make the advance in progress begin again in the run `run_id`, as that of a new process would."""
+        connection, state = self.connection, self.state
+        with connection.within(prefix_of(run_id)):
+            agree_on_release(connection)
+            connection.agree_on_barrier()
+        assert self.in_progress is not None
+        self.in_progress.operation = None  # the advance is in doubt, and its recovery finds that nothing has been done
+        # A new nonce, since that run may list this process already: it may have left it for the provisional one.
+        state.me, state.nonce, state.renewing = NOBODY, os.urandom(4).hex(), False
+        state.start_barrier(NOTHING, None, member=False)
+        if self.recorder is not None:
+            self.recorder.start_again(state)
+        self.follow(run_id)
+        self.belong_to(run_id, named=False)
 
     # --- for the fast path
 

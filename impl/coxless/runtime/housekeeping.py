@@ -27,7 +27,7 @@ from coxless.protocol.text import printable
 from coxless.protocol.values import DEAD, LEFT, Beat, Member, parse_member
 from coxless.runtime.peers.stragglers import Straggler, StragglerWatch
 from coxless.runtime.recording import Recorder, now
-from coxless.runtime.run_identity import prefix_of
+from coxless.runtime.run_identity import hold_store, prefix_of
 from coxless.stores.connection import Connection
 
 logger = logging.getLogger(__name__)
@@ -91,6 +91,8 @@ class Housekeeper:
         self.stalled = False
         """Whether the heartbeats have ended because the training thread gave no sign of life."""
         self._run_id = ""
+        self.is_provisional: Callable[[], bool] = bool
+        """Whether this rank may still follow another run. Until then only the training thread claims the store."""
         self.other_run = ""
         """The run that uses the store instead of ours, if a heartbeat found one."""
         self.iteration = 0
@@ -139,8 +141,8 @@ class Housekeeper:
         self._note, self._waits = note, waits
 
     def belong_to(self, run_id: str) -> None:
-        """Use the key prefix of the run (one launch of a job) `run_id` from now on. Call it before any heartbeat."""
-        self._run_id, self._connection.prefix = run_id, prefix_of(run_id)
+        """Use the key prefix of the run (one launch of a job) `run_id` from the thread's next round on."""
+        self._run_id = run_id
 
     def alive(self) -> None:
         """Record that the training thread is making progress, and resume the heartbeats if a stall had stopped them."""
@@ -212,6 +214,7 @@ class Housekeeper:
         self._connection.deadline = deadline
         try:
             self._renew_connection(deadline)
+            self._enter_run()
             self._publish()
             self._write_last_note()
             # On the connection that carried the heartbeats, so that none of them can overtake it. The ping proves that
@@ -252,6 +255,7 @@ class Housekeeper:
             try:
                 self._count()
                 self._renew_connection(time.monotonic() + self._interval)
+                self._enter_run()
                 self._publish()
                 self._look_at_the_loop()
                 self._beat_if_due()
@@ -291,6 +295,14 @@ class Housekeeper:
         else:
             self._forget_deletions()
             self._sweep = None
+        self._write_all_again()
+
+    def _enter_run(self) -> None:
+        if self._run_id and self._connection.prefix != (prefix := prefix_of(self._run_id)):
+            self._connection.prefix = prefix
+            self._write_all_again()
+
+    def _write_all_again(self) -> None:
         self._beat_due = 0.0
         self._unpublished = bool(self._published)
         self._told = ""
@@ -369,10 +381,10 @@ class Housekeeper:
         self._write_note(now)
         # `set` has no reply. This call has one: it tells whether the store answers, and whether it still belongs to our
         # run. A store that has lost its data belongs to us again.
-        if self._run_id and (claimed := self._connection.claim("", self._run_id)) != self._run_id:
-            self.other_run = claimed
-        elif not self._run_id:
+        if self.is_provisional() or not self._run_id:
             self._connection.ping()
+        elif (claimed := hold_store(self._connection, self._run_id)) != self._run_id:
+            self.other_run = claimed
         self._beats_sent = [beat]
 
     def _name_stragglers(self) -> None:

@@ -12,7 +12,8 @@ a line that says so. Without COXLESS_TRACE nothing is written, and no clock is r
 
 n counts the lines of the file. t is the kind of the line: start, vote, op, broken (the operation may or may not have
 taken effect), fast, delete, forgot (keys that are not deleted after all, since the connection broke; the first of them
-may have been), decision, left, end (superseded) or full (the limit).
+may have been), decision, left, end (superseded), full (the limit) or provisional (the rank may still follow another run
+than the one that the line names; it then begins a new file, as a new process does).
 
 A fast line is a whole advance on the fast path: the vote o, the barrier with `size` members that let through, the
 compare_set of the register from x to d with its reply r, the wake by the winner, and the decision. The supervisor has a
@@ -58,17 +59,21 @@ class Recorder:
 
     def __init__(self, folder: Path, name: str, *, limit: int = LIMIT) -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        self.path = folder / f"{name}.{os.getpid()}.{now()}{SUFFIX}"
-        self._descriptor = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
+        self._stem, self._limit = folder / name, limit
         self._lock = threading.Lock()
-        self._left = limit
+        self._begin_file()
+        self.without_update: int | None = None
+        """The latest iteration that was not meant to commit."""
+
+    def _begin_file(self) -> None:
+        self.path = Path(f"{self._stem}.{os.getpid()}.{now()}{SUFFIX}")
+        self._descriptor = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
+        self._left = self._limit
         self._lines = 0
         self._size = 0
         """Bytes in whole lines so far."""
         self._last = 0
         """Bytes in the last line."""
-        self.without_update: int | None = None
-        """The latest iteration that was not meant to commit."""
 
     def write(self, kind: str, **fields: Any) -> None:
         """Log one JSON line of this `kind` with these fields, unless the file has reached its size limit."""
@@ -125,6 +130,22 @@ class Recorder:
         """Log the start of this process, with its rank, the world size, and an ID of its monotonic clock."""
         world = {"rank": state.rank, "world_size": state.world_size, "min_ranks": state.min_ranks, "nonce": state.nonce}
         self.write("start", **world, clock=clock_name(), b=now())
+
+    def provisional(self, run_id: str) -> None:
+        """Log that this rank belongs to a run with a made-up name, which may be given up before its first iteration."""
+        self.write("provisional", run=run_id)
+
+    def start_again(self, state: RankState) -> None:
+        """Go on in a new file, since this process joins another run with a new identity."""
+        with self._lock:
+            former = self._descriptor
+            try:
+                self._begin_file()
+            except OSError as error:
+                self._end(error.strerror or str(error))
+                return
+            os.close(former)
+        self.start(state)
 
     def vote(self, state: RankState) -> None:
         """Log this rank's vote (whether its training step worked) on the present iteration, if it takes part in it."""

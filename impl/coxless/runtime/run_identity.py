@@ -6,6 +6,15 @@ runs never read or write each other's keys, whatever else goes wrong. The run's 
 A second run that comes while a rank of the first is alive is refused by name. One that comes when the first has
 finished takes the store over. So does one that comes when no rank of the first has given a sign of life for a heartbeat
 timeout.
+
+A rank without a `run_id` that finds the store empty cannot know whether it begins a job, or the store has lost the data
+of a job whose ranks have yet to reconnect. It makes up a name, and its claim is *provisional*: the key `HEIR` of its
+run holds `OPEN`. One compare-and-swap of that key decides what becomes of the claim:
+
+- The newcomers are enough to found a crew. They write their own run's name there before they decide iteration 1.
+- A rank of an established run writes that run's name there, and so takes the store back. The newcomers follow.
+
+Whoever finds another run's name in that key hands the store over, so the winner may die half-way.
 """
 
 import hashlib
@@ -14,6 +23,7 @@ import os
 import re
 import time
 from collections.abc import Mapping
+from enum import Enum, auto
 from typing import NamedTuple
 
 from coxless.errors import CorruptStoreError, OtherRunError
@@ -40,6 +50,8 @@ POLL_INTERVAL = 0.1
 """The time (s) between two checks whether another run is alive."""
 _SOON = 1.0
 """After so long (s) of waiting for a sign of life, the log says so."""
+HEIR, OPEN = "heir", "?open?"
+"""The key of a provisional claim. It holds OPEN, and then the name of the run that gets the store."""
 
 
 class Wanted(NamedTuple):
@@ -106,6 +118,11 @@ def _given(argument: str | None, environ: Mapping[str, str]) -> str | None:
     return None
 
 
+def is_made_up(run: str) -> bool:
+    """Return whether this is the random name of a run whose ranks were given none."""
+    return _made_up.fullmatch(run) is not None
+
+
 def prefix_of(run: str) -> str:
     """Return the prefix of all store keys of this run."""
     return f"r{digest_of(run)}/"
@@ -144,7 +161,8 @@ def refuse_other(text: str, mine: str, where: str) -> None:
     if text != mine:
         raise OtherRunError(
             f"run {mine!r} has lost the store at {where} to run {parse_run(text)!r}, which came while no rank of this "
-            "one gave a sign of life, or while the store had lost its data: end this process"
+            "one gave a sign of life, or while the store had lost its data: end this process. If those are ranks of "
+            "this job, give all its ranks the same run_id. If not, give each job a store of its own"
         )
 
 
@@ -158,6 +176,74 @@ def refuse_foreign_generation(generation: str, mine: str) -> None:
             f"the store's key {prefix_of(mine) + keys.REGISTER!r} is of generation {generation!r}, "
             f"which is none of run {mine!r}: is another program using this store?"
         )
+
+
+class Move(Enum):
+    """What a rank does about the run that has the store."""
+
+    STAY = auto()
+    CONTEST = auto()
+    """Take the store back, unless the other run's claim is no longer provisional."""
+    FOLLOW = auto()
+    """Give up the own run, and join the other."""
+    END = auto()
+
+
+def move(mine: str, owner: str, *, provisional: bool, heir: str | None = None) -> Move:
+    """Decide what a rank of the run `mine` does when it finds that the run `owner` has the store.
+
+    Args:
+        mine: The rank's run.
+        owner: The run that the store names.
+        provisional: Whether `mine` is a made-up name, and the rank knows of no iteration of that run.
+        heir: What the key `HEIR` of `mine` holds. It matters only if `provisional`.
+    """
+    if owner == mine:
+        return Move.STAY
+    if provisional:
+        # A named run that has not taken the store back is a second job, and we would replace its ranks.
+        return Move.FOLLOW if is_made_up(owner) or heir == owner else Move.END
+    return Move.CONTEST if is_made_up(owner) else Move.END
+
+
+def hold_store(connection: Connection, mine: str) -> str:
+    """Claim the store for an established run, if it is empty or provisionally claimed. Return the run that has it."""
+    owner, contested = connection.claim("", mine), ""
+    while owner != contested and move(mine, owner, provisional=False) is Move.CONTEST:
+        contested = owner
+        decide_heir(connection, contested, mine)
+        owner = connection.claim("", mine)
+    return owner
+
+
+def claim_provisionally(connection: Connection, mine: str) -> str:
+    """Claim the store if it is empty, in such a way that an established run can take it back. Return who has it."""
+    with connection.within(""):
+        owner = connection.read(keys.RUN)
+    return _open_claim(connection, "", mine) if owner is None else owner
+
+
+def _open_claim(connection: Connection, expected: str, mine: str) -> str:
+    with connection.within(prefix_of(mine)):
+        connection.compare_set(HEIR, "", OPEN)  # first, or the claim would look established for a moment
+    return connection.claim(expected, mine)
+
+
+def decide_heir(connection: Connection, run: str, candidate: str) -> None:
+    """End the provisional claim of `run`, if it has one: `candidate` gets the store, unless another run came first."""
+    with connection.within(prefix_of(run)):
+        heir = connection.compare_set(HEIR, OPEN, candidate)  # OPEN: there is no such key
+    if heir not in (OPEN, run):
+        connection.claim(run, parse_run(heir))
+
+
+def delete_given_up(run: str, connection: Connection) -> None:
+    """Delete the keys of a run from which the store was taken back. `HEIR` stays: more of its ranks may follow."""
+    with connection.within(prefix_of(run)):
+        if connection.read(HEIR) not in (None, OPEN, run):
+            for key in connection.list_keys():
+                if key != HEIR:
+                    connection.delete(key)
 
 
 class Claim:
@@ -196,7 +282,9 @@ class Claim:
             OtherRunError: Another run uses the store, and is alive.
             ConnectionBroken: The store did not answer.
         """
-        theirs = parse_run(self._connection.claim("", self._wanted.in_empty_store or self._mine))
+        connection, given = self._connection, self._wanted.in_empty_store
+        with connection.within(""):
+            theirs = parse_run(connection.claim("", given) if given else connection.read(keys.RUN) or self._open(""))
         if theirs == self._mine:
             return theirs
         if theirs != self._theirs:
@@ -210,7 +298,7 @@ class Claim:
         if not gone and not self._silent(theirs, values):
             self._warn(theirs)
             return None
-        if parse_run(self._connection.claim(theirs, self._mine)) != self._mine:
+        if parse_run(self._take_over(theirs)) != self._mine:
             return None  # another rank was faster, perhaps one of ours
         how = (
             "has finished, or its ranks are dead"
@@ -222,6 +310,27 @@ class Claim:
         )
         self._delete(theirs)
         return self._mine
+
+    def _take_over(self, theirs: str) -> str:
+        """Replace the run `theirs`, and return the run that has the store then.
+
+        If it has died before its first iteration, the store may still have lost another run's data.
+        """
+        connection = self._connection
+        if self._wanted.in_empty_store is None:
+            with connection.within(prefix_of(theirs)):
+                register = connection.read(keys.REGISTER)
+            if register is None or parse_record(register).iteration == 0:
+                return self._open(theirs)
+        return connection.claim(theirs, self._mine)
+
+    def _open(self, expected: str) -> str:
+        """Claim the store provisionally if it is the run `expected`'s ("": nobody's), and return who has it then."""
+        owner = _open_claim(self._connection, expected, self._mine)
+        if owner != self._mine:  # nobody else knows this name
+            with self._connection.within(prefix_of(self._mine)):
+                self._connection.delete(HEIR)
+        return owner
 
     def _refuse_the_living(self, theirs: str, values: dict[Member, str | None]) -> None:
         seen, self._seen = self._seen, values
@@ -289,6 +398,7 @@ def _heartbeat(connection: Connection, member: Member) -> str | None:
 
 _NOBODY = Member(0, 0, "0")
 """Stands for a run of whose ranks nothing is known."""
+_made_up = re.compile(r"agreed-[0-9a-f]{8}")
 _run = re.compile(r"r[0-9a-f]{8}/")
 
 

@@ -76,7 +76,7 @@ def test_the_second_connection_has_the_time_that_is_left(
     connect = Mock(side_effect=[Mock(broken=False), StoreUnreachableError("away")])
     monkeypatch.setattr("coxless.runtime.crew.crew.Connection", connect)
     monkeypatch.setattr(Driver, "ask", lambda *_: "mine")
-    monkeypatch.setattr(Driver, "belong_to", lambda *_: clock.sleep(settling))
+    monkeypatch.setattr(Driver, "belong_to", lambda *_, **__: clock.sleep(settling))
     timing = Timing(*(timedelta(seconds=each) for each in (5, 30, 0.25, 300, 600)))
     with pytest.raises(StoreUnreachableError):
         coxless.Crew(dist.HashStore(), World(0, 1, 1), timing)

@@ -29,6 +29,7 @@ CUT_SHORT = "the file may end before its process did: was it copied while the jo
 SAME_PROCESS = "{} is of the same process: move the copy away"
 _NAME = re.compile(r"(rank|training)([0-9]{1,9})\.([0-9]{1,18})\.|supervisor")
 _AS_RECORDED = re.compile(r"[a-z]+[0-9]*\.[0-9]+\.[0-9]+\.jsonl")
+_PROVISIONAL = "provisional"
 _LONG = 40
 """Longer texts, such as lists of members, repeat in the files of all ranks, and are kept once."""
 
@@ -96,7 +97,24 @@ def read_folder(folder: Path, progress: Progress = no_progress) -> tuple[list[Re
         lines = [(number, _shared(fields, texts)) for number, fields in lines_of(path, flaws)]
         files.append(RecordedLines(path.name, kind or "supervisor", int(rank or -1), int(pid or 0), lines))
         done += size
-    return _without_copies(files, flaws), flaws
+    return _without_given_up_runs(_without_copies(files, flaws)), flaws
+
+
+def _without_given_up_runs(files: list[RecordedLines]) -> list[RecordedLines]:
+    """Leave out what ranks did in a provisional run that was given up for another. It had store keys of its own.
+
+    Of such a file only the start line stays: to the run that went on, its process has done nothing.
+    """
+    named = {file.name: [str(line.get("run")) for _, line in file.lines if line["t"] == _PROVISIONAL] for file in files}
+    decided = [file for file in files if any(line["t"] in ("decision", "fast") for _, line in file.lines)]
+    begun = {run for file in decided for run in named[file.name]}
+
+    def kept(file: RecordedLines) -> list[tuple[int, Line]]:
+        if decided and begun.isdisjoint(named[file.name]):
+            return file.lines[:1]
+        return [each for each in file.lines if each[1]["t"] != _PROVISIONAL]
+
+    return [file._replace(lines=kept(file)) if named[file.name] else file for file in files]
 
 
 def _without_copies(files: list[RecordedLines], flaws: list[Flaw]) -> list[RecordedLines]:

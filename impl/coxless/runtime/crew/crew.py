@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from types import TracebackType
 from typing import Self
 
@@ -51,6 +52,7 @@ from coxless.runtime.run_identity import (
     POLL_INTERVAL,
     Claim,
     Wanted,
+    delete_given_up,
     prefix_of,
     refuse_other,
 )
@@ -144,6 +146,7 @@ class Crew:
                 patience=timing.patience,
                 join_timeout=timing.join_timeout.total_seconds(),
                 announce=self._announce,
+                follow=self._follow,
                 observers=faults,
                 recorder=self._recorder,
             )
@@ -155,8 +158,8 @@ class Crew:
             while (settled := self._driver.ask(lambda _: claim.settle())) is None:
                 time.sleep(POLL_INTERVAL)
             self.run_id = settled
-            """The run that this rank belongs to."""
-            self._driver.belong_to(settled)
+            """The run that this rank belongs to. A name that nobody has given is final from the first iteration on."""
+            self._driver.belong_to(settled, named=run.in_empty_store is not None)
             self._driver.ask(agree_on_release)
             self._driver.ask(Connection.agree_on_barrier)
             second = Connection(
@@ -173,6 +176,7 @@ class Crew:
                 recorder=self._recorder,
             )
             self._housekeeper.belong_to(settled)
+            self._housekeeper.is_provisional = partial(getattr, self._driver, "provisional")
             self._deaths = DeathWatch(self._housekeeper, expects_others=world.world_size > 1)
             opened.callback(self._deaths.close)
             self._pace = self._housekeeper.pace
@@ -550,6 +554,15 @@ class Crew:
         housekeeper.describe(note, lambda: self._driver.unfinished or housekeeper.alive_at == math.inf)
         housekeeper.beat_as(member)
         self._deaths.update(member)
+
+    def _follow(self, run_id: str) -> None:
+        """Give up this rank's provisional run for `run_id`, which has the store now."""
+        given_up, self.run_id = self.run_id, run_id
+        message = "the store had lost its data: rank %d joins run %r, and gives up run %r, which had not begun"
+        logger.warning(message, self.rank, run_id, given_up)
+        self._housekeeper.belong_to(run_id)
+        self._housekeeper.soon(partial(delete_given_up, given_up))
+        COUNTS.tell(RUN, self.rank, label=run_id)
 
     def _successor(self) -> str:
         """Return an error-message sentence with the PID and host of the process that replaced this one, or ""."""

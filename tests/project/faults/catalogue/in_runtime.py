@@ -11,6 +11,7 @@ ITERATION = "impl/runtime/test_iteration.py::"
 LARGE_CREWS = "impl/runtime/failures/test_large_crews.py::"
 PROGRESS_CHECK = "impl/runtime/test_progress_check.py::"
 RECORDING = "impl/runtime/test_recording.py::"
+PROVISIONAL = "impl/runtime/failures/test_provisional_claims.py::"
 RUN_IDENTITY = "impl/runtime/failures/test_run_identity.py::"
 SMALL_PARTS = "impl/runtime/test_small_parts.py::"
 
@@ -199,13 +200,29 @@ FAULTS: tuple[Fault, ...] = (
         "a process that takes another incarnation sends heartbeats for the old one, and is taken for dead",
         (f"{DRIVER}test_each_incarnation_that_a_process_takes_is_announced_once",)),
     Fault("runtime.driver:Driver.run",
-        "self._refuse_other_run()", "pass",
+        "self._depends_on_the_run(operation)", "False",
         "a run that was frozen writes its record back into a store that another run has taken over",
         (f"{DRIVER}test_before_it_writes_a_record_a_rank_makes_sure_that_the_store_is_its_runs",)),
     Fault("runtime.driver:Driver._observe",
         "refuse_foreign_generation(parse_record(str(reply)).generation, self._run_id)", "pass",
         "a rank joins a crew of another run that uses the same keys",
         (f"{RUN_IDENTITY}test_a_register_of_another_run_under_our_keys_is_refused",)),
+    Fault("runtime.driver:Driver._keeps_its_run",
+        "decide_heir(connection, mine, mine)", "pass",
+        "newcomers found a crew although a survivor has taken the store back",
+        (f"{PROVISIONAL}test_a_survivor_that_dies_half_way_has_still_kept_the_newcomers_from_founding",)),
+    Fault("runtime.run_identity:hold_store",
+        "decide_heir(connection, contested, mine)", "pass",
+        "the survivors of a lost store end because a restarted rank has reached it first",
+        (f"{PROVISIONAL}test_the_first_to_end_a_provisional_claim_has_the_store_for_good",)),
+    Fault("runtime.run_identity:move",
+        "is_made_up(owner) or heir == owner", "True",
+        "ranks without a run_id replace those of a named job that has taken the store over",
+        (f"{PROVISIONAL}test_a_founder_does_not_follow_a_named_job_that_has_taken_the_store_over",)),
+    Fault("runtime.run_identity:Claim._take_over",
+        "register is None or parse_record(register).iteration == 0", "False",
+        "the survivors end if the first newcomer dies, and a second one takes its place",
+        (f"{PROVISIONAL}test_a_name_that_follows_a_failed_founding_is_taken_back",)),
     Fault("runtime.driver:Driver._refuse_foreign_count",
         "parse_counter(key, text)", "pass",
         "because of a foreign value in a count, every rank reconnects again and again, and no error says why",
