@@ -6,10 +6,15 @@ import sys
 import textwrap
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from itertools import count
 from typing import Any, NamedTuple
 
+from coxless.runtime import run_identity
+from coxless.runtime.crew import Crew
+from coxless.runtime.driver import Driver
 from coxless.stores.connection import Connection
+from coxless_traces.simulation.faults import Fault
 from coxless_traces.simulation.sweep import Task
 from coxless_traces.simulation.world import Setup
 from coxless_traces.validate import explain
@@ -34,7 +39,32 @@ class Mutant(NamedTuple):
             function.__code__ = code
 
 
+def rebooted(seed: int, setup: Setup = Setup(4), kind: str = "reboot") -> Task:  # noqa: B008  (it is immutable)
+    return Task(seed, setup, 8.0, (Fault(3.0, kind, 0, 1.0),), validated=True)
+
+
+OF_REBOOTS = {
+    "the survivors give way to a provisional claim": Mutant(
+        run_identity.move, "Move.CONTEST if is_made_up(owner) else Move.END", "Move.END", rebooted
+    ),
+    "a claim on an empty store is final": Mutant(
+        run_identity._open_claim, 'connection.compare_set(HEIR, "", OPEN)', "pass", rebooted
+    ),
+    "a newcomer does not follow": Mutant(
+        run_identity.move, "Move.FOLLOW if is_made_up(owner) or heir == owner else Move.END", "Move.END", rebooted
+    ),
+    "a newcomer that waits does not look at the store's run": Mutant(
+        Driver._depends_on_the_run, "isinstance(operation, Wait)", "False", rebooted
+    ),
+    "a newcomer's heartbeats stay in the run that it has given up": Mutant(
+        Crew._follow,
+        "self._housekeeper.belong_to(run_id)",
+        "pass",
+        lambda seed: replace(rebooted(seed), seconds=60.0, validated=False),
+    ),
+}
 MUTANTS = {
+    **OF_REBOOTS,
     "a key is read while it is deleted": Mutant(
         Connection.peek,
         "text if text or self._call(self.store.check, [self.prefix + key]) else None",

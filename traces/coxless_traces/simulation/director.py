@@ -11,7 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
-from coxless_traces.simulation.faults import GRAY, NOBODYS, OF_A_JOB, Fault
+from coxless_traces.simulation.faults import GRAY, NOBODYS, OF_A_JOB, REBOOTS, Fault
 from coxless_traces.simulation.machine.scheduler import Process
 from coxless_traces.simulation.network.links import Cut
 from coxless_traces.simulation.world import Place, World
@@ -20,6 +20,8 @@ SETTLES = 120.0
 """After so long (s) a fault that is not allowed is left out."""
 LOOK = 0.25
 """The time (s) between two looks at whether it is."""
+LAGS = (0.1, 1.0, 8.0)
+"""By how much (s) a rebooted machine may be ahead of the others. With the shortest, they race for the store."""
 
 
 class Director:
@@ -93,6 +95,8 @@ class Director:
         self._settling = False
         if fault.kind in ("lose store", "lose local store"):
             return all_train
+        if fault.kind in REBOOTS and not all_train:
+            return False
         if fault.kind == "kill all":
             return world.disk.newest > 0
         if fault.kind == "preempt":
@@ -116,7 +120,9 @@ class Director:
             return self._world.places
         if fault.kind == "cut pair":
             return [place, self._world.places[(fault.rank + 1) % len(self._world.places)]]
-        return self._world.hosts[place.host] if fault.kind in ("kill supervisor", "cut host") else [place]
+        return (
+            self._world.hosts[place.host] if fault.kind in ("kill supervisor", "cut host", "reboot host") else [place]
+        )
 
     def _do_at_message(self, fault: Fault, process: Process) -> None:
         def strike() -> None:
@@ -142,6 +148,7 @@ class Director:
         self._acting.append((fault.kind, over))
         self._changes = 0.0
         do = self._to_the_store if fault.kind in (*NOBODYS, "lose local store") else self._to_a_rank
+        do = self._reboot if fault.kind in REBOOTS else do
         for undo in (self._to_the_job if fault.kind in OF_A_JOB else do)(fault, over):
             world.scheduler.call_at(over, undo)
 
@@ -230,6 +237,17 @@ class Director:
         for supervisor in stopped.values():
             supervisor.at_end.append(ended)
             scheduler.send_signal(supervisor, signal.SIGTERM)
+
+    def _reboot(self, fault: Fault, over: float) -> Iterator[Callable[[], object]]:
+        """Do the fault, and yield what ends it. The network of the others comes back up to LAGS later."""
+        world, struck = self._world, self._struck(fault)
+        back = over + world.scheduler.random.uniform(0.0, world.scheduler.random.choice(LAGS))
+        world.calm = max(world.calm, back)
+        yield from self._to_the_store(fault._replace(kind="lose store"), over)
+        yield from self._to_a_rank(fault._replace(kind="die" if fault.kind == "reboot" else "kill supervisor"), over)
+        for place in world.places:
+            if place not in struck:
+                yield from self._to_a_rank(fault._replace(kind="partition", rank=place.rank), back)
 
     def _to_the_store(self, fault: Fault, over: float) -> Iterator[Callable[[], object]]:
         """Do the fault, and yield what ends it."""

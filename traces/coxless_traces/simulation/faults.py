@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from coxless_model.runs import files
 from coxless_traces.simulation.network.links import RARE
-from coxless_traces.simulation.world import LAUNCHERS, SAVEPOINTS, Setup
+from coxless_traces.simulation.world import LAUNCHERS, SAVEPOINTS, Setup, is_unnamed
 
 KINDS = {
     "kill": "a rank is killed, marked dead by its supervisor, and started again",
@@ -39,6 +39,8 @@ KINDS = {
     "hang store": "the store does not answer",
     "lose store": "the store is killed, and comes back empty",
     "lose store at will": "the same at any moment, also where the store-loss clause does not hold",
+    "reboot": "the store is lost together with a rank, which reaches the empty store before the others do",
+    "reboot host": "the same with a supervisor and all its ranks",
     "lose local store": "in a crew of hosts: the store of a rank's host is killed, and comes back empty",
     "lose leader": "etcd has no leader; a write that failed may take effect later",
     "stale member": "a member of etcd answers reads with the past",
@@ -86,6 +88,8 @@ _WEIGHTS = dict.fromkeys((*OF_THE_FOLDER, "next job", "requeue", "second job"), 
 """With launchers these often find nothing to strike: no checkpoint folder, commit, running rank or first store."""
 GRAY = ("hang", "drop peers", "refuse peers", "cut pair", "cut host")
 """Those after which every rank is alive, and reaches the store."""
+REBOOTS = ("reboot", "reboot host")
+"""Those after which a new process finds the store empty."""
 OF_A_JOB = ("kill all", "preempt", "slow disk", "full disk", "hang disk")
 """Those that need checkpoints."""
 NOBODYS = ("slow network", "hang store", "lose store", "lose store at will", "lose leader", "stale member", *OF_A_JOB)
@@ -129,15 +133,16 @@ def kinds_in(setup: Setup) -> list[str]:
 
 
 def plan(seed: int, setup: Setup, seconds: float) -> tuple[Fault, ...]:
-    """The faults of a run. Gray ones are drawn apart, so that the others are the same in a world that has none."""
+    """The faults of a run. Some kinds are drawn apart, so that the others are the same in a world that has none."""
     if setup.loop == SAVEPOINTS:
         return tuple(_of_savepoints(random.Random(f"faults {seed}"), setup, seconds))
     if setup.loop == LAUNCHERS:
         return tuple(_of_launchers(random.Random(f"faults {seed} {setup.ranks}"), setup, seconds))
     gray = _gray(random.Random(f"gray {seed}"), setup, seconds) if setup.evicts else ()
     closes = _closes(random.Random(f"closes {seed}"), setup, seconds) if setup.evicts else ()
+    reboots = _reboots(random.Random(f"reboots {seed}"), setup, seconds) if is_unnamed(seed) else ()
     others = _others(random.Random(f"faults {seed}"), setup, seconds)
-    return tuple(sorted((*others, *gray, *closes), key=lambda each: each.at))
+    return tuple(sorted((*others, *gray, *closes, *reboots), key=lambda each: each.at))
 
 
 def _of_savepoints(chance: random.Random, setup: Setup, seconds: float) -> Iterator[Fault]:
@@ -173,10 +178,15 @@ def _closes(chance: random.Random, setup: Setup, seconds: float) -> Iterator[Fau
         yield _drawn(chance, chance.uniform(0.0, seconds), "close lines", chance.randrange(setup.ranks))
 
 
+def _reboots(chance: random.Random, setup: Setup, seconds: float) -> Iterator[Fault]:
+    for _ in range(chance.randint(1, max(3, round(seconds / 60)))):
+        yield _drawn(chance, chance.uniform(0.0, seconds), chance.choice(REBOOTS), chance.randrange(setup.ranks))
+
+
 def _others(chance: random.Random, setup: Setup, seconds: float) -> tuple[Fault, ...]:
     share = chance.choice((0.15, 0.5))  # among few kinds, each strikes often
     # After a loss at will little is promised, so few seeds have it.
-    possible = [kind for kind in kinds_in(setup) if kind not in (*GRAY, "close lines")]
+    possible = [kind for kind in kinds_in(setup) if kind not in (*GRAY, *REBOOTS, "close lines")]
     kinds = [kind for kind in possible if chance.random() < (share / 5 if kind == "lose store at will" else share)]
     every = min(chance.choice((5.0, 20.0, 60.0, 200.0)), seconds / 10)  # seconds between two faults
     faults = []

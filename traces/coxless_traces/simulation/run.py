@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 from coxless._internal.trees import pieces
 from coxless.metrics.counts import COUNTS, Counts
 from coxless.runtime.recording import Recorder, recorder_from_env
-from coxless.runtime.run_identity import wanted_run
+from coxless.runtime.run_identity import Wanted, wanted_run
 from coxless.stores import blocking_calls
 from coxless.training.state.delta import base
 from coxless_traces.simulation.coverage import Line, Point, lines_of_this_thread, noting
@@ -32,7 +32,7 @@ from coxless_traces.simulation.machine.scheduler import Killed, Scheduler
 from coxless_traces.simulation.machine.standins import simulated
 from coxless_traces.simulation.network.links import Network
 from coxless_traces.simulation.rank import main
-from coxless_traces.simulation.world import LAUNCHERS, SAVEPOINTS, Pace, Setup, World
+from coxless_traces.simulation.world import LAUNCHERS, SAVEPOINTS, Pace, Setup, World, is_unnamed
 
 PACES = (
     Pace(step=0.2, heartbeat_interval=1.0, heartbeat_timeout=5.0, timeout=8.0),
@@ -93,7 +93,10 @@ def run(
     pace = scheduler.random.choice(PACES)
     preset = {LAUNCHERS: CommandLine.of, SAVEPOINTS: CommandLine.with_outside_store}.get(setup.loop)
     network = Lan(scheduler) if preset else Network(scheduler)
-    world = World(network, lambda *at: main(LOOPS[setup.loop], *at), setup, pace=pace, ends=seconds, folder=folder)
+    named = not is_unnamed(seed)
+    world = World(
+        network, lambda *at: main(LOOPS[setup.loop], *at), setup, pace=pace, ends=seconds, folder=folder, named=named
+    )
 
     def tell(what: str, fault: Fault) -> None:
         outcome.log.append(f"{scheduler.now:9.3f} {what}: {fault}")
@@ -117,10 +120,15 @@ def run(
         """Of a crew of hosts only that crew is recorded, and not the one inside each host."""
         return recorder(folder, name, limit=1 << 40) if site or bool(below) == bool(setup.hosts) else None
 
+    def wanted(given: str | None, environment: object = None) -> Wanted:
+        """The observer follows one run. Without a name, a new launch would begin another when all ranks have ended."""
+        asked, observer = wanted_run(given, scheduler.running().environment), world.observer
+        return asked._replace(restarted=True) if not named and (observer.all_died or observer.ending) else asked
+
     # These two have the real environment as a default.
     instead = [
         (recorder_from_env, record),
-        (wanted_run, lambda given, environment=None: wanted_run(given, scheduler.running().environment)),
+        (wanted_run, wanted),
         (blocking_calls._threads, WeakKeyDictionary()),  # the real exit must not join simulated threads
         (COUNTS, Counts()),  # or what an earlier run has set there would change this one
         *(site.standins if site else ()),

@@ -45,6 +45,11 @@ REJOINS = 3600
 """How long (s) a job waits for a rank. Each one comes back, so a wait in vain is a fault, and breaks L1."""
 
 
+def is_unnamed(seed: int) -> bool:
+    """Whether the job of this seed has no `run_id`. A crew of hosts and a job with savepoints always have one."""
+    return seed % 13 in (0, 4, 9, 12)
+
+
 class Setup(NamedTuple):
     """What is simulated. The names are those of the options of `coxless simulate`."""
 
@@ -120,6 +125,7 @@ class World:
         pace: Pace,
         ends: float,
         folder: Path,
+        named: bool = True,
     ) -> None:
         """Nothing is started yet.
 
@@ -130,7 +136,9 @@ class World:
             pace: The times of the run.
             ends: No fault begins after this time (s).
             folder: Where the processes write their recordings.
+            named: Whether the supervisors are given a `run_id`.
         """
+        self._run_id = RUN if named else None
         self.network, self.scheduler, self.main, self.setup = network, network.scheduler, main, setup
         self.pace, self.ends, self.folder = pace, ends, folder
         self.collective_timeout = 60.0 + 15 * pace.step
@@ -207,7 +215,8 @@ class World:
         places = self.hosts[host]
         where: dict[str, Any] = {"store": f"host:{host + 1}", "run_id": f"host-{host}"}
         if not self.setup.hosts:
-            where = {"store": self.address, "run_id": RUN, "first_rank": places[0].rank, "world_size": len(self.places)}
+            where = {"store": self.address, "run_id": self._run_id}
+            where |= {"first_rank": places[0].rank, "world_size": len(self.places)}
         self.scheduler.running().idle = lambda: all(place.runs for place in places)
         restart = RestartPolicy(1 << 20, lambda exited: timedelta(seconds=self.place_of(host, exited.rank).restart))
         stopped = False
