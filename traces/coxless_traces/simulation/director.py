@@ -95,8 +95,8 @@ class Director:
         self._settling = False
         if fault.kind in ("lose store", "lose local store"):
             return all_train
-        if fault.kind in REBOOTS and not all_train:
-            return False
+        if fault.kind in REBOOTS:
+            return all_train and self._spares_the_last_decision(fault)
         if fault.kind == "kill all":
             return world.disk.newest > 0
         if fault.kind == "preempt":
@@ -113,6 +113,14 @@ class Director:
         units = world.hosts if world.setup.hosts else [[place] for place in places]
         spared = (unit for unit in units if not any(place in struck for place in unit))
         return places[fault.rank].runs and any(all(map(self._trains, unit)) for unit in spared)
+
+    def _spares_the_last_decision(self, fault: Fault) -> bool:
+        """Whether the ranks that stay know all that was told to any rank. Else they would rightly decide it again."""
+        world, struck = self._world, self._struck(fault)
+        units = world.hosts if world.setup.hosts else [[place] for place in world.places]
+        spared = [place for unit in units if not any(each in struck for each in unit) for place in unit]
+        told = {place.rank: place.iteration.number for place in world.places if place.iteration}
+        return any(told[place.rank] == max(told.values()) for place in spared)
 
     def _struck(self, fault: Fault) -> list[Place]:
         place = self._world.places[fault.rank]
