@@ -21,7 +21,7 @@ from coxless.protocol.values import (
     parse_record,
     parse_signatures,
 )
-from coxless.runtime.run_identity import parse_run, prefix_of
+from coxless.runtime.run_identity import HEIR, parse_run, prefix_of
 
 _LONGEST = 120
 """The most characters of a key or a value that are shown."""
@@ -173,6 +173,7 @@ _KINDS: tuple[tuple[str, str, Callable[[str, str], str]], ...] = (
     (_RUN + keys.eviction(0).replace("0", _NUMBER), "the last eviction", _eviction),
     (_RUN + keys.abandoned(0).replace("0", _NUMBER), "rank {} will not be started again", _plain),
     (_RUN + keys.published("(.*)"), "a text that a rank has published as '{}'", _plain),
+    (_RUN + HEIR, "which run gets the store that a rank without a run_id has claimed", _plain),
     (_RUN + keys.BARRIER_KIND, "whether the ranks use the store's barrier command or emulate it", _plain),
     (_ANY_ROOT + keys.RELEASE, "the release of the ranks; the text is for older ones", _plain),
     (_ANY_ROOT + r"process_group:([^/]*)/(?s:.*)", "an address for the process group {}", _plain),

@@ -57,11 +57,7 @@ class Storage:
         self.saver = saver
         self.set_up = SetUp(state, crew.run_id)
         self.termination = termination = Termination()
-        rescue = path_variable(RESCUE, os.environ)
-        self._rescue = Checkpoints(Path(rescue, _name_of(crew)), keep=1) if rescue else None
-        self._unsaved = None if self._rescue is None else UnsavedMarks(Path(str(self._rescue.folder)))
-        self._refuge = self._rescue
-        """The rescue folder for a final state that could not be saved. Without a launcher it is created on demand."""
+        self._belong_to(crew)
         self._kept: int | None = None
         """The global step of the state that was written to `_refuge`."""
         self._is_marked = self._has_ended = False
@@ -71,16 +67,27 @@ class Storage:
         if saver is not None:
             saver.report, saver.waiting = lambda trouble: _publish(weak(), trouble), self._waiting
             saver.checkpoints.lease.stage = lambda: _stage_of(weak(), termination)
-            if self._unsaved is not None:
-                saver.on_written = self._unsaved.withdraw  # a write that hung can complete while the process ends
             if Settings().checkpoint_policy() != (None, None, None):
                 logger.warning("DataParallel ignores the --checkpoint-* flags: use its arguments `every` and `keep`")
+
+    def _belong_to(self, crew: CrewLike) -> None:
+        """Set all that depends on the name of the crew's run."""
+        self.set_up.run = crew.run_id
+        rescue = path_variable(RESCUE, os.environ)
+        self._rescue = Checkpoints(Path(rescue, _name_of(crew)), keep=1) if rescue else None
+        self._unsaved = None if self._rescue is None else UnsavedMarks(Path(str(self._rescue.folder)))
+        self._refuge = self._rescue
+        """The rescue folder for a final state that could not be saved. Without a launcher it is created on demand."""
+        if self.saver is not None and self._unsaved is not None:
+            self.saver.on_written = self._unsaved.withdraw  # a write that hung can complete while the process ends
 
     def join(self, *, begins: bool) -> None:
         """Tell the checkpoint saver which job this rank is in, and its index among the participants.
 
         If the job `begins`, also acquire the checkpoint folder, which blocks and may raise: see `Saver.open`.
         """
+        if (crew := self._crew()) is not None and crew.run_id != self.set_up.run:  # it has followed another run
+            self._belong_to(crew)
         if self.saver is not None:
             self.saver.join(_job_of(self._crew()), begins=begins)
             if begins:

@@ -36,7 +36,7 @@ class SetUp:
     """What the set-up has built in this process, and what it had built for the state that is trained."""
 
     def __init__(self, state: TrainingState, run: str) -> None:
-        self._state, self._run = state, run
+        self._state, self.run = state, run
         self._own: Tree = {}
         self._recorded: Tree = {}
         self._modes: dict[str, bool] = {}
@@ -57,7 +57,7 @@ class SetUp:
     def beside(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """A state together with the record, for a checkpoint."""
         self.end()
-        record = {"built": self._recorded, "unknown": self._unknown, "run": self._run, "modes": self._modes}
+        record = {"built": self._recorded, "unknown": self._unknown, "run": self.run, "modes": self._modes}
         return {**state, _KEY: record}
 
     def received(self, state: Mapping[str, Any]) -> None:
@@ -78,7 +78,7 @@ class SetUp:
         then = assigned(then, {path: own[path] for path in unknown if path in own}, ())
         # A fault must not change a job whose set-up gives other values each time, such as by an unseeded draw.
         restarted = trained or variable("TORCHELASTIC_RESTART_COUNT", os.environ) not in (None, "0")
-        same_job = restarted and record is not None and record["run"] == self._run
+        same_job = restarted and record is not None and record["run"] == self.run
         found = {kind: {name: each for own, name, _, each in self._places() if own == kind} for kind in self._own}
         owners = by_optimizer(found["schedulers"], found["groups"])
         tree, changes = merged(then, self._tree(state), self._own, owners, applies=not (same_job or self.has_loaded))

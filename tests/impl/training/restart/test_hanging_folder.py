@@ -9,6 +9,7 @@ import shutil
 import threading
 import time
 import weakref
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -21,6 +22,7 @@ import torch
 from coxless.errors import CheckpointError
 from coxless.launcher.run_folder import lacks_last_checkpoint
 from coxless.training import DataParallel
+from coxless.training.driver import storage
 from coxless.training.driver.storage import Storage
 from coxless.training.driver.unsaved import UnsavedMarks
 from coxless.training.restart import mount
@@ -248,6 +250,24 @@ def test_with_default_settings_a_restarted_rank_joins_while_the_folder_hangs(tmp
         told, _ = running.communicate(timeout=120)
     assert running.returncode == 143, told
     assert "checkpoints hangs: reading .runs got no answer" in told
+
+
+def test_a_rank_that_has_followed_another_run_uses_that_runs_name_and_rescue_folder(tmp_path, monkeypatch):
+    class Named:
+        store = torch.distributed.HashStore()
+
+        def __init__(self, run_id):
+            self.run_id = run_id
+
+    def begun(crew):
+        monkeypatch.setattr(storage, "_named", Counter())  # as in a new process
+        return Storage(None, None, crew)
+
+    monkeypatch.setenv(storage.RESCUE, str(tmp_path))
+    survivor, crew = begun(Named("survivors")), Named("given up")
+    newcomer, crew.run_id = begun(crew), "survivors"
+    newcomer.join(begins=False)
+    assert (newcomer.set_up.run, newcomer._rescue.folder) == ("survivors", survivor._rescue.folder)
 
 
 def test_a_saver_that_a_hanging_write_keeps_alive_does_not_keep_the_crew_and_its_connection(tmp_path):
