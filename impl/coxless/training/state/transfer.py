@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import json
 import math
+import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from coxless._internal.trees.bits import bytes_of
+from coxless._internal.trees.bits import bytes_of, memory_of, tensor_from
 from coxless._internal.trees.packing import digest_of as digest_of  # public here
 from coxless._internal.trees.packing import no_state, pack, parsed, tensors_of, unpack
 from coxless.errors import CorruptStateError, DamagedStateError, StateTransferError
@@ -27,6 +28,10 @@ LONGEST_SHAPE = 64 << 20
 LONGEST_REASON = 2000
 """Bytes of the reason why a state cannot be sent."""
 _STATE, _REFUSED = 1, 2
+_PREFIX = struct.Struct("<qq")
+"""The kind of a text, and its length."""
+_FIRST_BYTES = 8 << 10
+"""Of the first collective. A new TCP connection sends so much without waiting for an acknowledgement."""
 
 
 def broadcast_state(
@@ -106,19 +111,26 @@ def refuse_state(group: EpochGroup, reason: str, source: int, *, device: torch.d
 def _broadcast_text(
     group: EpochGroup, kind: int, text: bytes, source: int, device: torch.device | str
 ) -> tuple[int, str]:
-    """A text and what it is. Its length goes first."""
-    sending = group.index == source
-    announced = torch.tensor([kind, len(text)], dtype=torch.int64, device=device)
-    group.broadcast(announced, source)
-    if not sending:
-        kind, size = map(int, announced.tolist())
-        if kind not in (_STATE, _REFUSED) or not 0 < size <= LONGEST_SHAPE:
-            raise CorruptStateError(f"the state is announced with {size} bytes of shape; 1 to {LONGEST_SHAPE} can be")
-        flat = torch.empty(size, dtype=torch.uint8, device=device)
-    else:
-        flat = torch.frombuffer(bytearray(text), dtype=torch.uint8).to(device)
+    """A text and what it is. The first collective has its length and its beginning, so a short one needs no second."""
+    whole = _PREFIX.pack(kind, len(text)) + text
+    first = _broadcast_block(group, whole[:_FIRST_BYTES], _FIRST_BYTES, source, device)
+    kind, size = _PREFIX.unpack_from(first)
+    if group.index != source and not (kind in (_STATE, _REFUSED) and 0 < size <= LONGEST_SHAPE):
+        raise CorruptStateError(f"the state is announced with {size} bytes of shape; 1 to {LONGEST_SHAPE} can be")
+    end = _PREFIX.size + size
+    rest = (
+        b""
+        if end <= _FIRST_BYTES
+        else _broadcast_block(group, whole[_FIRST_BYTES:], end - _FIRST_BYTES, source, device)
+    )
+    return kind, (first + rest)[_PREFIX.size : end].decode(errors="replace")
+
+
+def _broadcast_block(group: EpochGroup, data: bytes, size: int, source: int, device: torch.device | str) -> bytes:
+    """The source's data, filled up to `size` bytes."""
+    flat = tensor_from(data.ljust(size)).to(device)
     group.broadcast(flat, source)
-    return kind, text.decode(errors="replace") if sending else bytes(flat.cpu().tolist()).decode(errors="replace")
+    return bytes(memory_of(flat))
 
 
 def _broadcast_bytes(

@@ -131,7 +131,7 @@ def test_buffers_of_any_type_are_those_of_the_source(store: Any) -> None:
 def test_what_is_announced_is_looked_at_before_memory_is_asked_for(store: Any, announced: tuple[int, int]) -> None:
     def body(group: EpochGroup) -> None:
         if group.index == 0:
-            group.broadcast(torch.tensor(announced), 0)
+            group.broadcast(torch.tensor([*announced, *[0] * 1022]), 0)
         else:
             broadcast_state(group, None, 0)
 

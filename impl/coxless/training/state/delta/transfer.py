@@ -82,11 +82,10 @@ def synchronize(
     for run in schedule.batches((piece.nbytes for piece in everything), schedule.WINDOW_BYTES):
         window = everything[run]
         dealt = schedule.deal(window, sources, is_replicated)
-        own_sums = [] if receiver is None else receiver.checksums(window)
         mine = zip(window, dealt, strict=True)
-        sums = _sum(group, [checksum(tensors[p.tensor][p.place]) if by == group.index else 0 for p, by in mine], device)
-        lacks = [own != theirs for own, theirs in zip(own_sums, sums, strict=False)] or [False] * len(window)
-        wanted = _ask(group, lacks, receivers, device)
+        sums = [checksum(tensors[p.tensor][p.place]) if by == group.index else 0 for p, by in mine]
+        held = None if receiver is None else receiver.checksums(window)
+        sums, wanted = _compare(group, sums, held, receivers, device)
         deliver = (lambda *_: None) if receiver is None else receiver.deliver
         wire.carry(schedule.messages(window, dealt, sums, wanted, pieces.PIECE_BYTES), tensors, deliver)
         group.progressed()
@@ -128,24 +127,48 @@ def _recruit(
             own = tensors_by_path(give())
             tensors = {at: own[entry.path] for at, entry in manifest.sent().items() if entry.replicated}
             able = all(manifest.entries[at].fits(tensor) for at, tensor in tensors.items())
-    said = _sum(group, [able and group.index == source for source in sources], device)
+    (said,) = _sum(group, [[able and group.index == source for source in sources]], device)
     return [source for source, is_able in zip(sources, said, strict=True) if is_able], tensors
 
 
-def _ask(
-    group: EpochGroup, lacks: Sequence[bool], receivers: Sequence[int], device: torch.device | str
-) -> list[list[int]]:
-    """The receivers of each piece."""
-    if len(receivers) > schedule.MOST_RECEIVERS or not group.has_all_to_all:
-        return [[EVERYBODY] if count else [] for count in _sum(group, lacks, device)]
-    bits = {receiver: 1 << at for at, receiver in enumerate(receivers)}
-    masks = _sum(group, [bits[group.index] if each else 0 for each in lacks], device)
-    return [[receiver for receiver, bit in bits.items() if mask & bit] for mask in masks]
+def _compare(
+    group: EpochGroup,
+    sums: Sequence[int],
+    held: Sequence[int] | None,
+    receivers: Sequence[int],
+    device: torch.device | str,
+) -> tuple[list[int], list[list[int]]]:
+    """The checksum of each piece, and the receivers that lack it.
+
+    Args:
+        group: The participants.
+        sums: Of the pieces that were dealt to this participant, and 0 for the others.
+        held: Of the pieces as this receiver has them; None on other participants.
+        receivers: Indices.
+        device: Where tensors must lie to be sent.
+    """
+    nothing = [0] * len(sums)
+    if len(receivers) > schedule.MOST_RECEIVERS:  # a row for each would be too much, so they take a second round
+        (sums,) = _sum(group, [sums], device)
+        lacks = nothing if held is None else [own != theirs for own, theirs in zip(held, sums, strict=True)]
+        return sums, [[EVERYBODY] if count else [] for count in _sum(group, [lacks], device)[0]]
+    sums, *rows = _sum(
+        group, [sums, *(held if held and each == group.index else nothing for each in receivers)], device
+    )
+    wanted = [
+        [each for each, row in zip(receivers, rows, strict=True) if row[at] != theirs] for at, theirs in enumerate(sums)
+    ]
+    return sums, wanted if group.has_all_to_all else [[EVERYBODY] if each else [] for each in wanted]
 
 
-def _sum(group: EpochGroup, numbers: Sequence[int], device: torch.device | str) -> list[int]:
-    total = torch.tensor(numbers, dtype=torch.int64).to(device)
-    group.all_reduce(total)
+def _sum(group: EpochGroup, rows: Sequence[Sequence[int]], device: torch.device | str) -> list[list[int]]:
+    """The sum of a table over the participants. Few do it in one round of messages; Gloo's ring takes many."""
+    total = torch.tensor(rows, dtype=torch.int64).to(device)
+    if (direct := group.direct_sum(total.view(-1))) is None:
+        group.start_all_reduce(total)
+    else:
+        group.start_direct(direct)
+    group.finish()
     return list(total.tolist())
 
 
@@ -160,9 +183,9 @@ class _Receiver:
         self._base.reserve.keep_only([*self._assembly.new_sizes(), *[room] * BUFFERS])
         return self._base.reserve
 
-    def checksums(self, window: Sequence[Piece]) -> list[int | None]:
-        """Empty after an error: it wants nothing more."""
-        return [] if self._failure is not None else [self._assembly.own_checksum(piece) for piece in window]
+    def checksums(self, window: Sequence[Piece]) -> list[int]:
+        """0 for a piece that it lacks. The source's checksum is that as rarely as two checksums collide."""
+        return [self._assembly.own_checksum(piece) or 0 for piece in window]
 
     def deliver(self, message: Message, body: Tensor) -> None:
         first = 0
