@@ -139,6 +139,7 @@ def hand_over(
             replicated=replicated,
             device=device,
             home=home,
+            ranks=[rank_of(iteration, index) for index in range(group.size)],
         )
     except UnsendableStateError as error:
         logger.error("this rank holds the state and cannot send it, so no rank can join: %s", error)

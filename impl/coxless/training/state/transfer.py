@@ -11,6 +11,7 @@ import json
 import math
 import struct
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -21,6 +22,8 @@ from coxless._internal.trees.packing import digest_of as digest_of  # public her
 from coxless._internal.trees.packing import no_state, pack, parsed, tensors_of, unpack
 from coxless.errors import CorruptStateError, DamagedStateError, StateTransferError
 from coxless.training.group.epoch_group import EpochGroup
+from coxless.training.state.pace import Pace
+from coxless.training.state.progress import SENDING, Parties, Progress
 
 CHUNK_BYTES = 32 << 20
 LONGEST_SHAPE = 64 << 20
@@ -46,7 +49,7 @@ def broadcast_state(
     """Broadcasts `tree`, a nested state dict, from participant `source` and returns it.
 
     The received tensors are new, so a failed transfer leaves the receiver as it was. What has arrived is compared with
-    a digest of what was sent.
+    a digest of what was sent. A transfer that is long or large logs its progress.
 
     Args:
         group: The ranks that take part.
@@ -142,15 +145,27 @@ def _broadcast_bytes(
     """
     sending = group.index == source
     views = [] if tensors is None else [view for view in map(bytes_of, tensors) if view.numel()]
+    parties = Parties([source], [index for index in range(group.size) if index != source])
+    pace = Pace(group, device, Progress(SENDING, total, parties, group.index))
     for start in range(0, total, CHUNK_BYTES):
         size = min(CHUNK_BYTES, total - start)
-        parts = [] if tensors is None else list(_parts(views, start, size))
-        came = None if sending else torch.empty(size, dtype=torch.uint8, device=device)
-        flat = torch.cat([part.to(device) for part in parts]) if came is None else came
-        group.broadcast(flat, source)
-        if came is not None and parts:
-            for part, piece in zip(parts, torch.split(came, [part.numel() for part in parts]), strict=True):
-                part.copy_(piece)
+        parts = list(_parts(views, start, size))
+        if sending:
+            flat, parts = torch.cat([part.to(device) for part in parts]), []
+        else:
+            flat = torch.empty(size, dtype=torch.uint8, device=device)
+        pace.carry(size, partial(_start_part, group, flat, source), partial(_fill, parts, flat))
+    pace.finish()
+
+
+def _start_part(group: EpochGroup, flat: Tensor, source: int, part: slice) -> None:
+    group.start_broadcast(flat[part], source)
+
+
+def _fill(parts: Sequence[Tensor], flat: Tensor) -> None:
+    first = 0
+    for part in parts:
+        part.copy_(flat[first : (first := first + len(part))])
 
 
 def _parts(views: Iterable[Tensor], start: int, size: int) -> Iterator[Tensor]:

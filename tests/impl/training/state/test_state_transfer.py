@@ -83,14 +83,15 @@ def test_memory_that_never_arrived_is_not_the_state(store: Any, monkeypatch: pyt
 
 
 def test_a_broadcast_state_that_arrives_damaged_is_refused(store, monkeypatch):
-    broadcast = EpochGroup.broadcast
+    broadcast = EpochGroup.start_broadcast
 
     def spoil(group, tensor, source):
         broadcast(group, tensor, source)
+        group.finish()
         if group.index != source and tensor.nbytes == 12:
             tensor[0] ^= 1
 
-    monkeypatch.setattr(EpochGroup, "broadcast", spoil)
+    monkeypatch.setattr(EpochGroup, "start_broadcast", spoil)
     _, error = with_groups(store, 2, lambda group: broadcast_state(group, [torch.ones(3)], 0))
     assert isinstance(error, DamagedStateError)
 

@@ -86,6 +86,8 @@ class Assembly:
         if checksum(came) != expected:
             raise DamagedStateError("the state did not arrive as it was sent: its digest is another one")
         view = self._target(piece.tensor, whole=not piece.place)[piece.place]
+        if came.storage_offset() % view.element_size():  # it came behind a piece of another dtype
+            came = came.clone()
         view.copy_(came.view(view.dtype).view(view.shape))
 
     def tree(self) -> Any:

@@ -14,7 +14,7 @@ from coxless._internal.trees import pieces
 from coxless._internal.trees.packing import pack, tensors_of
 from coxless._internal.trees.pieces import Piece, cut, identity
 from coxless.errors import CorruptStateError
-from coxless.training.state.delta.schedule import LARGEST_QUANTUM, SMALLEST_QUANTUM
+from coxless.training.state.pace import LARGEST_QUANTUM, SMALLEST_QUANTUM
 
 Path = tuple[Any, ...]
 """The keys and indices that lead to a leaf."""

@@ -15,8 +15,8 @@ from coxless._internal.pytorch.private import tree_leaves
 from coxless.errors import CoxlessError
 from coxless.protocol.notes import OPTIMIZER_SIZES
 from coxless.training.group.crew_interface import CrewLike
+from coxless.training.state import pace
 from coxless.training.state.delta import base as bases
-from coxless.training.state.delta import schedule
 from coxless.training.state.delta.base import Base
 from coxless.training.state.delta.manifest import Path
 from coxless.training.state.delta.memory import RESERVE_FROM_BYTES, Reserve
@@ -105,5 +105,5 @@ def prepared(state: TrainingState, hints: SizeHints) -> Base | None:
     base.hash_ahead()
     lacking = expected - _sizes(tensor for path, tensor in base.tensors.items() if _is_moment(path))
     with suppress(RuntimeError):  # out of memory, which the transfer reports if it lasts
-        base.reserve = Reserve([*lacking.elements(), *[schedule.LARGEST_QUANTUM] * BUFFERS])
+        base.reserve = Reserve([*lacking.elements(), *[pace.LARGEST_QUANTUM] * BUFFERS])
     return base

@@ -16,16 +16,10 @@ MOST_RECEIVERS = 8
 """With more, a broadcast is quicker than a message to each."""
 WINDOW_BYTES = 256 << 20
 """So much is hashed between two collectives."""
-ALIGNMENT = 16
-"""Bytes of the widest element."""
-SMALLEST_QUANTUM, LARGEST_QUANTUM = 16 << 10, 16 << 20
-"""Bytes in one collective."""
-SLOWEST_LINK = 64 << 10
-"""Bytes per second that the first collective counts on."""
 
 
 class Message(NamedTuple):
-    """Pieces that travel together, each at an aligned offset."""
+    """Pieces that travel together, one after the other."""
 
     source: int
     receiver: int
@@ -35,12 +29,7 @@ class Message(NamedTuple):
     @property
     def nbytes(self) -> int:
         """Its length."""
-        return sum(aligned(piece.nbytes) for piece in self.pieces)
-
-
-def aligned(nbytes: int) -> int:
-    """The room that so many bytes take in a message."""
-    return nbytes + -nbytes % ALIGNMENT
+        return sum(piece.nbytes for piece in self.pieces)
 
 
 def batches(sizes: Iterable[int], most: int) -> Iterator[slice]:
@@ -80,7 +69,8 @@ def messages(
             routes.setdefault((source, receiver), []).append(at)
     queues: dict[int, list[Message]] = {}
     for (source, receiver), places in routes.items():
-        for run in batches((aligned(window[at].nbytes) for at in places), most):
+        places.sort(key=lambda at: window[at].nbytes > most // 2)  # a piece that travels alone is sent without a copy
+        for run in batches((window[at].nbytes for at in places), most):
             pieces, sums = tuple(window[at] for at in places[run]), tuple(checksums[at] for at in places[run])
             queues.setdefault(source, []).append(Message(source, receiver, pieces, sums))
     return [message for turn in itertools.zip_longest(*queues.values()) for message in turn if message is not None]
@@ -96,20 +86,3 @@ def next_exchange(queue: deque[Message], quantum: int) -> list[Message]:
         room -= queue[0].nbytes
         taken.append(queue.popleft())
     return sorted(taken, key=lambda message: message.source)
-
-
-def first_quantum(timeout: float) -> int:
-    """Bytes that even a very slow link carries within the timeout (s) of a collective."""
-    return min(max(int(timeout * SLOWEST_LINK), SMALLEST_QUANTUM), LARGEST_QUANTUM)
-
-
-def next_quantum(quantum: int, carried: int, share: float) -> int:
-    """Bytes of the next collectives, so that they take an eighth of their timeout.
-
-    Args:
-        quantum: What the last ones were allowed to carry.
-        carried: What the largest of them did carry.
-        share: Of its timeout, what the slowest of them has taken.
-    """
-    fitting = int(carried / max(8 * share, 1 / 16))
-    return min(max(fitting, quantum if 8 * share <= 1 else SMALLEST_QUANTUM), LARGEST_QUANTUM)

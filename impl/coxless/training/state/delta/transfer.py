@@ -24,8 +24,10 @@ from coxless.training.state.delta import schedule
 from coxless.training.state.delta.base import Assembly, Base
 from coxless.training.state.delta.manifest import Manifest, Path, announcement, read, tensors_by_path
 from coxless.training.state.delta.memory import Reserve
-from coxless.training.state.delta.schedule import EVERYBODY, Message, aligned
+from coxless.training.state.delta.schedule import EVERYBODY, Message
 from coxless.training.state.delta.wire import BUFFERS, Wire
+from coxless.training.state.pace import LARGEST_QUANTUM, Pace, first_quantum
+from coxless.training.state.progress import COMPARING, SENDING, Parties, Progress
 from coxless.training.state.transfer import broadcast_header, refuse_state
 
 
@@ -47,8 +49,11 @@ def synchronize(
     replicated: Callable[[Path], bool] = lambda path: True,
     device: torch.device | str = "cpu",
     home: torch.device | None = None,
+    ranks: Sequence[int] | None = None,
 ) -> Any:
     """Sends each receiver the pieces of a state that it lacks. All participants call it.
+
+    The first source and the first receiver log the progress of a transfer that is long or large.
 
     Args:
         group: The participants.
@@ -59,6 +64,7 @@ def synchronize(
         replicated: Says which tensors are the same on all sources.
         device: Where tensors must lie to be sent.
         home: Where new tensors lie, unless the source has them on the CPU. By default on `device`.
+        ranks: Of the participants, for the log.
 
     Returns:
         The state on a receiver, else None. Its tensors may be the writable ones of `base`.
@@ -75,20 +81,15 @@ def synchronize(
     else:
         sources = sources[:1]
     receiver = _Receiver(manifest, base or Base(), home or device) if group.index in receivers else None
-    everything = list(manifest.pieces()) if receivers else []
-    room = min(schedule.LARGEST_QUANTUM, sum(aligned(piece.nbytes) for piece in everything))
-    wire = Wire(group, device, manifest.quantum, room, Reserve() if receiver is None else receiver.reserve(room))
-    is_replicated = [entry.replicated for entry in manifest.entries]
-    for run in schedule.batches((piece.nbytes for piece in everything), schedule.WINDOW_BYTES):
-        window = everything[run]
-        dealt = schedule.deal(window, sources, is_replicated)
-        mine = zip(window, dealt, strict=True)
-        sums = [checksum(tensors[p.tensor][p.place]) if by == group.index else 0 for p, by in mine]
-        held = None if receiver is None else receiver.checksums(window)
-        sums, wanted = _compare(group, sums, held, receivers, device)
-        deliver = (lambda *_: None) if receiver is None else receiver.deliver
-        wire.carry(schedule.messages(window, dealt, sums, wanted, pieces.PIECE_BYTES), tensors, deliver)
-        group.progressed()
+    messages = _messages(group, manifest, tensors, receiver, Parties(sources, receivers, ranks), device)
+    room = min(LARGEST_QUANTUM, manifest.nbytes)
+    wire = Wire(group, device, room, Reserve() if receiver is None else receiver.reserve(room))
+    senders, served = {each.source for each in messages}, {each.receiver for each in messages}
+    lacking = [each for each in receivers if {each, EVERYBODY} & served]
+    parties = Parties([each for each in sources if each in senders], lacking, ranks)
+    progress = Progress(SENDING, sum(each.nbytes for each in messages), parties, group.index)
+    pace = Pace(group, device, progress, manifest.quantum, lambda: receiver is not None and not receiver.has_failed)
+    wire.carry(messages, tensors, (lambda *_: None) if receiver is None else receiver.deliver, pace)
     return None if receiver is None else receiver.tree()
 
 
@@ -102,7 +103,7 @@ def _announce(
     text, tensors = b"", list[Tensor]()
     if group.index == source:
         try:
-            text, tensors = announcement(give(), replicated, schedule.first_quantum(group.timeout))
+            text, tensors = announcement(give(), replicated, first_quantum(group.timeout))
         except Exception as error:  # noqa: BLE001  (of the user's own state_dict, too: told to all)
             reason = f"{type(error).__name__}: {error}"
             with suppress(CollectiveError):
@@ -129,6 +130,31 @@ def _recruit(
             able = all(manifest.entries[at].fits(tensor) for at, tensor in tensors.items())
     (said,) = _sum(group, [[able and group.index == source for source in sources]], device)
     return [source for source, is_able in zip(sources, said, strict=True) if is_able], tensors
+
+
+def _messages(
+    group: EpochGroup,
+    manifest: Manifest,
+    tensors: Mapping[int, Tensor],
+    receiver: _Receiver | None,
+    parties: Parties,
+    device: torch.device | str,
+) -> list[Message]:
+    """Compares the whole state, window by window, and returns what has to be sent."""
+    everything = list(manifest.pieces()) if parties.receivers else []
+    is_replicated = [entry.replicated for entry in manifest.entries]
+    messages, done, progress = list[Message](), 0, Progress(COMPARING, manifest.nbytes, parties, group.index)
+    for run in schedule.batches((piece.nbytes for piece in everything), schedule.WINDOW_BYTES):
+        window = everything[run]
+        dealt = schedule.deal(window, parties.sources, is_replicated)
+        mine = zip(window, dealt, strict=True)
+        sums = [checksum(tensors[p.tensor][p.place]) if by == group.index else 0 for p, by in mine]
+        held = None if receiver is None else receiver.checksums(window)
+        sums, wanted = _compare(group, sums, held, parties.receivers, device)
+        messages += schedule.messages(window, dealt, sums, wanted, pieces.PIECE_BYTES)
+        group.progressed()
+        progress.note(done := done + sum(piece.nbytes for piece in window))
+    return messages
 
 
 def _compare(
@@ -179,6 +205,10 @@ class _Receiver:
         self._base, self._assembly = base, Assembly(manifest, base, home)
         self._failure: Exception | None = None
 
+    @property
+    def has_failed(self) -> bool:
+        return self._failure is not None
+
     def reserve(self, room: int) -> Reserve:
         self._base.reserve.keep_only([*self._assembly.new_sizes(), *[room] * BUFFERS])
         return self._base.reserve
@@ -187,10 +217,10 @@ class _Receiver:
         """0 for a piece that it lacks. The source's checksum is that as rarely as two checksums collide."""
         return [self._assembly.own_checksum(piece) or 0 for piece in window]
 
-    def deliver(self, message: Message, body: Tensor) -> None:
+    def deliver(self, messages: Sequence[Message], body: Tensor) -> None:
         first = 0
-        for piece, expected in zip(message.pieces, message.checksums, strict=True):
-            came, first = body[first : first + piece.nbytes], first + aligned(piece.nbytes)
+        for piece, expected in (pair for each in messages for pair in zip(each.pieces, each.checksums, strict=True)):
+            came, first = body[first : first + piece.nbytes], first + piece.nbytes
             if self._failure is None and self._assembly.own_checksum(piece) != expected:  # else it is for another one
                 try:
                     self._assembly.put(piece, came, expected)

@@ -101,7 +101,7 @@ def test_a_registered_object_that_clears_itself_before_it_loads_gets_the_values(
 
 def test_before_it_is_admitted_a_rank_hashes_its_state_and_touches_the_memory_for_the_moments(store, monkeypatch):
     monkeypatch.setattr(replica, "RESERVE_FROM_BYTES", 100)
-    monkeypatch.setattr(replica.schedule, "LARGEST_QUANTUM", 1 << 16)
+    monkeypatch.setattr(replica.pace, "LARGEST_QUANTUM", 1 << 16)
     crew = Crew(Harbour(store, 1), 0)
     trainer = DataParallel(crew, *build(0))
     for _ in trainer.steps(2):

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from coxless._internal.trees.pieces import Piece, cut
 from coxless.errors import CorruptStateError
+from coxless.training.state import pace
 from coxless.training.state.delta import schedule
 from coxless.training.state.delta.loaded import Received
 from coxless.training.state.delta.manifest import announcement, read, tensors_by_path
@@ -58,17 +59,17 @@ def test_each_receiver_gets_what_it_wants_once_and_a_source_sends_one_message_at
 @pytest.mark.parametrize("bytes_per_second", [70e3, 1e6, 1e9])
 @pytest.mark.parametrize("timeout", [1.0, 5.0, 300.0])
 def test_no_collective_takes_its_timeout_on_a_slow_link_and_a_fast_one_is_soon_used(bytes_per_second, timeout):
-    quantum = schedule.first_quantum(timeout)
+    quantum = pace.first_quantum(timeout)
     for _ in range(4):
         seconds = quantum / bytes_per_second
         assert seconds < timeout
-        quantum = schedule.next_quantum(quantum, quantum, seconds / timeout)
-    aim = min(max(bytes_per_second * timeout / 8, schedule.SMALLEST_QUANTUM), schedule.LARGEST_QUANTUM)
+        quantum = pace.next_quantum(quantum, quantum, seconds / timeout)
+    aim = min(max(bytes_per_second * timeout / 8, pace.SMALLEST_QUANTUM), pace.LARGEST_QUANTUM)
     assert quantum == pytest.approx(aim, rel=0.01)
 
 
 def test_a_short_message_does_not_show_that_the_link_is_fast():
-    assert schedule.next_quantum(1 << 16, 100, 1e-9) == 1 << 16
+    assert pace.next_quantum(1 << 16, 100, 1e-9) == 1 << 16
 
 
 def test_each_tensor_has_a_path_of_its_own_whatever_the_keys():
@@ -94,7 +95,7 @@ def test_each_tensor_has_a_path_of_its_own_whatever_the_keys():
     ids=str,
 )
 def test_a_manifest_that_no_source_wrote_is_refused(change):
-    text, _ = announcement([torch.ones(2), torch.ones(3)], lambda path: True, schedule.LARGEST_QUANTUM)
+    text, _ = announcement([torch.ones(2), torch.ones(3)], lambda path: True, pace.LARGEST_QUANTUM)
     assert read(text.decode()).nbytes == 20
     with pytest.raises(CorruptStateError):
         read(json.dumps(json.loads(text) | change))

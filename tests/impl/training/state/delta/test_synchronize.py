@@ -176,3 +176,27 @@ def test_a_piece_that_takes_longer_than_the_timeout_arrives_and_the_bystander_do
     theirs = torch.randn(int(1.5 * timeout * bytes_per_second / 4))
     source, bystander, got = with_groups(store, 3, body, timeout=timedelta(seconds=timeout))
     assert (source, bystander, torch.equal(got[0], theirs)) == (None, None, True)
+
+
+def test_nothing_more_is_sent_once_the_only_receiver_has_failed(store, traffic, monkeypatch):
+    def fail():
+        raise MemoryError("no room")
+
+    monkeypatch.setattr(pieces, "PIECE_BYTES", 16 << 10)
+    theirs = [torch.ones(1 << 20)]
+    source, failed = sent(store, {0: theirs}, {1: Base([torch.zeros(1 << 20)], lambda path: True, fail)})
+    assert (source, type(failed)) == (None, UnreceivedStateError)
+    assert traffic[0, 1] <= theirs[0].nbytes / 20
+
+
+def test_a_large_piece_is_sent_from_the_tensor_itself_whatever_its_length_and_its_neighbours(store, monkeypatch):
+    addresses, start = [], EpochGroup.start_all_to_all
+
+    def noted(group, output, input, *sizes):
+        addresses.append(input.data_ptr())
+        start(group, output, input, *sizes)
+
+    monkeypatch.setattr(EpochGroup, "start_all_to_all", noted)
+    theirs = [torch.randn(length) for length in (15, 3, 9, 3, 9, 3, 3, 3)]
+    assert [*map(bits, sent(store, {0: theirs}, {1: None})[1])] == [*map(bits, theirs)]
+    assert {each.data_ptr() for each in theirs if len(each) > 3} <= set(addresses)

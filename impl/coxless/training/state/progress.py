@@ -1,0 +1,82 @@
+"""Logs the progress of a transfer that is long or large. The training stands still meanwhile."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from coxless._internal.words import listed, span
+
+logger = logging.getLogger(__name__)
+
+LARGE = 4 << 30
+"""Bytes. So much is announced before it begins."""
+LONG = 3.0
+"""Seconds. A transfer that ends sooner is not logged, unless it is large."""
+SHORTEST_PAUSE, LONGEST_PAUSE = 5.0, 300.0
+"""Seconds between two lines. Within these limits it is half of the time so far."""
+SENDING = "{} of the state go from {} to {}"
+COMPARING = "{} of the state on {} are compared with those on {}"
+
+
+class Parties(NamedTuple):
+    """Who sends and who receives, by their indices in the group."""
+
+    sources: Sequence[int]
+    receivers: Sequence[int]
+    ranks: Sequence[int] | None = None
+    """Of all participants, if they are known."""
+
+    def logs(self, index: int) -> bool:
+        """Whether this participant logs the transfer: one on each side does."""
+        return bool(self.receivers) and index in (self.sources[0], self.receivers[0])
+
+    def named(self, indices: Sequence[int]) -> str:
+        """Such as "ranks 0, 1"."""
+        word, numbers = ("participant", indices) if self.ranks is None else ("rank", [self.ranks[at] for at in indices])
+        return f"{word}{'s' * (len(numbers) > 1)} {listed([*map(str, sorted(numbers))])}"
+
+
+class Progress:
+    """One phase of a transfer. Its lines are warnings, since a script need not have configured logging."""
+
+    def __init__(self, what: str, total: int, parties: Parties, index: int) -> None:
+        """Begins the phase.
+
+        Args:
+            what: SENDING or COMPARING.
+            total: Its bytes.
+            parties: Who does it.
+            index: Of this participant.
+        """
+        self.total = total
+        self._what, self._parties, self._logs = what, parties, parties.logs(index)
+        self._began, self._due, self._has_spoken = time.monotonic(), 0.0 if total >= LARGE else LONG, False
+        self.note(0)
+
+    def note(self, done: int) -> None:
+        """So many bytes are done in all. Logs that if it is time to, or if it ends what was logged."""
+        seconds = time.monotonic() - self._began
+        if self._logs and (seconds >= self._due or (self._has_spoken and done == self.total)):
+            parties = self._parties
+            what = self._what.format(
+                _size(self.total), parties.named(parties.sources), parties.named(parties.receivers)
+            )
+            logger.warning("the training waits while %s%s", what, _how_far(done, self.total, seconds))
+            self._due = seconds + min(max(seconds / 2, SHORTEST_PAUSE), LONGEST_PAUSE)
+            self._has_spoken, self._logs = True, done < self.total
+
+
+def _how_far(done: int, total: int, seconds: float) -> str:
+    if not (done and seconds):
+        return ""
+    rate = done / seconds
+    left = f", about {span((total - done) / rate)} left" if done < total else ""
+    return f": {100 * done // total} % after {span(seconds)}, at {_size(rate)}/s{left}"
+
+
+def _size(nbytes: float) -> str:
+    power = min(max((int(nbytes).bit_length() - 1) // 10, 1), 4)
+    return f"{nbytes / 1024**power:.1f} {'KMGT'[power - 1]}iB"
