@@ -104,6 +104,7 @@ def prepared(state: TrainingState, hints: SizeHints) -> Base | None:
         return None
     base.hash_ahead()
     lacking = expected - _sizes(tensor for path, tensor in base.tensors.items() if _is_moment(path))
+    gradients = _sizes(each for each in state.parameters() if each.requires_grad and each.grad is None)
     with suppress(RuntimeError):  # out of memory, which the transfer reports if it lasts
-        base.reserve = Reserve([*lacking.elements(), *[pace.LARGEST_QUANTUM] * BUFFERS])
+        base.reserve = Reserve([*lacking.elements(), *[pace.LARGEST_QUANTUM] * BUFFERS], gradients.elements())
     return base

@@ -1,5 +1,6 @@
 """A rank joins a training whose state is large."""
 
+import mmap
 from collections import Counter
 
 import pytest
@@ -9,7 +10,7 @@ from torch import nn
 from coxless.errors import CollectiveError
 from coxless.protocol.notes import OPTIMIZER_SIZES
 from coxless.training import DataParallel, EpochGroup
-from coxless.training.state.delta import base, replica
+from coxless.training.state.delta import base, memory, replica
 from coxless.training.state.delta.replica import SizeHints
 from tests.impl.training.joining import TOTAL, Trained, same, with_a_joiner
 from tests.impl.training.ranks import Crew, Harbour, build
@@ -116,6 +117,23 @@ def test_before_it_is_admitted_a_rank_hashes_its_state_and_touches_the_memory_fo
     assert {(each.data_ptr(), each.shape) for each in taken} == {(address, (8, 6)) for address in touched}
     weight = ("model", "0.weight")
     assert len({prepared.checksum(weight, piece) for piece in base.cut(0, torch.float32, (8, 6), 64)}) == 4
+
+
+@pytest.mark.parametrize(("frozen", "gradients"), [((), [192, 64]), (("0.weight",), [64])])
+def test_it_holds_memory_for_its_first_gradients_unless_the_transfer_needs_more(store, monkeypatch, frozen, gradients):
+    for module in (replica, memory):
+        monkeypatch.setattr(module, "RESERVE_FROM_BYTES", 64)
+    monkeypatch.setattr(replica.pace, "LARGEST_QUANTUM", 1 << 16)
+    crew, (model, optimizer) = Crew(Harbour(store, 1), 0), build(0)
+    for name in frozen:
+        model.get_parameter(name).requires_grad_(False)
+    reserve = replica.prepared(DataParallel(crew, model, optimizer)._driver.state, SizeHints(crew)).reserve
+    reserve.keep_only([1 << 16])
+    reserve.take((1 << 16,), torch.uint8, "cpu")
+    reserve.take((), torch.float32, "cpu")
+    assert [room.nbytes - mmap.PAGESIZE for room in reserve._held] == gradients
+    reserve.take((8, 6), torch.float32, "cpu")
+    assert reserve._held == []
 
 
 @pytest.mark.parametrize("text", ["", "junk", "-5x3", f"{1 << 46}x99", "4194304x"])
