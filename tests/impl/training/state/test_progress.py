@@ -3,6 +3,7 @@
 import logging
 import re
 import threading
+from datetime import timedelta
 from itertools import pairwise
 from types import SimpleNamespace
 
@@ -20,6 +21,7 @@ from tests.impl.training.ranks import build, with_groups
 pytestmark = pytest.mark.usefixtures("loopback")
 
 MIB, GIB = 1 << 20, 1 << 30
+DEFAULT = timedelta(minutes=5)
 
 
 class Clock(threading.local):
@@ -82,7 +84,7 @@ def test_one_tensor_on_a_slow_link_shows_its_progress_on_one_rank_of_each_side(
     store, caplog, link, send, who, mib, bytes_per_second
 ):
     link.bytes_per_second, tree = bytes_per_second, [torch.arange(mib * MIB // 4, dtype=torch.int32)]
-    assert torch.equal(with_groups(store, 3, lambda group: send(group, tree))[2][0], tree[0])
+    assert torch.equal(with_groups(store, 3, lambda group: send(group, tree), timeout=DEFAULT)[2][0], tree[0])
     assert len(logs(caplog)) == 2
     for lines in logs(caplog):
         assert all(
@@ -125,7 +127,6 @@ def test_a_slow_comparison_is_logged_although_nothing_is_sent(store, caplog, clo
     assert logs(caplog) == [[f"the training waits while {told}, at 256.0 KiB/s"]]
 
 
-@pytest.mark.slow
 def test_a_training_names_the_ranks(store, caplog, link):
     link.bytes_per_second = 100
     assert same(*with_a_joiner(store, build))

@@ -5,6 +5,7 @@ from tests.project.faults.fault import Fault
 BUFFERS = "impl/training/state/test_buffers.py::"
 CHECKPOINTS = "impl/training/restart/test_checkpoints.py::"
 CONTENTS = "impl/training/state/test_contents.py::"
+PROGRESS = "impl/training/state/test_progress.py::"
 DELTA = "impl/training/state/delta/test_synchronize.py::"
 DIVERGED = "impl/training/restart/test_diverged.py::"
 HANDOVER = "impl/training/state/test_handover.py::"
@@ -104,6 +105,23 @@ FAULTS: tuple[Fault, ...] = (
         "replicated[piece.tensor]", "True",
         "a joiner gets a mixture of the buffers of several ranks",
         (f"{DELTA}test_holders_share_what_is_replicated_and_the_first_sends_the_rest",)),
+    Fault("training.state.delta.base:Assembly.put",
+        "came.storage_offset() % view.element_size()", "False",
+        "a rank cannot join if a tensor of floats travels behind an odd number of booleans",
+        (f"{DELTA}test_a_piece_may_begin_at_any_byte_of_a_message",)),
+    Fault("training.state.delta.wire:Wire.carry",
+        "queue and pace.is_wanted", "queue",
+        "the survivors wait for the whole transfer to a rank that has failed at its beginning",
+        (f"{DELTA}test_nothing_more_is_sent_once_the_only_receiver_has_failed",)),
+    # --- training.state.pace, training.state.progress
+    Fault("training.state.pace:Pace._agree",
+        "min(self._group.timeout, LONGEST_COLLECTIVE)", "self._group.timeout",
+        "on a slow link a transfer shows no progress for the length of a large collective",
+        (f"{PROGRESS}test_one_tensor_on_a_slow_link_shows_its_progress_on_one_rank_of_each_side",)),
+    Fault("training.state.progress:Parties.logs",
+        "index in (self.sources[0], self.receivers[0])", "True",
+        "every rank logs the progress of a transfer",
+        (f"{PROGRESS}test_one_tensor_on_a_slow_link_shows_its_progress_on_one_rank_of_each_side",)),
     # --- training.state.handover
     Fault("training.driver.participants:Participants.sync",
         "digests[index].fixed != digests[reference].fixed", "False",

@@ -200,3 +200,9 @@ def test_a_large_piece_is_sent_from_the_tensor_itself_whatever_its_length_and_it
     theirs = [torch.randn(length) for length in (15, 3, 9, 3, 9, 3, 3, 3)]
     assert [*map(bits, sent(store, {0: theirs}, {1: None})[1])] == [*map(bits, theirs)]
     assert {each.data_ptr() for each in theirs if len(each) > 3} <= set(addresses)
+
+
+def test_a_piece_may_begin_at_any_byte_of_a_message(store, traffic):
+    theirs = [torch.tensor([True, False, True]), torch.randn(3), torch.randn(1).half(), torch.randn(2).double()]
+    assert [*map(bits, sent(store, {0: theirs}, {1: None})[1])] == [*map(bits, theirs)]
+    assert traffic == {(0, 1): 3 + 12 + 2 + 16}
