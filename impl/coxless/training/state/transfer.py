@@ -163,9 +163,9 @@ def _start_part(group: EpochGroup, flat: Tensor, source: int, part: slice) -> No
 
 
 def _fill(parts: Sequence[Tensor], flat: Tensor) -> None:
-    first = 0
-    for part in parts:
-        part.copy_(flat[first : (first := first + len(part))])
+    if parts:
+        for part, piece in zip(parts, flat.split([*map(len, parts)]), strict=True):
+            part.copy_(piece)
 
 
 def _parts(views: Iterable[Tensor], start: int, size: int) -> Iterator[Tensor]:
