@@ -67,7 +67,7 @@ class Rank:
         errand(Connection(self.store))
 
     def watch(self, *, expects_others=True):
-        watch = DeathWatch(self, expects_others=expects_others)
+        watch = DeathWatch(self, expects_others=expects_others, overdue=5.1)
         watch.enabled = True
         return watch
 

@@ -39,7 +39,7 @@ def test_the_others_go_on_while_a_link_is_cut(kind: str) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["drop peers", "refuse peers", "hang"])
 def test_a_short_fault_evicts_nobody(kind: str) -> None:
-    outcome = apart(struck(kind, 5.0).run)
+    outcome = apart(struck(kind, 5.0 if kind == "hang" else 3.0).run)
     assert (outcome.wrong, outcome.faults, said(outcome, "evicted")) == ([], {kind: 1}, [])
 
 

@@ -20,6 +20,8 @@ SETTLES = 120.0
 """After so long (s) a fault that is not allowed is left out."""
 LOOK = 0.25
 """The time (s) between two looks at whether it is."""
+FORGOTTEN = 15.0
+"""After so long (s) the ranks have to have replaced connections that a NAT has forgotten."""
 LAGS = (0.1, 1.0, 8.0)
 """By how much (s) a rebooted machine may be ahead of the others. With the shortest, they race for the store."""
 
@@ -148,10 +150,19 @@ class Director:
         world = self._world
         over = world.scheduler.now + fault.lasts
         if fault.kind in GRAY and world.setup.loop == "training" and world.calm < world.scheduler.now:
-            self._expect_progress(fault)
+            pace, hangs = world.pace, world.collective_timeout if fault.kind == "hang" else 0.0
+            self._expect_progress(fault, hangs + 2 * pace.heartbeat_timeout + 8 * pace.step)
         self._alone = world.calm < world.scheduler.now and all(map(self._trains, world.places))
-        if fault.kind == "die" and self._alone and self.done.keys().isdisjoint((*GRAY, "close lines", "partition")):
-            self._expect_report(world.places[fault.rank])
+        if (
+            fault.kind == "die"
+            and self._alone
+            and self.done.keys().isdisjoint((*GRAY, "close lines", "partition", "forget connections"))
+        ):
+            self._expect_report(world.places[fault.rank], 1.0)
+        if fault.kind == "lose machine" and self._alone and self.done.keys().isdisjoint((*GRAY, "close lines")):
+            self._expect_report(world.places[fault.rank], world.pace.heartbeat_interval + 2.0, unless=fault.lasts)
+        if fault.kind == "forget connections" and world.setup.loop == "training" and self._alone:
+            self._expect_progress(fault._replace(lasts=math.inf), FORGOTTEN + 8 * world.pace.step)
         world.calm = max(world.calm, over)
         self._acting.append((fault.kind, over))
         self._changes = 0.0
@@ -159,11 +170,11 @@ class Director:
         do = self._reboot if fault.kind in REBOOTS else do
         for undo in (self._to_the_job if fault.kind in OF_A_JOB else do)(fault, over):
             world.scheduler.call_at(over, undo)
+        world.network.changed()
 
-    def _expect_progress(self, fault: Fault) -> None:
-        """While a gray fault lasts, and no other comes, the others go on. Not in a job, whose sums need all."""
-        world, pace = self._world, self._world.pace
-        limit = (world.collective_timeout if fault.kind == "hang" else 0.0) + 2 * pace.heartbeat_timeout + 8 * pace.step
+    def _expect_progress(self, fault: Fault, limit: float) -> None:
+        """While a fault lasts, and no other comes, the others go on in `limit` s. Not in a job, whose sums need all."""
+        world = self._world
         faults, committed = self.done.total(), world.observer.committed
 
         def look() -> None:
@@ -174,19 +185,21 @@ class Director:
         if fault.lasts > limit and all(map(self._trains, world.places)):
             world.scheduler.call_at(world.scheduler.now + limit, look)
 
-    def _expect_report(self, place: Place) -> None:
-        """A death that comes alone is reported by a rank that has seen a connection close."""
+    def _expect_report(self, place: Place, limit: float, *, unless: float = math.inf) -> None:
+        """A death that comes alone is reported within `limit` s, `unless` the rank is back after fewer seconds."""
         world, faults, iteration = self._world, self.done.total(), place.iteration
-        if not world.setup.evicts or iteration is None:
+        if not world.setup.evicts or iteration is None or unless < limit:
             return
 
         def look() -> None:
             disturbed = self.done.total() > faults or world.job_has_ended or world.observer.void
             if not disturbed and str(iteration.me) not in world.reported:
-                world.observer.say(world.scheduler.now, f"the death of {iteration.me} is not reported within 1 s")
+                world.observer.say(
+                    world.scheduler.now, f"the death of {iteration.me} is not reported within {limit:g} s"
+                )
 
         if all(each.iteration and each.iteration.epoch == iteration.epoch for each in world.places):
-            world.scheduler.call_at(world.scheduler.now + 1.0, look)
+            world.scheduler.call_at(world.scheduler.now + limit, look)
 
     def _cut_links(self, fault: Fault, over: float) -> None:
         world, struck = self._world, self._struck(fault)
@@ -294,7 +307,7 @@ class Director:
             for each in self._struck(fault):
                 # It stays silent until its next heartbeat, and the others notice that by then.
                 each.touched = max(each.touched, over + world.pace.heartbeat_interval)
-            place.restart = place.restart if fault.kind in (*GRAY, "close lines") else fault.lasts
+            place.restart = place.restart if fault.kind in (*GRAY, "close lines", "forget connections") else fault.lasts
         if fault.kind in ("freeze", "partition", "vanish"):
             place.silenced = process
         match fault.kind:
@@ -315,6 +328,13 @@ class Director:
             case "kill" | "die":
                 place.marked = fault.kind == "kill"
                 scheduler.kill(process)
+            case "lose machine":
+                place.marked, world.network.cut_off[process] = False, over
+                scheduler.kill(process)
+            case "forget connections":
+                world.probes.forget_lines(place.rank)
+                world.gloo.forget(process)
+                world.calm = max(world.calm, scheduler.now + FORGOTTEN)
             case "kill supervisor":
                 scheduler.kill(world.supervisors[place.host])
                 yield partial(world.start, place.host)

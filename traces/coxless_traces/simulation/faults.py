@@ -50,6 +50,8 @@ KINDS = {
     "cut pair": "in a training: a rank and the next one cannot reach each other, in one of these two ways",
     "cut host": "in a training: the ranks of a host cannot reach those of the other host",
     "close lines": "in a training: a proxy closes the idle connections of a rank in order, and refuses new ones",
+    "lose machine": "in a training: a rank dies with its machine, so that no connection is closed and nobody marks it",
+    "forget connections": "in a training: a NAT drops the packets of a rank's present connections to the other ranks",
     "lose host": "with savepoints: a machine vanishes, and no connection is reset",
     "kill neighbours": "with savepoints: a launcher is killed together with the one that has its mirror",
     "freeze supervisor": "with savepoints: a launcher stands still, and its ranks go on",
@@ -88,6 +90,8 @@ _WEIGHTS = dict.fromkeys((*OF_THE_FOLDER, "next job", "requeue", "second job"), 
 """With launchers these often find nothing to strike: no checkpoint folder, commit, running rank or first store."""
 GRAY = ("hang", "drop peers", "refuse peers", "cut pair", "cut host")
 """Those after which every rank is alive, and reaches the store."""
+UNANNOUNCED = ("lose machine", "forget connections")
+"""Those of which only a keep-alive tells."""
 REBOOTS = ("reboot", "reboot host")
 """Those after which a new process finds the store empty."""
 OF_A_JOB = ("kill all", "preempt", "slow disk", "full disk", "hang disk")
@@ -128,7 +132,7 @@ def kinds_in(setup: Setup) -> list[str]:
         return [*_ALSO_LAUNCHERS, *_ONLY_LAUNCHERS]
     lacks += _ONLY_SAVEPOINTS + _ONLY_LAUNCHERS
     lacks += () if setup.loop == "job" else OF_A_JOB
-    lacks += () if setup.evicts else (*GRAY, "close lines")
+    lacks += () if setup.evicts else (*GRAY, *UNANNOUNCED, "close lines")
     return [kind for kind in KINDS if kind not in lacks and (setup.hosts or kind != "lose local store")]
 
 
@@ -141,8 +145,9 @@ def plan(seed: int, setup: Setup, seconds: float) -> tuple[Fault, ...]:
     gray = _gray(random.Random(f"gray {seed}"), setup, seconds) if setup.evicts else ()
     closes = _closes(random.Random(f"closes {seed}"), setup, seconds) if setup.evicts else ()
     reboots = _reboots(random.Random(f"reboots {seed}"), setup, seconds) if is_unnamed(seed) else ()
+    quiet = _unannounced(random.Random(f"unannounced {seed}"), setup, seconds) if setup.evicts else ()
     others = _others(random.Random(f"faults {seed}"), setup, seconds)
-    return tuple(sorted((*others, *gray, *closes, *reboots), key=lambda each: each.at))
+    return tuple(sorted((*others, *gray, *closes, *reboots, *quiet), key=lambda each: each.at))
 
 
 def _of_savepoints(chance: random.Random, setup: Setup, seconds: float) -> Iterator[Fault]:
@@ -178,6 +183,11 @@ def _closes(chance: random.Random, setup: Setup, seconds: float) -> Iterator[Fau
         yield _drawn(chance, chance.uniform(0.0, seconds), "close lines", chance.randrange(setup.ranks))
 
 
+def _unannounced(chance: random.Random, setup: Setup, seconds: float) -> Iterator[Fault]:
+    for _ in range(chance.choice((0, 0, 1, 4))):
+        yield _drawn(chance, chance.uniform(0.0, seconds), chance.choice(UNANNOUNCED), chance.randrange(setup.ranks))
+
+
 def _reboots(chance: random.Random, setup: Setup, seconds: float) -> Iterator[Fault]:
     for _ in range(chance.randint(1, max(3, round(seconds / 60)))):
         yield _drawn(chance, chance.uniform(0.0, seconds), chance.choice(REBOOTS), chance.randrange(setup.ranks))
@@ -186,7 +196,7 @@ def _reboots(chance: random.Random, setup: Setup, seconds: float) -> Iterator[Fa
 def _others(chance: random.Random, setup: Setup, seconds: float) -> tuple[Fault, ...]:
     share = chance.choice((0.15, 0.5))  # among few kinds, each strikes often
     # After a loss at will little is promised, so few seeds have it.
-    possible = [kind for kind in kinds_in(setup) if kind not in (*GRAY, *REBOOTS, "close lines")]
+    possible = [kind for kind in kinds_in(setup) if kind not in (*GRAY, *REBOOTS, *UNANNOUNCED, "close lines")]
     kinds = [kind for kind in possible if chance.random() < (share / 5 if kind == "lose store at will" else share)]
     every = min(chance.choice((5.0, 20.0, 60.0, 200.0)), seconds / 10)  # seconds between two faults
     faults = []

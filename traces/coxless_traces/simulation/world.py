@@ -147,9 +147,11 @@ class World:
         self.orphaned: set[str] = set()
         """Keys that nobody has to delete: they were there when all ranks died, or one did after the job's end."""
         self.observer = Observer()
-        self.probes = Probes(network)
+        self.probes, self.gloo = Probes(network), Gloo(network)
         self.reported: set[str] = set()
-        """The members that were reported for a closed connection."""
+        """The members that were reported for a closed connection, or a silent machine."""
+        self._heartbeats: dict[str, tuple[str, float]] = {}
+        """By member, the last heartbeat in the store, and when it was written."""
         self._report_keys = tuple(map(report_key, range(setup.ranks)))
         self.disk = Disk(self.scheduler, self.observer, folder / "checkpoints", pace.step)
         hosts = setup.hosts or 2
@@ -164,7 +166,7 @@ class World:
             (state_of, self._state_of),
             (pid_namespace, lambda: ""),  # each process has a host of its own
             (meet_launcher, lambda: None),  # it would register handlers in the real process
-            *Gloo(self.network).standins(),
+            *self.gloo.standins(),
             *self.probes.standins(),
             (Listing, lambda *_: None),  # this world has no tokens; that of `loops/launchers` runs their check
             *self.disk.standins(),
@@ -190,13 +192,24 @@ class World:
         for place in self.places if b"cause" in value else ():
             if key.endswith(keys.eviction(place.rank)) and (mark := parse_as(Eviction, value.decode())):
                 self._check_eviction(place, mark)
+        if member := key.partition(keys.heartbeat(""))[2]:
+            self._heartbeats[member] = value.decode(), self.scheduler.now
         if key.endswith(self._report_keys):
-            self._check_report(value.decode().partition(" ")[0])
+            self._check_report(*value.decode().split(" ", 1))
 
-    def _check_report(self, member: str) -> None:
+    def _check_report(self, member: str, report: str) -> None:
         self.reported.add(member)
-        if not self.probes.barred and any(each.name == member for each in self.probes.listening.values()):
-            self.observer.say(self.scheduler.now, f"{member} is reported, and nothing has closed its connections")
+        now, (heartbeat, written) = self.scheduler.now, self._heartbeats.get(member, ("", 0.0))
+        process = next((each.process for each in self.probes.listening.values() if each.name == member), None)
+        if process is None:
+            return
+        if not report.endswith(" silent") and not self.probes.barred:
+            self.observer.say(now, f"{member} is reported, and nothing has closed its connections")
+        is_valid = report == f"{heartbeat} silent"
+        if is_valid and now - written < self.pace.heartbeat_interval:
+            self.observer.say(now, f"{member} is reported as silent, and its heartbeat is not overdue")
+        if is_valid and not self.network.was_unreachable(process, since=written):
+            self.observer.say(now, f"{member} is reported as silent, and its kernel has answered all the time")
 
     def _check_eviction(self, place: Place, mark: Eviction) -> None:
         now, (process, since) = self.scheduler.now, place.hung

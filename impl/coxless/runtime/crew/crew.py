@@ -43,7 +43,7 @@ from coxless.runtime.housekeeping import Housekeeper
 from coxless.runtime.iteration import Iteration, iteration_from
 from coxless.runtime.launchers import Ending, cause_of, launched_ranks, tell_ending, tell_member
 from coxless.runtime.peers.absences import long_silence
-from coxless.runtime.peers.deaths import DeathWatch
+from coxless.runtime.peers.deaths import DeathWatch, overdue_after
 from coxless.runtime.peers.releases import agree_on_release
 from coxless.runtime.progress_check import ProgressCheck
 from coxless.runtime.recording import recorder_from_env
@@ -177,7 +177,9 @@ class Crew:
             )
             self._housekeeper.belong_to(settled)
             self._housekeeper.is_provisional = partial(getattr, self._driver, "provisional")
-            self._deaths = DeathWatch(self._housekeeper, expects_others=world.world_size > 1)
+            self._deaths = DeathWatch(
+                self._housekeeper, expects_others=world.world_size > 1, overdue=overdue_after(timing)
+            )
             opened.callback(self._deaths.close)
             self._pace = self._housekeeper.pace
             self._note_times = self._pace.note

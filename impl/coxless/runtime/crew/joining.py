@@ -65,8 +65,9 @@ def join(
         join_timeout: How long the first iteration waits for ranks that have not joined yet.
         timeout: How long `Crew.advance` may take. On a rank that joins late, it waits until the others end their step.
         stall_timeout: The heartbeats end after so long without a sign of life from the training loop. None means never.
-        watch_peers: Notice the death of a rank at once, by its closed connections, and not after `heartbeat_timeout`.
-            This opens a port on Gloo's interface. Give it on all ranks. `DataParallel` always turns it on.
+        watch_peers: Notice a dead rank by its closed connections, and a vanished machine after about one
+            `heartbeat_interval`, instead of after `heartbeat_timeout`. This opens a port on Gloo's interface. Give it
+            on all ranks. `DataParallel` always turns it on.
 
     Raises:
         ValueError: For a bad argument or variable; TypeError for an argument of a wrong type.

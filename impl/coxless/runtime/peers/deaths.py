@@ -102,7 +102,7 @@ class DeathWatch:
     It also accepts such connections from the other ranks. It is off until `enabled` is set.
     """
 
-    def __init__(self, housekeeper: Housekeeper, *, expects_others: bool, overdue: float = 5.1) -> None:
+    def __init__(self, housekeeper: Housekeeper, *, expects_others: bool, overdue: float) -> None:
         """Create the detector of dead ranks, disabled and without any TCP connection yet.
 
         Args:

@@ -161,6 +161,7 @@ class Participants:
                 replicated=replicated_in(self._state),
                 device=device,
                 home=self._state.device,
+                ranks=[row.rank for row in self.rows],
             )
         except (StateTransferError, CorruptStateError) as error:
             group.close()

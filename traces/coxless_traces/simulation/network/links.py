@@ -74,6 +74,11 @@ class Network:
         partitioned = (self.cut_off.get(each, 0.0) for each in (one, other))
         return max(self.scheduler.now, *partitioned, *(cut.until for cut in self._between(one, other)))
 
+    def was_unreachable(self, process: Process, *, since: float) -> bool:
+        """Whether packets of any other rank to this process were dropped at some time since then."""
+        cuts = (cut.until for cut in self.cuts if not cut.refuses and self.ranks[process] in cut.these | cut.those)
+        return max(self.cut_off.get(process, 0.0), *cuts, 0.0) > since
+
     def latency(self) -> float:
         """Draw how long one message takes."""
         return self.scheduler.random.expovariate(1 / (LATENCY + self.delay))
