@@ -34,14 +34,30 @@ class Mount(NamedTuple):
 
 def mount_of(folder: Path) -> Mount:
     """The mount of an absolute path. It does not touch the path, since a mount may hang."""
-    found = Mount()
-    with suppress(OSError):
-        for line in Path("/proc/self/mountinfo").read_text(errors="replace").splitlines():
-            fields = [re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), each) for each in line.split(" ")]
-            root, point, (kind, source, *_) = fields[3], fields[4], fields[fields.index("-", 6) + 1 :]
-            if folder.is_relative_to(point):
-                found = Mount(point, kind, source, root)
-    return found
+    try:
+        return mount_in(os.fsdecode(Path("/proc/self/mountinfo").read_bytes()), folder)
+    except OSError:
+        return Mount()
+
+
+def mount_in(table: str, folder: Path) -> Mount:
+    """The mount at which a walk along an absolute path ends. `table` has the format of proc_pid_mountinfo(5)."""
+    mounts, parents = {}, {}
+    for line in filter(None, table.split("\n")):
+        fields = [re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), each) for each in line.split(" ")]
+        (number, parent, _, root, point, *_), (kind, source, *_) = fields, fields[fields.index("-", 6) + 1 :]
+        mounts[number], parents[number] = Mount(point, kind, source, root), parent
+    # The table is sorted by age, and has hidden mounts too. So only the parents tell the way.
+    children: dict[str, list[str]] = {}
+    for number, parent in parents.items():
+        is_top = parent == number or parent not in mounts
+        # A mount on top of / is never entered: the root of this process stays below it.
+        if folder.is_relative_to(mounts[number].point) and (is_top or mounts[number].point != "/"):
+            children.setdefault("" if is_top else parent, []).append(number)
+    reached = ""
+    while reached in children:  # the child that comes first on the path hides the others
+        reached = min(reversed(children[reached]), key=lambda number: len(mounts[number].point))
+    return mounts.get(reached, Mount())
 
 
 def poll(read: Callable[[], T]) -> T:

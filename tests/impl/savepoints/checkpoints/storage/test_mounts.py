@@ -33,11 +33,9 @@ def mounted(tmp_path, monkeypatch):
     """Puts a line for `tmp_path` into the mount table, and returns a folder there."""
 
     def mount(kind="fuse.rclone", source=":s3:bucket", root="/"):
-        def read_text(path, original=Path.read_text, **options):
-            line = f"99 1 0:99 {root} {tmp_path}/a\\040b rw shared:1 - {kind} {source} rw\n"
-            return original(path, **options) + line * (str(path) == "/proc/self/mountinfo")
-
-        monkeypatch.setattr(Path, "read_text", read_text)
+        table = "2 1 8:1 / / rw - ext4 /dev/sda1 rw\n"
+        table += f"3 2 0:99 {root} {tmp_path}/a\\040b rw shared:1 - {kind} {source} rw\n"
+        monkeypatch.setattr(disks, "mount_of", lambda folder: disks.mount_in(table, folder))
         return tmp_path / "a b" / "job"
 
     monkeypatch.delenv(ALLOW, raising=False)
