@@ -3,12 +3,15 @@
 For its log, TCPStore looks up the name of each peer: in the constructor of a client, and for each connection on the
 server's event loop. A silent name server makes that take ten seconds. From 2.9 on, torch gives these lookups up for the
 whole process once one has failed.
+
+A daemon such as nscd or systemd-resolved asks the name server in a process of its own, where nothing here can stop it.
+`coxless doctor` finds that out with `look_up_as_the_store`.
 """
 
 import ctypes
 import socket
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 SHORT_TIMEOUT = "timeout:1 attempts:1"
 """`RES_OPTIONS` for a process that only serves a store."""
@@ -45,3 +48,10 @@ def needs_dns(host: str) -> bool:
     except OSError:
         return True
     return False
+
+
+def look_up_as_the_store(address: str) -> None:
+    """Ask for the name of an IP address as a TCPStore of coxless does. Only a daemon can make that wait."""
+    # torch prefers IPv6 sockets, and /etc/hosts does not answer for an IPv4 address in that form.
+    with without_dns(), suppress(OSError):
+        socket.getnameinfo((address if ":" in address else f"::ffff:{address}", 0), socket.NI_NUMERICSERV)

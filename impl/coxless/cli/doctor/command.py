@@ -34,6 +34,7 @@ Each check fails if:
               etcd that was never compacted
   hosts       a rank has no host or two, or the flags differ; warns of
               different versions
+  names       never; warns if a TCPStore would wait for a name server
   interfaces  GLOO_SOCKET_IFNAME names no interface, or ranks on several
               hosts would listen on the loopback
   links       a host cannot connect to another, or large packets are lost
@@ -121,6 +122,7 @@ def doctor(
     with a GPU backend some free GPU memory. A job may use the store meanwhile.
     """
     from coxless.cli.doctor.examination import Examination, Job
+    from coxless.cli.doctor.store import check_lookup
     from coxless.launcher.auth_token import read_token
     from coxless.runtime.run_identity import digest_of, wanted_run
     from coxless.stores.address import parse
@@ -159,6 +161,7 @@ def doctor(
         last_resort.start()
         opened.callback(last_resort.cancel)
         opened.enter_context(handling(sys.exit, lambda number: None))
+        job = job._replace(lookup=tuple(check_lookup(placement.store, alone=placement.alone)))
         try:
             # Under another name, so that no launcher of the job loses its node rank.
             place = _arrive(opened, replace(placement, run_id=f"doctor-{digest_of(run)}"), join_timeout)

@@ -54,6 +54,8 @@ class Job(NamedTuple):
     """Whether the store at `store` may end with this process."""
     no_store: str = ""
     """Why the store could not be started or found, if that is known already."""
+    lookup: tuple[Finding, ...] = ()
+    """What `check_lookup` has found."""
 
     @property
     def longest(self) -> float:
@@ -147,6 +149,7 @@ class Examination:
         self._say("store", troubles or [Finding(Level.OK, fine)])
         # A host that gave up just before the last one came has another list than the others.
         self._say("hosts", self._exchange_findings("hosts", hosts) or hosts)
+        self._say("names", self._exchange_findings("names", [*job.lookup]))
 
     def _serve(self, opened: ExitStack, host: str, port: int) -> None:
         try:

@@ -1,24 +1,30 @@
 """The check of the store, from one host."""
 
+import threading
 import time
+from contextlib import suppress
 from datetime import timedelta
 from statistics import median
 
 from torch.distributed import DistError, Store
 
 from coxless.cli.doctor.findings import Finding, Level
-from coxless.errors import StoreUnreachableError
-from coxless.stores.address import parse
+from coxless.errors import CoxlessError, StoreUnreachableError
+from coxless.runtime.peers.links import own_host
+from coxless.stores.address import TcpAddress, is_local, parse
 from coxless.stores.blocking_calls import Attempt
 from coxless.stores.connect import connect, lack_of_space_at, refuse_unfit
 from coxless.stores.connection import Connection
 from coxless.stores.etcd.address import EtcdAddress
+from coxless.stores.resolver import look_up_as_the_store
 from coxless.stores.torch_stores import CONNECT_TIMEOUT, close_store
 
 SLOW = 0.05
 """A write that takes so long (s) is worth a warning: an iteration waits for two."""
 TOO_SLOW = 1.0
 """With such writes (s) a rank is close to giving up its connection."""
+SLOW_LOOKUP = 2.0
+"""A reverse lookup that takes so long (s) waits for a name server. glibc waits 5 s for a silent one."""
 _WRITES = 11
 
 
@@ -60,6 +66,34 @@ def judge_latency(seconds: float) -> list[Finding]:
         "machine that is not busy, and give etcd a quick disk"
     )
     return [Finding(Level.FAILED if seconds >= TOO_SLOW else Level.WARNING, text)]
+
+
+def check_lookup(store: str | None, *, alone: bool) -> list[Finding]:
+    """Nothing, unless TCPStore's reverse lookups wait for a name server. It looks up an address of this machine.
+
+    Call it before anything connects: nscd remembers a failure, and glibc avoids nscd after one.
+
+    Args:
+        store: Its address; None for a TCPStore that is yet to start.
+        alone: Whether the job has one host.
+    """
+    if store is not None and not isinstance(parse(store), TcpAddress):
+        return []
+    own_address = "127.0.0.1"
+    if not (alone if store is None else is_local(store)):
+        with suppress(CoxlessError):  # the check of the interfaces tells that
+            own_address = own_host() or own_address
+    lookup = threading.Thread(target=look_up_as_the_store, args=(own_address,), name="coxless-lookup", daemon=True)
+    lookup.start()
+    lookup.join(SLOW_LOOKUP)
+    if not lookup.is_alive():
+        return []
+    text = (
+        f"a reverse lookup takes over {SLOW_LOOKUP:g} s, and a TCPStore stands still for one as it connects: a daemon "
+        "asks a name server that does not answer. Repair that server, or set `enable-cache hosts no` in "
+        "/etc/nscd.conf, or take `resolve` out of /etc/nsswitch.conf"
+    )
+    return [Finding(Level.WARNING, text)]
 
 
 def room_at(address: str) -> list[Finding]:

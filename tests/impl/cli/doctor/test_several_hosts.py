@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.impl.cli.doctor.test_one_machine import levels, lines_of
-from tests.impl.launcher.cluster.hosts import Cluster, Process
+from tests.impl.launcher.cluster.hosts import Cluster, Process, require
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]
 
@@ -21,6 +21,15 @@ with coxless.join_from_env() as crew:
         print("size", step.size)
         time.sleep(0.1)
         model(torch.ones(2)).sum().backward()
+"""
+SILENT_NAME_SERVER = """
+import re, socket
+server = socket.socket(type=socket.SOCK_DGRAM)
+server.bind(("127.0.0.1", 53))
+print("ready")
+while True:
+    name = server.recv(512)[12:].partition(bytes(1))[0]
+    print(*re.findall("[-a-z0-9]+", name.decode()))
 """
 
 
@@ -58,6 +67,27 @@ def test_every_host_tells_of_a_loopback_address_a_wrong_mtu_and_a_folder_that_is
         assert lines["links"].startswith("FAIL h0 does not reach h1 (it connects, but large packets are lost)")
         assert "h1 does not see what h0, h2 wrote" in lines["checkpoint"]
     assert list((cluster.folder / "saved").iterdir()) == []
+
+
+def test_a_silent_name_server_is_worth_a_warning_only_behind_nscd(tmp_path: Path) -> None:
+    require("nscd", "nscd")
+    with Cluster(tmp_path, hosts=1) as cluster:
+        (host,) = cluster.hosts
+        (tmp_path / "silent.py").write_text(SILENT_NAME_SERVER)
+        (tmp_path / "nscd.conf").write_text("enable-cache hosts yes\npersistent hosts no\nshared hosts no\n")
+        (tmp_path / "nsswitch.conf").write_text("hosts: files dns\n")
+        host.run("mount --bind nsswitch.conf /etc/nsswitch.conf && mount -t tmpfs run /run && mkdir /run/nscd")
+        server = host.start("python -IuS silent.py")
+        cluster.until(lambda: "ready" in server.output, "the name server listens")
+        doctor = f"coxless doctor --ranks 1 --store {cluster.serve()}"
+        assert "warn" not in host.run(doctor)
+
+        host.start("nscd --foreground --config-file nscd.conf")
+        cluster.until(lambda: host.attempt("test -S /run/nscd/socket")[0] == 0, "nscd listens")
+        (warning,) = (line for line in host.run(doctor).splitlines() if line.startswith("warn  names"))
+        assert "a reverse lookup takes over 2 s" in warning
+        assert "enable-cache hosts no" in warning
+        assert server.output.splitlines()[1] == "100 0 30 10 in-addr arpa"  # the host's own address
 
 
 def test_status_names_a_host_that_is_cut_off_and_nobody_when_it_is_back(cluster: Cluster) -> None:
