@@ -1,9 +1,9 @@
 """Runs the campaigns, and records the commit at which each part has passed: `make test-long AREA=models`.
 
 AREA names campaigns, or single parts such as `models/proof`. `.ci/install --campaigns` installs Spin, Chromium, SLURM,
-rclone and Azurite for them.
+rclone, nscd and Azurite for them.
 
-    processes  fault matrices and soaks on real processes, the released programs, bounds on real time
+    processes  fault matrices, poor networks and soaks on real processes, the released programs, bounds on real time
     models     searches and replays at larger bounds, the simulation, fresh seeds, the proof and Spin
     mutation   the gate's tests against each mutant of the catalogue
     platforms  object stores, SLURM, other stacks, torch's CUDA builds, a browser, a newer etcd
@@ -70,6 +70,7 @@ CAMPAIGNS = {
     "processes": {
         "protocol": Part("impl/protocol/ impl/runtime/ impl/stores/"),
         "training": Part("impl/training/ impl/hosts/"),
+        "network": Part("impl/network/"),
         "launcher": Part("impl/launcher/ impl/cli/ impl/metrics/"),
         "savepoints": Part("impl/savepoints/"),
         "tracking": Part("impl/tracking/ impl/inference/ impl/reentry/ impl/_internal/"),
