@@ -15,6 +15,7 @@
 # make soak         a training run whose ranks, store and connections are killed, stopped and cut: MINUTES=30 SEED=7
 # make bench        one advance (recorded, too), the recovery from a crash and the start, measured beside others
 # make bench-goodput   goodput beside torchrun, torchft and DLRover, for over an hour: TORCHFT= and DLROVER= name their Pythons
+# make bench-network   vanished machines and slow networks, beside DDP and torchft: TORCHFT= names its Python
 # make pages        publishes the new results in out/bench, and writes the generated parts of the manual
 # make docs         the documentation as a site: out/site/index.html
 # make bench-model  the checker, the simulation and the validation of recordings, measured
@@ -44,7 +45,7 @@ GATE := PYTHONHASHSEED=0 $(PYTEST) -o faulthandler_timeout=330 -o faulthandler_e
 # The tests start about a thousand processes. Without the bytecode cache each would compile coxless anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo demo-savepoints demo-digits demo-etcd demo-text demo-finetune test test-short test-gate test-long campaigns install install-quick test-gpu check lint pages docs verify soak bench bench-goodput bench-model clean
+.PHONY: demo demo-savepoints demo-digits demo-etcd demo-text demo-finetune test test-short test-gate test-long campaigns install install-quick test-gpu check lint pages docs verify soak bench bench-goodput bench-network bench-model clean
 
 demo: $(VENV)/for-demo
 	$(BIN)/python -m examples.demo
@@ -137,6 +138,9 @@ bench: $(STAMP)
 bench-goodput: $(STAMP)
 	$(BIN)/python -m bench.goodput --torchft $(TORCHFT) --dlrover $(DLROVER)
 	$(BIN)/python -m bench.scale.goodput
+
+bench-network: $(STAMP)
+	$(BIN)/python -m bench.network --torchft $(TORCHFT)
 
 bench-model: $(STAMP)
 	$(BIN)/python -m bench.model

@@ -21,6 +21,7 @@ from bench.goodput.ranks.workload import Workload
 
 TIMEOUT = timedelta(seconds=2)
 """Of a tuned collective, for each 128 MiB of state: it must outlast a step in which a replica heals."""
+HEARTBEAT = timedelta(milliseconds=20)
 
 
 class Surviving(DistributedDataParallel):  # type: ignore[misc]
@@ -51,7 +52,7 @@ def tuned(workload: Workload) -> dict[str, Any]:
         "pg": group,
         "checkpoint_transport": transport,
         "timeout": timeout,
-        "heartbeat_interval": timedelta(milliseconds=20),
+        "heartbeat_interval": HEARTBEAT,
         "init_sync": False,
     }
 

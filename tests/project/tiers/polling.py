@@ -1,12 +1,22 @@
 """The one way in which a test waits for something that sends no notification."""
 
 import time
+from collections.abc import Callable
+from typing import TypeVar
+
+T = TypeVar("T")
 
 PATIENCE = 120
 """Seconds. Only a test that fails waits so long, so an overloaded machine fails none."""
 
 
-def until(condition, failure="", *, seconds=PATIENCE, meanwhile=lambda: None):
+def until(
+    condition: Callable[[], T],
+    failure: str | Callable[[], str] = "",
+    *,
+    seconds: float = PATIENCE,
+    meanwhile: Callable[[], object] = lambda: None,
+) -> T:
     """Return the first true value of `condition()`, or fail after `seconds`.
 
     failure: what to report then, or a function that returns it. meanwhile: is called between two looks.
