@@ -11,10 +11,11 @@ import socket
 import time
 from pathlib import Path
 
-import torch
-
 import coxless
 from coxless.training import DataParallel
+
+# isort: split
+import torch
 
 BATCH = 24
 

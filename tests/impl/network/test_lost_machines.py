@@ -1,5 +1,6 @@
 """A machine that vanishes closes no connection. The others go on before the heartbeat timeout, and lose nothing."""
 
+import re
 import signal
 import time
 
@@ -71,11 +72,14 @@ def start_a_slow_transfer_to_rank_2(cluster: Cluster, megabytes: int) -> Job:
 
 
 def test_a_long_transfer_is_logged_with_its_size_and_drops_nobody(cluster: Cluster) -> None:
-    job = start_a_slow_transfer_to_rank_2(cluster, megabytes=25)
+    job = start_a_slow_transfer_to_rank_2(cluster, megabytes=24)
     job.trains_on(0, 1, 2)
     job.ends_as_one_process()
     assert len(job.said("dropped")) == 1, cluster.logs()  # the kill
-    assert len(job.said(r"\b2[345](\.\d+)? Mi?B")) >= 2, cluster.logs()  # the size, and the progress
+    lines = job.said(r"the training waits while [\d.]+ MiB of the state go from .* to rank 2: \d+ %")
+    shares = {int(re.findall(r"(\d+) %", line)[0]) for line in lines}
+    assert min(shares, default=100) < 100 and 100 in shares, cluster.logs()
+    assert all(20 < float(re.findall(r"([\d.]+) MiB of", line)[0]) < 25 for line in lines)
 
 
 @pytest.mark.parametrize("lost", [0, 1, 2], ids=["first holder", "second holder", "receiver"])
