@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cmath
 import hashlib
 import math
 from collections.abc import Callable, Iterable
@@ -81,12 +82,10 @@ def checked_weight(weight: float) -> float:
 
 
 def all_finite(gradients: Iterable[Tensor | None]) -> bool:
-    """Whether no value is NaN or infinite. Waits for the device once."""
+    """Whether no value is NaN or infinite. If so, it nearly always waits for the device only once."""
     dense = [sparse_parts(each)[1] if each.is_sparse else each for each in gradients if each is not None]
-    extremes: list[Tensor] = []
-    # Small tensors are joined, which saves calls. Unlike a sum, minimum and maximum cannot overflow; both keep a NaN.
-    for part in buckets(dense, _JOINED_BYTES):
-        flat = part[0] if len(part) == 1 else flattened(part)
-        if flat.numel():
-            extremes += torch.aminmax(torch.view_as_real(flat.resolve_conj()) if flat.is_complex() else flat)
-    return not extremes or all(map(math.isfinite, torch.stack([x.to(extremes[0].device) for x in extremes]).tolist()))
+    # Small tensors are joined, which saves calls.
+    sums = [(part[0] if len(part) == 1 else flattened(part)).sum() for part in buckets(dense, _JOINED_BYTES)]
+    totals = torch.stack([x.to(sums[0].device) for x in sums]).tolist() if len(sums) > 1 else map(Tensor.item, sums)
+    # A sum is finite only if all its values are. One that is not may only have overflowed.
+    return all(map(cmath.isfinite, totals)) or all(each.isfinite().all() for each in dense)

@@ -6,6 +6,7 @@ import copy
 import logging
 import zlib
 from collections.abc import Iterator, Mapping
+from itertools import filterfalse
 from operator import attrgetter
 from typing import Any, Protocol
 
@@ -32,7 +33,7 @@ _READ_PER_STEP = 4 << 20
 """Bytes of uncopied tensors that a step reads on average, to learn of writes that torch does not count."""
 _FIRST_STEPS, _LONGEST_PERIOD = 4, 256
 """They are read in each of the first steps, and at least once a period; on a device, which has to wait, only then."""
-_MODE = attrgetter("training")
+_MODE, _IS_TRAINED, _IS_CPU, _BYTES = map(attrgetter, ("training", "requires_grad", "is_cpu", "nbytes"))
 _NOT_PUT_BACK = (
     "a step failed that had changed %s, which is too much to be put back; the next one changes it again. Change it "
     "after the update: in an observer at 'applied', or after model.step()"
@@ -62,9 +63,10 @@ class StepSnapshot:
         self.hyperparameters = _Hyperparameters(state)
         self.weights = _Weights(state)
         self._modes = _Modes(state)
-        self._frozen = _FrozenObject(state)
+        self._frozen = _FrozenObject(state, self.weights)
         self._values = _Values("a kept value", state.values, "values")
         self._registered: dict[str, _Object] = {}
+        self._objects: list[_Object] = [self._frozen, self._values]
         self._parts: list[Part] = []
         self.restores = 0
         """How often it has restored all parts."""
@@ -74,29 +76,27 @@ class StepSnapshot:
         for name in self._state.registered.keys() - self._registered.keys():
             told = f"what is registered as {name!r}"
             self._registered[name] = _Object(told, self._state.registered[name], "registered", name)
+            self._objects.append(self._registered[name])
             if self._copies_averages:  # the step reads as many bytes anyway
                 self._registered[name].free = 2 * sum(each.nbytes for each in self._state.weights())
         # The weights are restored first: after a swap with an EMA, that one has their memory.
-        self._parts = [self.weights, self.buffers, self.hyperparameters, self._modes, *self._objects()]
+        self._parts = [self.weights, self.buffers, self.hyperparameters, self._modes, *self._objects]
         for part in self._parts:
             part.snapshot()
-
-    def _objects(self) -> list[_Object]:
-        return [self._frozen, self._values, *self._registered.values()]
 
     def release(self) -> None:
         """Drop the copy-on-write clones: the step is decided, and its update would copy what it writes."""
         self.weights.release()
-        for part in self._objects():
+        for part in self._objects:
             part.release()
 
     def is_complete(self) -> bool:
         """Whether `put_into` can give the state of the step's beginning. It reads all tensors that have no copy."""
-        return self.weights.is_complete() and all(part.is_complete() for part in self._objects())
+        return self.weights.is_complete() and all(part.is_complete() for part in self._objects)
 
     def can_roll_back(self) -> bool:
         """Whether each tensor is unchanged or has a copy. It reads all that have none."""
-        return self.weights.can_roll_back() and all(part.is_complete() for part in self._objects())
+        return self.weights.can_roll_back() and all(part.is_complete() for part in self._objects)
 
     def changes(self, *, lasting: bool) -> set[str]:
         """What a rollback would undo of the things that scripts change once, in words.
@@ -122,12 +122,12 @@ class StepSnapshot:
     def note_writes(self) -> None:
         """The loop body is over: large parts that it has written into are copied from now on."""
         self.weights.note_writes()
-        for part in self._objects():
+        for part in self._objects:
             part.note_writes()
 
     def forget_digests(self) -> None:
         """Another state was loaded, which is no write of the script."""
-        for part in self._objects():
+        for part in self._objects:
             part.forget_digests()
 
     def secure(self) -> None:
@@ -142,8 +142,10 @@ class StepSnapshot:
 
     def settings_digest(self) -> int:
         """32 bits of the settings. Tensors count only by their shapes: to read them would wait for the device."""
-        groups, values = self.settings().values()
-        plain = [value for group in groups for value in group.values() if not isinstance(value, Tensor)]
+        groups, values = self._state.optimizer.param_groups, self._state.values.state_dict()
+        plain = [
+            value for group in groups for value in map(group.get, HYPERPARAMETERS) if not isinstance(value, Tensor)
+        ]
         return zlib.crc32(f"{plain}{pack(values)[0] if values else ''}".encode())
 
     def take_settings(self, settings: dict[str, Any]) -> None:
@@ -158,17 +160,19 @@ class _Weights:
     def __init__(self, state: TrainingState) -> None:
         self._state = state
         self._backup = ParameterBackup([], copies_on_device=False)
-        self._named: Mapping[str, Tensor] = {}
+        self.named: Mapping[str, Tensor] = {}
+        """All parameters of the model at the last snapshot, the frozen ones too."""
         self._is_written = False
         self._steps = 0
 
     def snapshot(self) -> None:
         self.release()
-        self._named, self._steps = self._state.contents.parameters(), self._steps + 1
-        # `_Frozen` has the frozen parameters of the model.
-        frozen = {id(each) for each in self._named.values() if not each.requires_grad}
-        held = {id(each): each for each in (*self._named.values(), *self._state.parameters()) if id(each) not in frozen}
-        size = sum(each.nbytes for each in held.values() if not each.is_cpu)
+        self.named, self._steps = self._state.contents.parameters(), self._steps + 1
+        parameters = [*self.named.values(), *self._state.parameters()]
+        held = dict(zip(map(id, parameters), parameters, strict=True))
+        for frozen in filterfalse(_IS_TRAINED, self.named.values()):  # `_Frozen` has those
+            held.pop(id(frozen), None)
+        size = sum(map(_BYTES, filterfalse(_IS_CPU, held.values())))
         self._backup = ParameterBackup(held.values(), copies_on_device=self._is_written or size <= DEVICE_WEIGHTS)
 
     def release(self) -> None:
@@ -187,7 +191,7 @@ class _Weights:
 
     def is_complete(self) -> bool:
         now = self._state.contents.parameters()
-        return self.can_roll_back() and all(now.get(name) is each for name, each in self._named.items())
+        return self.can_roll_back() and all(now.get(name) is each for name, each in self.named.items())
 
     def changed(self) -> bool:
         return self._backup.has_changes()
@@ -198,7 +202,7 @@ class _Weights:
         self._backup.restore()
 
     def put_into(self, state: dict[str, Any]) -> None:
-        named = {name: each for name, each in self._named.items() if name in state["model"]}
+        named = {name: each for name, each in self.named.items() if name in state["model"]}
         self._backup.put_into(state["model"], named)
         self._backup.put_into(state.get("parameters", {}), loose_parameters(self._state.model, self._state.optimizer))
 
@@ -244,12 +248,10 @@ class _Buffers:
 class _Hyperparameters:
     def __init__(self, state: TrainingState) -> None:
         self._optimizer = state.optimizer
-        self._kept: list[dict[str, Any]] = []
         self._entries: list[dict[str, Any]] = []  # a schedule-free optimizer notes there what it did to the weights
 
     def now(self) -> list[dict[str, Any]]:
-        groups = self._optimizer.param_groups
-        return [{name: _cloned(group[name]) for name in HYPERPARAMETERS if name in group} for group in groups]
+        return list(map(_hyperparameters_of, self._optimizer.param_groups))
 
     def assign(self, values: list[dict[str, Any]]) -> None:
         for group, kept in zip(self._optimizer.param_groups, values, strict=False):  # one may have been added since
@@ -260,14 +262,16 @@ class _Hyperparameters:
                     group[name] = value
 
     def changed(self) -> bool:
-        return any(now != kept for now, kept in zip(self.now(), self._kept, strict=False))
+        return any(now != _hyperparameters_of(kept) for now, kept in zip(self.now(), self._entries, strict=False))
 
     def snapshot(self) -> None:
-        self._kept = self.now()
-        self._entries = [group | kept for group, kept in zip(self._optimizer.param_groups, self._kept, strict=True)]
+        self._entries = list(map(dict, self._optimizer.param_groups))
         for entries in self._entries:
             entries.pop("params")
             entries.pop("param_names", None)
+            for name in HYPERPARAMETERS:
+                if isinstance(entries.get(name), Tensor):
+                    entries[name] = entries[name].clone()
 
     def roll_back(self) -> None:
         self.assign(self._entries)
@@ -284,11 +288,12 @@ class _Hyperparameters:
 class _Frozen:
     """The parameters that no gradient changes; a loop body may, such as a teacher that follows the model."""
 
-    def __init__(self, state: TrainingState) -> None:
-        self._contents = state.contents
+    def __init__(self, state: TrainingState, weights: _Weights) -> None:
+        self._contents, self._weights = state.contents, weights
 
     def state_dict(self) -> dict[str, Any]:
-        return {name: each.detach() for name, each in self._contents.parameters().items() if not each.requires_grad}
+        """Call it just after the snapshot of the weights, which has looked the parameters up."""
+        return {name: each.detach() for name, each in self._weights.named.items() if not each.requires_grad}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         parameters = self._contents.parameters()
@@ -327,7 +332,7 @@ class _Object:
             return
         if earlier:
             self._learn(self._written_between_steps(earlier))
-        if not self.copies:
+        if state and not self.copies:
             for tensor in self._too_large(state):
                 key = key_of(tensor)
                 if (watched := earlier.get(key)) is not None and not watched.has_new_version():
@@ -352,9 +357,10 @@ class _Object:
         return True
 
     def release(self) -> None:
-        held = [tensor for tensor, _ in self._clones.values()]
-        self._clones, self._uncloned = {}, []
-        end_copy_on_write(held)
+        self._uncloned = []
+        if self._clones:
+            held, self._clones = [tensor for tensor, _ in self._clones.values()], {}
+            end_copy_on_write(held)
 
     def _earlier(self) -> dict[int, Tensor]:
         """The clones of the tensors that may have been written, by the id of those."""
@@ -396,7 +402,8 @@ class _Object:
         return [each for each in self._uncloned if each.is_written()]
 
     def note_writes(self) -> None:
-        self._learn([each for each in self._shared.values() if each.has_new_version()])
+        if self._shared:
+            self._learn([each for each in self._shared.values() if each.has_new_version()])
 
     def forget_digests(self) -> None:
         self.release()
@@ -439,8 +446,8 @@ class _Object:
 class _FrozenObject(_Object):
     """A small teacher that is written does not make each step copy a large body."""
 
-    def __init__(self, state: TrainingState) -> None:
-        super().__init__("frozen parameters", _Frozen(state), "model")
+    def __init__(self, state: TrainingState, weights: _Weights) -> None:
+        super().__init__("frozen parameters", _Frozen(state, weights), "model")
         self._copied_keys: set[object] = set()
 
     def _too_large(self, state: dict[str, Any]) -> list[Tensor]:
@@ -469,6 +476,10 @@ class _Values(_Object):
 def _if_large(state: object, free: int = 0) -> list[Tensor]:
     tensors = list(_tensors(state))
     return tensors if sum(tensor.nbytes for tensor in tensors) > max(SMALL, free) else []
+
+
+def _hyperparameters_of(group: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: _cloned(group[name]) for name in HYPERPARAMETERS if name in group}
 
 
 def _cloned(value: Any) -> Any:

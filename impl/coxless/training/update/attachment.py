@@ -40,6 +40,7 @@ class Attachment:
         self._read = bytearray(4 * len(self._written))
         self._sent = torch.frombuffer(self._written, dtype=torch.uint8)
         self._came = torch.frombuffer(self._read, dtype=torch.int32)
+        self._counts = memoryview(self._read).cast("i")[self._rows :]
 
     @staticmethod
     def length(*, size: int, width: int, flags: int) -> int:
@@ -56,4 +57,4 @@ class Attachment:
         """Returns the rows of all participants, and for each flag whether anybody has it."""
         self._came.copy_(self._room)
         rows = list(self._row.iter_unpack(self._read[_LOWEST : 4 * self._rows : 4]))
-        return rows, [number > 0 for number in memoryview(self._read).cast("i")[self._rows :]]
+        return rows, list(map(bool, self._counts))

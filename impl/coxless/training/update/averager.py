@@ -23,7 +23,7 @@ from coxless.training.state.training_state import TrainingState
 from coxless.training.step import Step
 from coxless.training.update.bucket_pool import BucketPool
 from coxless.training.update.buffer_sync import BufferSync
-from coxless.training.update.consistency import Consistency, Row, samples_of
+from coxless.training.update.consistency import Consistency, Row, columns_of, samples_of
 from coxless.training.update.reducer import Options, Reducer
 
 _BUFFER_FLAGS = 512
@@ -141,31 +141,33 @@ class Averager:
             raise self._reducer.failure
         assert step is not None
         same, hashes = self._consistency.look(self._digest)
-        row = Row(*hashes, *samples_of(step), settings, checked_weight(step.weight), step.whole(), early=early)
-        if step.metric is not None:
-            row = row._replace(has_metric=1.0, metric=float(step.metric))
-        row = row._replace(reports=len(report) // WIDTH)
+        row = Row(
+            *(*hashes, *samples_of(step), settings, checked_weight(step.weight), step.whole()),
+            early=early,
+            has_metric=step.metric is not None,
+            metric=0.0 if step.metric is None else float(step.metric),
+            reports=len(report) // WIDTH,
+        )
         rows, reports, flags = self._exchange(step.iteration, row, report, self._before, same=same)
         self._consistency.check_samples(step, rows)
         self._consistency.check_weights(step, rows, self._before)
+        said = columns_of(rows)
         # Whoever has no gradient at all, while others have, has skipped its samples (out of memory, say).
-        some = any(row.has_gradient for row in rows)
+        some = any(said.has_gradient)
         weights = [row.weight if row.has_gradient or not some else 0.0 for row in rows]
         total = math.fsum(weights)
-        goes_on = any(row.early for row in rows)
+        goes_on = any(said.early)
         source = next((index for index, weight in enumerate(weights) if weight > 0), 0)
         has_buffers, is_late = self._group.size > 1 and bool(self._buffers.names), goes_on and own_buffers
-        wholes = {row.whole for row in rows if row.has_gradient}
+        wholes = set(compress(said.whole, said.has_gradient))
         came = self._reduce(weights, total, wholes, flags, source if has_buffers else None, early=early)
         if came is not None and not is_late and self._group.index != source:
             came.take()
         self.buffers = came.values() if came is not None and is_late else {}
         self.buffers_from = step.iteration.participants[source].rank if has_buffers and is_late else None
-        self.reported = totals_of(reports, weights)
-        given = [(w, row.metric) for w, row in zip(weights, rows, strict=True) if w > 0 and row.has_metric]
-        mean = math.fsum(w * value for w, value in given) / math.fsum(w for w, _ in given) if given else None
-        agreed = len({row.settings for row in rows}) == 1
-        return Update(total, mean, step.positions, goes_on, total > 0 and not some, agreed)
+        self.reported = totals_of(reports, weights) if any(said.reports) else {}
+        metric = _mean_metric(weights, rows) if any(said.has_metric) else None
+        return Update(total, metric, step.positions, goes_on, total > 0 and not some, len(set(said.settings)) == 1)
 
     def sync_buffers(self, iteration: IterationLike, before: Snapshot, source: int) -> None:
         """Gives everybody those buffers of participant `source` that have changed anywhere since `before`.
@@ -205,7 +207,7 @@ class Averager:
     def finite(self) -> bool:
         """Whether all gradients that the trained parameters have now are finite."""
         if self._in_buckets:
-            return all_finite(each for bucket in self._reducer.buckets for each in bucket.gradients())
+            return all_finite([each for bucket in self._reducer.buckets for each in bucket.gradients()])
         return all_finite(parameter.grad for parameter in self._state.parameters() if parameter.requires_grad)
 
     def _exchange(
@@ -215,7 +217,7 @@ class Averager:
         # As many flags as all had in common, whatever has changed here: whether it has on all is known only afterwards.
         reducer, moved = self._reducer, self._buffers.moved(before if same else None)
         room = self._options.report_width if reducer.steady else max(self._options.report_width, _FIRST_REPORTS * WIDTH)
-        own = row._replace(again=not same or len(report) > room)
+        own = row._replace(again=True) if not same or len(report) > room else row
         padded = [*report, *[0.0] * room][:room]
         if reducer.steady:
             reducer.start_rest(own, padded, moved)
@@ -229,10 +231,11 @@ class Averager:
             reports = [each[len(own) :] for each in table]
         self._consistency.check_structure(iteration, rows)
         reducer.reset()
-        width = WIDTH * int(max(each.reports for each in rows))
+        said = columns_of(rows)
+        width = WIDTH * int(max(said.reports))
         is_narrow = width > self._options.report_width and bool(reducer.buckets)
         self._options.report_width = max(self._options.report_width, width)
-        if same and not is_narrow and not any(each.again for each in rows):
+        if same and not is_narrow and not any(said.again):
             return rows, reports, flags
         reducer.steady = False
         # All have changed in the same way, or only this one has put a tensor in another's place.
@@ -271,3 +274,8 @@ class Averager:
         if wholes:
             reducer.steady = several and known
         return came
+
+
+def _mean_metric(weights: Sequence[float], rows: Sequence[Row]) -> float | None:
+    given = [(w, row.metric) for w, row in zip(weights, rows, strict=True) if w > 0 and row.has_metric]
+    return math.fsum(w * value for w, value in given) / math.fsum(w for w, _ in given) if given else None

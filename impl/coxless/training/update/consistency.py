@@ -7,7 +7,7 @@ import zlib
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
@@ -53,6 +53,11 @@ class Row(NamedTuple):
     reports: float = 0.0  # how many names it has reported
 
 
+def columns_of(rows: Sequence[Row]) -> Any:
+    """A row in which each field is the tuple of what the participants say there."""
+    return Row._make(zip(*rows, strict=True))
+
+
 class Consistency:
     """Compares the rows. Each check raises CollectiveError on the participants that are not at fault."""
 
@@ -77,9 +82,14 @@ class Consistency:
     def check_samples(self, step: Step, rows: Sequence[Row]) -> None:
         """Raises StateMismatchError on those that load other samples."""
         source, _, checksum = step.samples.partition(", checksum ")  # that of a stream is another in each step
+        if len({(row.samples, row.length, row.batch) for row in rows}) > 1:
+            self._refuse_other_samples(step, rows, is_stream=bool(checksum))
+        self._state.takes(source)
+
+    def _refuse_other_samples(self, step: Step, rows: Sequence[Row], *, is_stream: bool) -> None:
         counts = Counter(row.samples for row in rows if row.samples)
         # Without a majority that has trained alike so far, whoever went on might have only a part of the stream.
-        if checksum and len(counts) > 1 and (not step.position or 2 * max(counts.values()) <= counts.total()):
+        if is_stream and len(counts) > 1 and (not step.position or 2 * max(counts.values()) <= counts.total()):
             raise StateMismatchError(f"the ranks read other samples at position {step.position}. {_WHOLE_STREAM}")
         mine = step.samples + (f", which ends after {step.length}" if step.length else "")
         for words, said, advice in (
@@ -88,7 +98,6 @@ class Consistency:
             (_batch_of(step), [row.batch for row in rows], _SAME_BATCH),
         ):
             refuse_other_samples(self._group, step.iteration, words, said, advice, device=self._device)
-        self._state.takes(source)
 
     def check_weights(self, step: Step, rows: Sequence[Row], buffers: Snapshot) -> None:
         """Raises DivergedError on all participants if their digests differ. Else notes what is still to be compared.

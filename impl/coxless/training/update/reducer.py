@@ -156,6 +156,7 @@ class Reducer:
                     return
             try:
                 with self.buckets[self._next].watching():
+                    self.buckets[self._next].look(self._sent[0])
                     self._start(*self._sent)
             except CollectiveError as error:
                 self.failure, self.step = error, None  # no error of the loop body's
@@ -181,13 +182,12 @@ class Reducer:
         self._remove_hooks()
         return True
 
-    def _start(self, weight: float, whole: float) -> Bucket:
+    def _start(self, weight: float, whole: float) -> None:
+        """Sends the next bucket, with the gradients that its `look` has found."""
         self._options.on_bucket(self._next)
         bucket = self.buckets[self._next]
         self._next += 1
-        bucket.look(weight)
         bucket.start(self._group, weight / whole)
-        return bucket
 
     def start_rest(self, row: Row, report: list[float], moved: list[bool]) -> None:
         """In the steady state: starts the buckets that the hooks have not, the last one with the row and the flags."""
@@ -226,7 +226,8 @@ class Reducer:
             return
         if not self.buckets:
             self._make_buckets()
-        for _ in self.buckets:
+        for bucket in self.buckets:
+            bucket.look(weight)
             self._start(weight, whole)
         self._group.finish()
 
