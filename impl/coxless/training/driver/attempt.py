@@ -231,9 +231,9 @@ class Attempt:
                 put_buffers(self._host.state.model, self._parcel["buffers"])
         return result
 
-    def _postpone(self, buffers: Mapping[str, Tensor]) -> None:
+    def _postpone(self, buffers: Mapping[str, Tensor], own: Snapshot | None = None) -> None:
         self.pending_buffers.hide()
-        self.pending_buffers = PendingBuffers(self._host.state.contents, buffers)
+        self.pending_buffers = PendingBuffers(self._host.state.contents, buffers, own)
 
     def _show_buffers(self) -> None:
         if self.first == self.rank and self._buffers_from not in (None, self.rank):
@@ -297,8 +297,10 @@ class Attempt:
         self._means, self._digest = averager.means() if early else [], None
         if update.total == 0:
             host.snapshot.buffers.roll_back()
-        if early:
-            self._postpone(averager.buffers)
+        if early and (postponed := averager.postponed) is not None:
+            self._postpone(postponed.values, postponed.own)
+        elif early:
+            self._postpone({})
         host.averaged(time.monotonic() - started)
         return update, averager.reported, averager.buffers_from
 
@@ -350,11 +352,12 @@ class Attempt:
             put_buffers(self._host.state.model, {name: each for name, each in own.values().items() if name in replaced})
 
     def _sync_buffers(self) -> bool:
-        participants, source = self._host.participants, self._buffers_from
+        """Returns whether all ranks have the same settings, which are compared on the way."""
+        participants, snapshot, source = self._host.participants, self._host.snapshot, self._buffers_from
         ranks = [row.rank for row in participants.rows]
         index = next((ranks.index(rank) for rank in (source, *self.roster) if rank in ranks), 0)
-        participants.averager.sync_buffers(self.step.iteration, self._host.snapshot.buffers.kept, index)
-        return True
+        settings = snapshot.settings_digest()
+        return participants.averager.sync_buffers(self.step.iteration, snapshot.buffers.kept, index, settings)
 
     def all_gather(self, tensor: Tensor) -> Tensor:
         """See `Step.all_gather`."""
@@ -466,7 +469,7 @@ class Attempt:
         if self.failure is None:
             self.average(early=False)
         if self.failure is None and self._buffers_from is not None:
-            self.collective("a broadcast of the buffers", self._sync_buffers, None)
+            self._agreed |= bool(self.collective("a broadcast of the buffers", self._sync_buffers, None))
         self.agree(None)
         self.pending_buffers.hide()
         self._log, self._means, self._parcel, self._pieces = [], [], {"log": []}, None

@@ -7,7 +7,7 @@ drift by a rounding at each step.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from itertools import compress
 from operator import attrgetter
 from typing import Any
@@ -65,14 +65,15 @@ _LOOK = attrgetter("dtype", "shape", "device")
 class Snapshot:
     """The buffers of a model as they were at one moment: when this was made, or when `take` was called last."""
 
-    def __init__(self, contents: Contents) -> None:
-        self._contents = contents
+    def __init__(self, contents: Contents, names: Collection[str] | None = None) -> None:
+        """names: of the only buffers to keep."""
+        self._contents, self.names = contents, names
         self._looks: Mapping[str, object] | None = None
         self.take()
 
     def take(self) -> None:
         """Keeps them as they are now, and forgets how they were before."""
-        held = self._contents.buffers()
+        held = self._held()
         if not held and self._looks == {}:
             return
         looks = dict(zip(held, map(_LOOK, held.values()), strict=True))
@@ -84,6 +85,10 @@ class Snapshot:
         copies = {key: buffer.detach().clone() for key, buffer in large.items()}
         self._copies = {name: copies[id(held[name])] for name in self._large}
 
+    def _held(self) -> dict[str, Tensor]:
+        held = self._contents.buffers()
+        return held if self.names is None else {name: held[name] for name in self.names if name in held}
+
     def _make_room(self, held: Mapping[str, Tensor], looks: Mapping[str, object]) -> None:
         self._looks = looks
         device = next((buffer.device for buffer in held.values()), torch.device("cpu"))
@@ -94,7 +99,7 @@ class Snapshot:
 
     def changed(self) -> set[str]:
         """Returns the names of the buffers that are other ones now, in any bit. Those that have come since are, too."""
-        held = self._contents.buffers()
+        held = self._held()
         if dict(zip(held, map(_LOOK, held.values()), strict=True)) != self._looks:
             return set(held)
         self._now.fill([held[name] for name in self._small])

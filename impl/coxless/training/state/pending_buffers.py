@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from coxless._internal.trees.pieces import same_bits
-from coxless.training.state.buffers import all_owners, put_buffers
+from coxless.training.state.buffers import Snapshot, all_owners, put_buffers
 from coxless.training.state.contents import Contents
 
 _shown: WeakKeyDictionary[nn.Module, list[tuple[PendingBuffers, str, str]]] = WeakKeyDictionary()
@@ -24,10 +24,10 @@ _shown: WeakKeyDictionary[nn.Module, list[tuple[PendingBuffers, str, str]]] = We
 class PendingBuffers:
     """The lowest rank's buffers at `step.average()`. Each applies until the loop body changes this rank's own."""
 
-    def __init__(self, contents: Contents, values: Mapping[str, Tensor]) -> None:
-        self._contents, held = contents, contents.buffers() if values else {}
-        self.values = {name: value for name, value in values.items() if name in held}
-        self._own = {name: held[name].detach().clone() for name in self.values}
+    def __init__(self, contents: Contents, values: Mapping[str, Tensor], own: Snapshot | None = None) -> None:
+        """own: this rank's buffers of these names as they are now, if they are kept already."""
+        self._contents, self._own = contents, (own or Snapshot(contents, values)).values() if values else {}
+        self.values = {name: values[name] for name in self._own}
         self._hooks: dict[nn.Module, RemovableHandle] = {}
 
     def applies(self, name: str, own: Tensor | None) -> bool:

@@ -22,7 +22,7 @@ from coxless.training.state.delivery import Delivery
 from coxless.training.state.training_state import TrainingState
 from coxless.training.step import Step
 from coxless.training.update.bucket_pool import BucketPool
-from coxless.training.update.buffer_sync import BufferSync
+from coxless.training.update.buffer_sync import BufferSync, Postponed
 from coxless.training.update.consistency import Consistency, Row, columns_of, samples_of
 from coxless.training.update.reducer import Options, Reducer
 
@@ -90,7 +90,7 @@ class Averager:
         """The totals of the participants' reports in the last `average`."""
         self.buffers_from: int | None = None
         """The rank whose buffers the last `average` has left to `sync_buffers`, if it has."""
-        self.buffers: Mapping[str, Tensor] = {}
+        self.postponed: Postponed | None = None
         """Those of that rank's buffers that had changed by then. They are valid until the next `average`."""
         self._agree()
         self._late_buffers = BufferSync(group, state, device)
@@ -116,6 +116,7 @@ class Averager:
         digest: of the weights, where they are to be compared. buffers: as they were before the forward pass.
         """
         self._step, self._digest, self._before, self._in_buckets = step, digest, buffers, False
+        self.postponed = None
         self._reducer.begin(step)
 
     def stop_overlap(self) -> None:
@@ -163,26 +164,30 @@ class Averager:
         came = self._reduce(weights, total, wholes, flags, source if has_buffers else None, early=early)
         if came is not None and not is_late and self._group.index != source:
             came.take()
-        self.buffers = came.values() if came is not None and is_late else {}
+        self.postponed = self._buffers.postpone(came) if came is not None and is_late else None
         self.buffers_from = step.iteration.participants[source].rank if has_buffers and is_late else None
         self.reported = totals_of(reports, weights) if any(said.reports) else {}
         metric = _mean_metric(weights, rows) if any(said.has_metric) else None
         return Update(total, metric, step.positions, goes_on, total > 0 and not some, len(set(said.settings)) == 1)
 
-    def sync_buffers(self, iteration: IterationLike, before: Snapshot, source: int) -> None:
+    def sync_buffers(self, iteration: IterationLike, before: Snapshot, source: int, settings: int) -> bool:
         """Gives everybody those buffers of participant `source` that have changed anywhere since `before`.
+
+        One that has come with the gradients travels again only if it has changed since. Returns whether all have given
+        the same 32 bits of `settings`.
 
         Raises StateMismatchError and `CollectiveError`.
         """
         if self._group.size == 1:
-            return
+            return True
         fits = self._late_buffers.layout == self._state.fingerprints()[1]
         self._late_buffers.prefetch(fits=fits)
         sync = self._late_buffers if fits else BufferSync(self._group, self._state, self._device)
-        moved = sync.moved(before)
+        postponed = self.postponed if fits and self._buffers.layout == sync.layout else None
+        moved = sync.moved(before, postponed)
         flags = [any(moved[number::_BUFFER_FLAGS]) for number in range(min(len(moved), _BUFFER_FLAGS))]
         flags += [False] * (_BUFFER_FLAGS - len(flags))
-        row = Row(*self._consistency.look()[1], again=not fits)
+        row = Row(*self._consistency.look()[1], settings=settings, again=not fits)
         table, counts = exchange_rows(self._group, row, flags, device=self._device)
         rows = list(map(Row._make, table))
         self._consistency.check_structure(iteration, rows)
@@ -190,8 +195,11 @@ class Averager:
             self._late_buffers = BufferSync(self._group, self._state, self._device)
         moved = [counts[number % _BUFFER_FLAGS] > 0 for number in range(len(moved))]
         came = self._late_buffers.fetch(source, moved, prefetched=True)
+        if postponed is not None and self._group.index != source:
+            postponed.came.take()
         if came is not None and self._group.index != source:
             came.take()
+        return len({each.settings for each in rows}) == 1
 
     def means(self) -> list[Tensor | None]:
         """The untouched means of an early `average`, for each of `state.parameters()`. They outlive `close`.

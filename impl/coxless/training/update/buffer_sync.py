@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from itertools import compress
+from typing import NamedTuple
 
 import torch
+from torch import Tensor
 
 from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.state.buffers import Snapshot, named_owners
 from coxless.training.state.delivery import Delivery
 from coxless.training.state.training_state import TrainingState
+
+
+class Postponed(NamedTuple):
+    """Buffers that have come with the gradients, and that this rank takes only after its loop body."""
+
+    came: Delivery
+    values: Mapping[str, Tensor]
+    own: Snapshot
+    """This rank's buffers of the same names, as they were then."""
 
 
 class BufferSync:
@@ -21,12 +33,15 @@ class BufferSync:
         # Whose buffers were broadcast in the last step, and which. The next step most probably needs the same.
         self._source, self._moved = -1, [False] * len(self.names)
         self._expected: Delivery | None = None
+        self._own: Snapshot | None = None
         self.layout = state.fingerprints()[1]
         """A hash that includes the buffers' names, types and shapes."""
 
-    def moved(self, before: Snapshot | None) -> list[bool]:
-        """For each buffer whether it has changed on this rank."""
+    def moved(self, before: Snapshot | None, postponed: Postponed | None = None) -> list[bool]:
+        """For each buffer whether it has changed on this rank: since it was postponed, or else since `before`."""
         changed = before.changed() if self.names and before is not None else set()
+        if postponed is not None:
+            changed = changed.difference(postponed.values) | postponed.own.changed()
         return [name in changed for name in self.names]
 
     def prefetch(self, *, fits: bool) -> None:
@@ -50,3 +65,12 @@ class BufferSync:
             came.start(self._group, source)
             self._group.finish()
         return came
+
+    def postpone(self, came: Delivery) -> Postponed:
+        """Keeps what `fetch` has returned for later. The result is valid until the next broadcast."""
+        values = came.values()
+        if self._own is not None and self._own.names == values.keys():
+            self._own.take()
+        else:
+            self._own = Snapshot(self._state.contents, values.keys())
+        return Postponed(came, values, self._own)

@@ -11,7 +11,18 @@ import coxless
 from coxless.training import DataParallel, DivergedError, shard
 from coxless_traces.testkit import kill_at
 from tests.impl.training.loops.returning import assert_close, dies, job, loop, rows_at
-from tests.impl.training.ranks import TIMEOUT, Crew, Harbour, X, Y, break_connection, build, build_with_sgd, loss_of
+from tests.impl.training.ranks import (
+    TIMEOUT,
+    Crew,
+    Harbour,
+    X,
+    Y,
+    break_connection,
+    build,
+    build_with_sgd,
+    digest,
+    loss_of,
+)
 
 pytestmark = pytest.mark.usefixtures("loopback")
 TOTAL = 6
@@ -114,6 +125,51 @@ def test_a_buffer_that_grows_after_the_average_is_broadcast(store):
         return model.loads
 
     assert_close(job(store, 2, script, returns=False), torch.full((5,), 10.0))
+
+
+@pytest.mark.parametrize("writer", [0, 1])
+def test_a_buffer_that_one_rank_changes_again_after_the_average_ends_as_on_the_lowest(store, writer):
+    def script(crew):
+        (model, optimizer), seen = counting(), []
+        for step in DataParallel(crew, model, optimizer, timeout=TIMEOUT).steps(5):
+            seen.append((model.loads[0].item(), model.preference[0].item()))
+            loss_of(model, step.shard(rows_at(step.position))).backward()
+            model.loads += 1 + step.index
+            model.preference += 1 + step.index
+            step.average()
+            if step.index == writer and step.position == 2:
+                model.loads += 10
+        return seen
+
+    expected = [(position + 10.0 * (writer == 0 and position > 2), float(position)) for position in range(5)]
+    assert job(store, 2, script, returns=False) == [expected] * 2
+
+
+def test_a_buffer_may_have_another_shape_only_at_the_average(store):
+    def script(crew):
+        model, optimizer = counting()
+        model.loads = torch.zeros(1)
+        for step in DataParallel(crew, model, optimizer, timeout=TIMEOUT).steps(3):
+            loss_of(model, step.shard(rows_at(step.position))).backward()
+            model.loads = model.loads.repeat(3) + 1 + step.index
+            step.average()
+            model.loads = model.loads.sum(0, keepdim=True)
+        return model.loads.tolist()
+
+    assert job(store, 2, script, returns=False) == [[39.0]] * 2
+
+
+def test_a_rate_that_a_returned_rank_sets_otherwise_after_the_average_is_overruled_with_the_buffers(store):
+    def script(crew):
+        model, optimizer = normalized()
+        for count, step in enumerate(DataParallel(crew, model, optimizer, timeout=TIMEOUT).steps(4)):
+            loss_of(model, step.shard(rows_at(step.position))).backward()
+            step.average()
+            optimizer.param_groups[0]["lr"] = 0.1 / (1 + step.position + (crew.member.number > 1 and count == 1))
+            dies(crew, 1, when=step.position == 1)
+        return digest(model)
+
+    assert len(set(job(store, 2, script))) == 1
 
 
 def test_a_frozen_norm_stays_in_eval_mode_on_a_rank_that_comes_back(store):

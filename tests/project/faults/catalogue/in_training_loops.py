@@ -13,6 +13,7 @@ BETWEEN = f"{SWAPS}test_a_swap_between_two_loops_is_undone_on_a_rank_that_comes_
 MODES = f"{HABITS}test_modes_are_rolled_back_saved_as_before_the_step_and_optional_in_a_state"
 OWN_BUFFERS = f"{HABITS}test_the_body_sums_its_own_buffers_and_all_end_with_the_same"
 FIRST_SAVES = f"{HABITS}test_the_first_rank_saves_the_lowest_ranks_statistics_whoever_it_is"
+CHANGED_AGAIN = f"{HABITS}test_a_buffer_that_one_rank_changes_again_after_the_average_ends_as_on_the_lowest"
 CONTRAST = f"{GATHER}test_the_weights_are_those_of_the_whole_batch_through_a_death"
 LOSSES = f"{REPORTS}test_each_rank_reads_the_loss_of_each_global_batch_through_a_death"
 
@@ -88,6 +89,20 @@ FAULTS: tuple[Fault, ...] = (
     Fault("training.update.averager:Averager.average",
         "goes_on and own_buffers", "False",
         "the loop body sums the buffers of the lowest rank", (OWN_BUFFERS,)),
+    Fault("training.update.buffer_sync:BufferSync.moved",
+        "postponed.own.changed()", "set()",
+        "what the loop body writes into a buffer after the average stays on its rank", (CHANGED_AGAIN,)),
+    Fault("training.update.averager:Averager.sync_buffers",
+        "postponed.came.take()", "pass",
+        "with step.average(), each rank keeps its own BatchNorm statistics", (CHANGED_AGAIN,)),
+    Fault("training.update.averager:Averager.sync_buffers",
+        "self._buffers.layout == sync.layout", "True",
+        "a buffer gets the shape that it had at the average",
+        (f"{HABITS}test_a_buffer_may_have_another_shape_only_at_the_average",)),
+    Fault("training.update.averager:Averager.sync_buffers",
+        "len({each.settings for each in rows}) == 1", "True",
+        "a rank that came back updates with another learning rate",
+        (f"{HABITS}test_a_rate_that_a_returned_rank_sets_otherwise_after_the_average_is_overruled_with_the_buffers",)),
     Fault("training.driver.attempt:Attempt._on_shared_buffers",
         "replaced = own.changed()", "pass",
         "after once(), the loop body sums the buffers of the lowest rank", (OWN_BUFFERS,)),
