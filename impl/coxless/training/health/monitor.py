@@ -105,7 +105,8 @@ class Monitor:
     def links_work(self) -> None:
         """A collective has completed: a probe that has failed says nothing, and the next wait is a new one."""
         self._asked = (0, 0.0)
-        self._watch.end_outage()
+        if self._deaths.silent.isdisjoint(self._iteration.participants):  # a transfer can pass a silent rank by
+            self._watch.end_outage()
 
     def trouble(self) -> str | None:
         """As `Crew.trouble`, and a link that is cut for good. A wait that lasts has the links probed."""
