@@ -91,3 +91,4 @@ def test_a_machine_that_vanishes_during_a_transfer_is_dropped_early(cluster: Clu
     job.ends_as_one_process(*others)
     assert len(job.said("dropped")) == 2, cluster.logs()  # with the kill
     assert not job.said(TIMED_OUT)
+    assert not job.said("reaches the others again"), cluster.logs()  # the transfer passes the lost machine by
