@@ -62,6 +62,10 @@ _SEEDS = (
         for model in ("savepoints", "mirrors", "failover")
         for options in ("--max-examples 100", "--max-examples 25 --target tcp")
     ),
+    *(
+        f"{{python}} -m coxless hypothesis training --seed {{seed}} -o {FAILURES} --target {each}"
+        for each in ("tcp", "etcd")
+    ),
     f"{{python}} -m coxless fuzz --seed {{seed}} -o {FAILURES} --seconds 30",
     "{python} -m coxless_traces.simulation.campaign --seed {seed} --minutes 5 --out out/bench",
 )

@@ -14,8 +14,8 @@ from coxless_model.testing.counterexamples import CounterexampleError
 from coxless_model.testing.rare_runs import follow_rare_runs
 from coxless_model.testing.reach import nothing_yet, report
 from coxless_model.testing.run import Failure
-from coxless_traces.cli import code_commands
-from coxless_traces.cli.random_runs import RandomRuns, random_options
+from coxless_traces.cli import code_commands, training_scripts
+from coxless_traces.cli.random_runs import MODEL, RandomRuns, random_options
 
 _OF_A_MUTANT, _OF_A_CREW = 1000, 6
 _OTHER_SEEDS = 1 << 32
@@ -55,12 +55,17 @@ def hypothesis(context: click.Context, /, what: str, seconds: float | None, **op
 
     With --code there are 2 ranks, no crash and no restart unless you ask for them, and up to 1000 runs or 60 seconds.
 
+    `training` with --target lets Hypothesis write training loops and their faults for 60 seconds. They run on the real
+    `DataParallel` in a simulation, and are compared with plain torch. One that fails is saved as a script.
+
     Exit code: 0 no run failed, 1 one did, 2 wrong usage, or the store does not answer, 130 Ctrl-C.
     """
     if options["code"] is not None:
         context.exit(code_commands.search(context))
     if options["max_delay"] is not None:
         raise click.UsageError("--max-delay is for --code: a model has no clock")
+    if what == "training" and options["kind"] != MODEL:
+        context.exit(training_scripts.search(context))
     runs = RandomRuns("hypothesis", what, options)
     model, reach = runs.subject.model, nothing_yet(runs.system)
     usual = model.lockstep_examples if runs.in_lockstep else model.examples

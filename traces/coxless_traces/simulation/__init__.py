@@ -4,11 +4,12 @@ The real library code runs here. Its modules read the time, start threads and wa
 modules `time`, `threading`, `os` and so on. `machine/` replaces these with simulated ones. `network/` has a TCPStore,
 an etcd and a Gloo that live in the same world.
 
-Start with `run.py`: it runs one seed. This folder may import the library, the model, and `validate`.
+Start with `run.py`: it runs one seed. `generated/` runs scripts that Hypothesis writes.
+This folder may import the library, the model, and `validate`.
 
 An observer checks the guarantees from outside, along with deadlines and leaked threads. Tests compare the simulated
 TCPStore, etcd and Gloo with the real ones.
 
-Not simulated are `track`, elastic functions, object storage, NCCL, loader workers, the sockets between ranks, and a
+Not simulated are `track`, elastic functions, object storage, GPUs, loader workers, the sockets between ranks, and a
 crash inside a file write. A signal strikes only where a thread waits or reads the clock.
 """

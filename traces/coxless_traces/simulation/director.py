@@ -135,14 +135,15 @@ class Director:
         )
 
     def _do_at_message(self, fault: Fault, process: Process) -> None:
-        def strike() -> None:
-            # Another fault may have come first.
-            if self._world.places[fault.rank].process is process and self._allows(fault):
-                self._do(fault)
-            else:
-                self._tell("left out", fault)
+        self._world.network.at_message(process, fault.message, partial(self.strike, fault, process))
 
-        self._world.network.at_message(process, fault.message, strike)
+    def strike(self, fault: Fault, process: Process | None) -> bool:
+        """Do a fault now if that is allowed, and its rank still has this process. Returns whether it was done."""
+        if is_allowed := self._world.places[fault.rank].process is process and self._allows(fault):
+            self._do(fault)
+        else:
+            self._tell("left out", fault)
+        return is_allowed
 
     def _do(self, fault: Fault) -> None:
         self.done[fault.kind] += 1

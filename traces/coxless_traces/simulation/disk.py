@@ -1,7 +1,7 @@
 """The disk of a job: real checkpoints that take simulated time or fail, and the check that no progress is lost."""
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from errno import ENOSPC
 from pathlib import Path
 from typing import Any
@@ -25,7 +25,10 @@ class Disk:
     def __init__(self, scheduler: Scheduler, observer: Observer, folder: Path, step: float) -> None:
         """folder: for the checkpoints. step: the time (s) of a step, and about that of a checkpoint."""
         self._scheduler, self._observer, self._step = scheduler, observer, step
-        self.folder = folder
+        self.folder, self.every = folder, EVERY
+        self.on_write: Callable[[], object] = lambda: None
+        """Called on the thread that is about to write a checkpoint."""
+        self.on_written: Callable[[Path], object] = lambda file: None
         self.slow = self.full = self.hang = False
         self.in_loop = False
         """Whether the job is in a training loop, where a SIGTERM leads to a checkpoint."""
@@ -75,7 +78,7 @@ class Disk:
 
     def all_died(self, ending: Collection[Process | None] = ()) -> None:
         """Note that nobody holds the state any more, but for processes that are about to end."""
-        promised = self._position - EVERY if self._failed <= self.newest else 0
+        promised = self._position - self.every if self._failed <= self.newest else 0
         self._floor, self._ending = max(self.newest, promised), ending
 
     def check_saved(self, ranks: Collection[Process | None]) -> None:
@@ -104,11 +107,13 @@ class _Checkpoints(Checkpoints):
 
     def write(self, state: Mapping[str, Any], trains: Words) -> None:
         disk = self.disk
+        disk.on_write()
         disk.takes_time()
         if self.folder == disk.folder:
             disk.waits_while_it_hangs(state["position"])
         if not (full := disk.full):
             super().write(state, trains)
+            disk.on_written(Path(str(self.folder), f"position-{state['position']:09d}.pt"))
         if self.folder == disk.folder:  # and not a supervisor's rescue folder
             disk.written(state["position"], whole=not full)
         if full:

@@ -115,6 +115,28 @@ def run(
     scheduler.on_switch = OwnGenerators().switch if setup.loop == "job" else None
     scheduler.on_block = cover_lines if lines else None
     recorder = noting(scheduler, cover, writes=recorded)
+    with (
+        site.resources() if site else contextlib.nullcontext(),
+        as_a_large_state(outcome) if has_a_large_state(seed) else contextlib.nullcontext(),
+        installed(world, recorder, outcome.log, named=named, site=site),
+    ):
+        outcome.wrong = site.watch() if site else _watch(world)
+    observer = world.observer
+    outcome.hours, outcome.turns, outcome.faults = scheduler.now / HOUR, scheduler.turns, dict(director.done)
+    outcome.iterations, outcome.committed, outcome.rejoined = observer.last, observer.committed, observer.rejoined
+    outcome.void = observer.void
+    if site:
+        outcome.reached = dict(site.reached)
+        outcome.iterations = outcome.committed = site.reached["commit"]
+    return outcome
+
+
+@contextlib.contextmanager
+def installed(
+    world: World, recorder: type[Recorder], log: list[str], *, named: bool, site: Site | None = None
+) -> Iterator[None]:
+    """During the block the library lives in this world, and logs into `log`. Afterwards all its threads have ended."""
+    scheduler, folder, setup = world.scheduler, world.folder, world.setup
 
     def record(name: str, environment: object = None, *, below: str = "") -> Recorder | None:
         """Of a crew of hosts only that crew is recorded, and not the one inside each host."""
@@ -134,26 +156,16 @@ def run(
         *(site.standins if site else ()),
     ]
     with (
-        site.resources() if site else contextlib.nullcontext(),
         _collected(scheduler),
         _finalizers_watched(world),
-        _as_a_large_state(outcome) if has_a_large_state(seed) else contextlib.nullcontext(),
         simulated(scheduler, [*world.standins, *instead]),
-        _logged(scheduler, outcome.log),
+        _logged(scheduler, log),
     ):
         try:
-            outcome.wrong = site.watch() if site else _watch(world)
+            yield
         finally:
             scheduler.close()
             gc.collect()  # finalizers of the library have to find this world
-    observer = world.observer
-    outcome.hours, outcome.turns, outcome.faults = scheduler.now / HOUR, scheduler.turns, dict(director.done)
-    outcome.iterations, outcome.committed, outcome.rejoined = observer.last, observer.committed, observer.rejoined
-    outcome.void = observer.void
-    if site:
-        outcome.reached = dict(site.reached)
-        outcome.iterations = outcome.committed = site.reached["commit"]
-    return outcome
 
 
 def _watch(world: World) -> list[str]:
@@ -188,7 +200,8 @@ def has_a_large_state(seed: int) -> bool:
 
 
 @contextlib.contextmanager
-def _as_a_large_state(outcome: Outcome) -> Iterator[None]:
+def as_a_large_state(outcome: Outcome) -> Iterator[None]:
+    """During the block the library transfers a tiny state as a large one, and `outcome` counts how often in place."""
     put = base.Assembly.put
 
     def counted(assembly: base.Assembly, *arguments: Any) -> None:
@@ -232,7 +245,7 @@ def frozen_heap() -> Iterator[None]:
         if _freezing.acquire(blocking=False):
             outermost.callback(_freezing.release)
             outermost.callback(gc.unfreeze)
-            gc.freeze()
+        gc.freeze()  # also what the earlier runs have imported
         yield
 
 

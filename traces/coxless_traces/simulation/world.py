@@ -141,7 +141,7 @@ class World:
         self._run_id = RUN if named else None
         self.network, self.scheduler, self.main, self.setup = network, network.scheduler, main, setup
         self.pace, self.ends, self.folder = pace, ends, folder
-        self.collective_timeout = 60.0 + 15 * pace.step
+        self.collective_timeout, self.rejoin_timeout = 60.0 + 15 * pace.step, REJOINS
         self.calm = 0.0
         """When (s) the last fault that was done is over."""
         self.orphaned: set[str] = set()
@@ -219,7 +219,7 @@ class World:
     def start(self, host: int) -> None:
         """Start the supervisor of a host, which starts its ranks."""
         trains = self.setup.loop in ("training", "job")
-        environment = {"HOST": str(host)} | ({REJOIN_TIMEOUT: str(REJOINS)} if trains else {})
+        environment = {"HOST": str(host)} | ({REJOIN_TIMEOUT: str(self.rejoin_timeout)} if trains else {})
         self.supervisors[host] = self.scheduler.process(
             f"supervisor{host}", partial(self._supervise, host), environment
         )

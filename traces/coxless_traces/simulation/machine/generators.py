@@ -1,4 +1,7 @@
-"""Gives each simulated process a global generator of torch of its own."""
+"""Gives each simulated process its own global generators of torch and Python."""
+
+import random
+from typing import Any
 
 import torch
 
@@ -6,7 +9,7 @@ from coxless_traces.simulation.machine.scheduler import Process
 
 
 class OwnGenerators:
-    """Swaps the state of the one real generator. Only main threads draw from it."""
+    """Swaps the states of the real generators. Only main threads draw from them."""
 
     def __init__(self) -> None:
         self._owner: Process | None = None
@@ -16,7 +19,9 @@ class OwnGenerators:
         if process is self._owner:
             return
         if self._owner is not None:
-            self._owner.own[self] = torch.default_generator.get_state()
-        if self in process.own:
-            torch.default_generator.set_state(process.own[self])
+            self._owner.own[self] = torch.default_generator.get_state(), random.getstate()
+        states: Any = process.own.get(self)
+        if states is not None:
+            torch.default_generator.set_state(states[0])
+            random.setstate(states[1])
         self._owner = process

@@ -8,6 +8,7 @@ import heapq
 import inspect
 import random
 import signal
+import threading
 import traceback
 from collections.abc import Callable
 from functools import partial
@@ -115,6 +116,8 @@ class Scheduler:
         self._queue: list[tuple[float, int, Task | None, int | Callable[[], object], bool]] = []
         self._number = 0
         self._hub = getcurrent()
+        self.thread = threading.get_ident()
+        """The real thread that runs the world."""
         self.processes: list[Process] = []
 
     # --- for the one who directs the world

@@ -63,18 +63,14 @@ class Time(Overlay):
 class _TimeOfOneThread(Time):
     """The world's clock for the real thread that runs the world. Others, such as a real watchdog, keep the real one."""
 
-    def __init__(self, module: ModuleType, scheduler: Scheduler) -> None:
-        super().__init__(module, scheduler)
-        self._thread = _thread.get_ident()
-
     def monotonic(self) -> float:
-        return super().monotonic() if _thread.get_ident() == self._thread else time.monotonic()
+        return super().monotonic() if _thread.get_ident() == self._scheduler.thread else time.monotonic()
 
     def time(self) -> float:
-        return super().time() if _thread.get_ident() == self._thread else time.time()
+        return super().time() if _thread.get_ident() == self._scheduler.thread else time.time()
 
     def sleep(self, seconds: float) -> None:
-        (super().sleep if _thread.get_ident() == self._thread else time.sleep)(seconds)
+        (super().sleep if _thread.get_ident() == self._scheduler.thread else time.sleep)(seconds)
 
 
 class Threading(Overlay):

@@ -47,6 +47,11 @@ class Gloo:
             (gloo_sockets.keep_gloo_alive, self._keep_alive),
         ]
 
+    def like_nccl(self, store: Any, index: int, size: int, timeout: timedelta) -> "AbortableGroup":
+        """A `backend` for `DataParallel` that fails as NCCL does."""
+        group: AbortableGroup = type("Nccl", (AbortableGroup,), {"gloo": self})(store, index, size, timeout)
+        return group
+
     def _keep_alive(self, published: Iterable[bytes]) -> None:
         for peer in (self.peers[int(address)] for address in published):
             peer.is_kept_alive |= peer.owner is self.network.scheduler.running()
@@ -118,6 +123,7 @@ class Peer:
         self.owner = network.scheduler.running()
         self.ring: list[Peer] = []
         self.closed = self.is_kept_alive = self.is_forgotten = False
+        self.notices_deaths = True
         self.started = self.completed = 0
         self.pending: dict[int, Work] = {}
         self._last = 0.0
@@ -158,7 +164,7 @@ class Peer:
 
     def notice(self) -> None:
         """Fail what a neighbour that is gone had not completed."""
-        for offset in (-1, 0, 1) if self.ring else ():
+        for offset in (-1, 0, 1) if self.ring and self.notices_deaths else ():
             other = self.ring[(self.index + offset) % len(self.ring)]
             is_away = self.is_forgotten or self.network.cut_off.get(other.owner, 0.0) > self.network.scheduler.now
             is_gone = other.closed and (other is self or not is_away)
@@ -224,3 +230,17 @@ class ProcessGroup:
 
     def broadcast(self, tensors: list[torch.Tensor], options: Any) -> Work:
         return self._peer.start(tensors[0], options.rootRank, tensors[0])
+
+
+class AbortableGroup(ProcessGroup):
+    """As NCCL: a collective waits for ever for a peer that is gone, and an abort completes them with stale numbers."""
+
+    def __init__(self, store: Any, index: int, size: int, timeout: timedelta) -> None:
+        super().__init__(store, index, size, timeout)
+        self._peer.notices_deaths, self._peer.timeout = False, math.inf
+
+    def abort(self) -> None:
+        while self._peer.pending:
+            work = self._peer.pending.popitem()[1]
+            work.end(torch.full_like(work.tensor, 77))
+        self._peer.close()

@@ -40,6 +40,8 @@ class Network:
         self.cuts: list[Cut] = []
         self.on_fault: list[Callable[[], object]] = []
         """Called by `changed`."""
+        self.on_message: Callable[[Process, tuple[Any, ...]], object] = lambda process, message: None
+        """Called by `arrives`."""
         self._at_message: dict[Process, list[tuple[int, Callable[[], object]]]] = {}
         self._seen: dict[tuple[Any, ...], int] = {}
 
@@ -54,6 +56,7 @@ class Network:
 
     def arrives(self, process: Process, message: tuple[Any, ...]) -> None:
         """Note that a message of this sort arrives."""
+        self.on_message(process, message)
         seen = self._seen[message] = self._seen.get(message, 0) + 1
         for count, action in self._at_message.pop(process, ()):
             if count == 1 or (count == RARE and self.scheduler.random.random() < 4 / (seen + 3) ** 2):

@@ -1,0 +1,96 @@
+"""Each word of the vocabulary gives the values of plain torch through faults, and so do the loops that once failed."""
+
+import pytest
+
+from coxless_traces.simulation.generated import vocabulary as words
+from coxless_traces.simulation.generated.program import NEVER, Cluster, Injection, Loop, Program, Statement
+from coxless_traces.simulation.generated.search import check_program
+from tests.traces.simulation.apart import apart
+
+pytestmark = pytest.mark.slow
+
+IN_A_COLLECTIVE = Injection("kill", 0, step=1, line=0, at="collective", after=0, lasts=0.1)
+AT_THE_END_OF_A_BODY = Injection("die", 1, step=3, line=-3, at="line", after=0, lasts=0.1)
+AFTER_THE_LOOP = Injection("kill", 2, step=0, line=-2, at="line", after=0, lasts=0.1)
+FAULTS = IN_A_COLLECTIVE, AT_THE_END_OF_A_BODY, AFTER_THE_LOOP
+THREE_RANKS = Cluster(3)
+BUFFERS = frozenset({"norm", "counts", "dropout", "buckets", "checkpoints"})
+
+
+def survives(*loops, features=BUFFERS, cluster=THREE_RANKS, **more):
+    verdict = apart(check_program, Program(cluster, loops, frozenset(features), **more))
+    assert verdict.wrong == [], "\n".join(verdict.log)
+    return verdict
+
+
+def statements(*names):
+    return tuple(map(Statement, names))
+
+
+@pytest.mark.parametrize("passes", words.PASSES)
+def test_each_kind_of_forward_and_backward_pass(passes):
+    verdict = survives(Loop(5, passes, with_step=passes == "gather", faults=FAULTS))
+    assert verdict.faults.total() == 3 and verdict.counts["transfers"] >= 2
+
+
+@pytest.mark.parametrize("with_step", [False, True])
+@pytest.mark.parametrize("part", range(3))
+def test_each_statement_of_a_loop_body(part, with_step):
+    before, after = statements(*words.BEFORE)[part::3], statements(*words.AFTER)[part::3]
+    loop = Loop(5, "plain", before, True, after, with_step, then=tuple(words.BETWEEN)[part::3], faults=FAULTS)
+    assert survives(loop, Loop(2)).faults.total() == 3
+
+
+@pytest.mark.parametrize("part", range(4))
+def test_each_feature_optimizer_and_loader(part):
+    optimizer, loader = list(words.OPTIMIZERS)[part], list(words.LOADERS)[part]
+    loop = Loop(5, stop=("", "position", "report", "sum")[part], faults=FAULTS)
+    more = {"optimizer": optimizer, "loader": loader, "scheduler": list(words.SCHEDULERS)[part % 3]}
+    features = {*words.OPTIONAL[part::4], *words.OPTIONAL[part // 2 :: 2]}
+    assert survives(loop, Loop(2), features=features, cluster=Cluster(3, large=part > 1), **more).faults.total() == 3
+
+
+@pytest.mark.parametrize(
+    "cluster", [Cluster(4, hosts=2), Cluster(3, store="etcd"), Cluster(3, launcher=False)], ids=str
+)
+def test_each_kind_of_cluster(cluster):
+    assert survives(Loop(5, faults=FAULTS[:2]), cluster=cluster).faults.total() >= 1
+
+
+@pytest.mark.parametrize("mistake", words.MISTAKES)
+def test_a_mistake_gets_its_error(mistake):
+    survives(Loop(3, with_step=words.MISTAKES[mistake].with_step), mistake=mistake)
+
+
+def test_the_survivors_of_a_rank_that_never_returns_finish_or_save_their_state():
+    gone = (AT_THE_END_OF_A_BODY._replace(step=1, line=0, lasts=NEVER),)
+    assert survives(Loop(4, faults=gone)).counts["updates"] == 4
+    waits = survives(Loop(4, averages=True, after=statements("sum"), faults=gone), features=())
+    assert (waits.counts["updates"], waits.counts["states"] > 0) == (1, True)
+
+
+def test_a_rank_joins_a_suspended_step_that_has_grown_a_buffer():
+    loop = Loop(3, "plain", statements("grow a buffer"), True, statements("sum"), faults=(IN_A_COLLECTIVE,))
+    assert survives(loop, features=()).counts["transfers"] == 1
+
+
+def test_a_rank_that_skips_a_loop_takes_the_buffer_that_has_grown_in_it():
+    late = Injection("interrupt", 1, 0, line=5, at="collective", after=0, lasts=0.1)
+    loop = Loop(2, before=statements("grow a buffer"), then=("save the average",), faults=(late,))
+    assert survives(loop, features={"checkpoints"}, cluster=Cluster(2, large=True)).faults.total() == 1
+
+
+def test_frozen_weights_that_are_swapped_after_the_loop_are_not_saved_as_the_model():
+    loop = Loop(2, before=statements("update the teacher"), then=("save the average",))
+    assert survives(loop, features=()).counts["states"] > 0
+
+
+@pytest.mark.parametrize("position", [3, 4])
+def test_at_most_every_updates_are_lost_although_the_writer_dies_in_a_suspended_step(position):
+    faults = (
+        Injection("slow disk", 0, step=2, line=0, at="line", after=0, lasts=90.0),
+        Injection("kill", 0, step=position, line=0, at="line", after=0, lasts=0.1),
+        Injection("kill all", 1, step=position + 1, line=0, at="line", after=0, lasts=0.1),
+    )
+    loop = Loop(6, averages=True, after=statements("sum"), faults=faults)
+    assert survives(loop, features={"checkpoints"}).faults.total() == 3

@@ -1,0 +1,167 @@
+"""The search passes on the library, finds its known faults when their fixes are taken out, and shrinks them."""
+
+import ast
+import runpy
+from contextlib import contextmanager
+from importlib import import_module
+from pathlib import Path
+from types import CodeType
+
+import pytest
+from click.testing import CliRunner
+
+from coxless.cli import main
+from coxless_traces.simulation.generated.search import Search
+from tests.project.faults.catalogue.in_training_loops import FAULTS
+from tests.project.faults.fault import LIBRARY, Fault
+from tests.traces.simulation.apart import apart
+
+SCRIPTS = 250
+"""About as many as the command runs in its default time, on two idle cores."""
+OF_THE_CATALOGUE = (
+    "the loop body sums the buffers of the lowest rank",
+    "a rank that joins takes a swapped-in EMA for the weights",
+    "after `with step:` is exited, the survivors train the EMA",
+    "a rank that comes back between two loops takes a swapped-in EMA for the weights",
+    "a frozen BatchNorm trains on after a restart",
+    "a step that fails in an evaluation is repeated in eval mode",
+    "the ranks count by their rows, and not by their tokens",
+    "an optimizer that rounds at random makes the replicas diverge",
+    "without a launcher, an error of ours loses the model",
+    "a rank that joins reads other numbers than the others",
+    "a rank's features get no gradient from the other ranks' losses",
+)
+KNOWN = (
+    *(each for each in FAULTS if each.wrong in OF_THE_CATALOGUE),
+    Fault(
+        "training.driver.attempt:Attempt.report",
+        "self._host.report_names.reported.update(numbers)",
+        "self._host.cadence = self._host.cadence.after(self.step.position)",
+        "the survivors of a loop that only reports wait for a dead rank",
+        (),
+    ),
+    Fault(
+        "training.data.micro_batches:MicroBatches.__init__",
+        "rows.stop - rows.start if weight is None else _weight_of(piece, weight)",
+        "rows.stop - rows.start if weight is None or _weight_of(piece, weight) else 0",
+        "micro-batches of tokens count by their rows",
+        (),
+    ),
+    Fault(
+        "training.update.reducer:Reducer._is_stale",
+        "self._late or not self._all_hooked",
+        "False",
+        "a second backward pass is taken for a change of the gradients",
+        (),
+    ),
+)
+REPORTS = next(each for each in KNOWN if "reads other numbers" in each.wrong)
+
+
+@contextmanager
+def planted(fault):
+    """Puts the fault into the function that this process has imported."""
+    function, name = import_module(f"coxless.{fault.module}"), fault.place.partition(":")[2]
+    path = LIBRARY / fault.path
+    code = compile(fault.applied(path.read_text()), str(path), "exec")
+    for part in name.split("."):
+        function = getattr(function, part)
+        code = next(each for each in code.co_consts if isinstance(each, CodeType) and each.co_name == part)
+    sound, function.__code__ = function.__code__, code
+    try:
+        yield
+    finally:
+        function.__code__ = sound
+
+
+def command(*arguments):
+    result = CliRunner().invoke(main, ["hypothesis", "training", *map(str, arguments)], catch_exceptions=False)
+    return result.exit_code, result.output
+
+
+def with_fault(fault, function, *arguments):
+    with planted(fault):
+        return function(*arguments)
+
+
+def exit_code_of(script):
+    with pytest.raises(SystemExit) as ending:
+        runpy.run_path(str(script), run_name="__main__")
+    return ending.value.code
+
+
+def first_failure(seed):
+    search = Search("tcp", seed, scripts=SCRIPTS, shrinks=False)
+    return search.run(), search.total.counts["scripts"]
+
+
+def statements_run():
+    """Of the statements in the functions of `training/`: how many a search runs, and how many there are."""
+    import coverage
+
+    folder = Path(import_module("coxless.training").__file__).parent
+    tracer = coverage.Coverage(None, config_file=False, concurrency=["greenlet", "thread"], include=f"{folder}/*")
+    with tracer.collect():
+        assert first_failure(0) == (None, SCRIPTS)
+    run = total = 0
+    for path in folder.rglob("*.py"):
+        functions = (each for each in ast.walk(ast.parse(path.read_text())) if isinstance(each, ast.FunctionDef))
+        inside = {line for each in functions for line in range(each.body[0].lineno, each.end_lineno + 1)}
+        _, statements, _, missing, _ = tracer.analysis2(str(path))
+        total += len(inside.intersection(statements))
+        run += len(inside.intersection(statements).difference(missing))
+    return run, total
+
+
+@pytest.mark.slow
+def test_a_short_search_injects_faults_and_finds_no_difference():
+    code, output = apart(command, "--target", "tcp", "--seed", 1, "--max-examples", 40)
+    assert code == 0, output
+    assert "scripts:     40, with" in output and "kill" in output and "collective" in output
+    assert output.endswith("all values were those of plain torch in one process\n")
+
+
+@pytest.mark.slow
+def test_a_failure_shrinks_to_a_short_script_that_fails_only_with_the_fault(tmp_path):
+    options = "--target", "tcp", "--seed", 1, "--max-examples", SCRIPTS, "--output", tmp_path / "new"
+    code, output = apart(with_fault, REPORTS, command, *options)
+    assert code == 1 and "This loop fails: " in output, output
+    source = (script := tmp_path / "new/failing_loop_1.py").read_text()
+    train = next(each for each in ast.parse(source).body if getattr(each, "name", "") == "train")
+    assert train.end_lineno - train.lineno < 20 and source.count("job.fault(") == 1, source
+    assert (apart(with_fault, REPORTS, exit_code_of, script), apart(exit_code_of, script)) == (1, 0)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "told"),
+    [
+        (["--target", "hash"], "give --target tcp or --target etcd"),
+        (["--target", "tcp", "--ranks", 5], "--ranks does not apply"),
+        (["--target", "tcp", "--output", "trace.json"], "give a folder"),
+    ],
+)
+def test_an_option_that_does_not_apply_is_refused(arguments, told):
+    code, output = command(*arguments)
+    assert code == 2 and told in output
+
+
+def test_each_known_fault_still_fits_the_library():
+    assert len(KNOWN) == len(OF_THE_CATALOGUE) + 3
+    for fault in KNOWN:
+        source = (LIBRARY / fault.path).read_text()
+        assert fault.applied(source) != source
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", KNOWN, ids=lambda fault: fault.wrong)
+def test_the_default_search_finds_a_known_fault(fault):
+    failure, scripts = apart(with_fault, fault, first_failure, 0)
+    assert failure is not None
+    print(f"script {scripts}: {failure.wrong.splitlines()[-1]}")
+
+
+@pytest.mark.long
+def test_the_default_search_passes_and_runs_four_fifths_of_the_training():
+    run, total = apart(statements_run)
+    print(f"{run} of {total} statements")
+    assert run >= 0.8 * total

@@ -1,0 +1,102 @@
+"""The Hypothesis search over generated scripts, and its report."""
+
+import math
+import time
+import warnings
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import count
+from typing import Any, NamedTuple
+
+import hypothesis
+from hypothesis import HealthCheck, Phase, Verbosity
+
+from coxless_model.testing.isolation import without_local_constants
+from coxless_traces.simulation.generated.program import Program, programs
+from coxless_traces.simulation.generated.simulated import Verdict, check
+from coxless_traces.simulation.generated.source import source_of
+from coxless_traces.simulation.run import frozen_heap
+
+_BATCH = 10
+"""Examples for each call of Hypothesis. Beyond ten it spends half of them on near copies, and one takes 0.2 s."""
+_SETTINGS = hypothesis.settings(
+    max_examples=_BATCH,
+    deadline=None,
+    database=None,
+    derandomize=False,
+    phases=(Phase.generate, Phase.shrink),
+    report_multiple_bugs=False,
+    suppress_health_check=list(HealthCheck),
+    verbosity=Verbosity.quiet,
+)
+
+
+class Failure(NamedTuple):
+    """A script that fails, and why."""
+
+    source: str
+    wrong: str
+
+
+class _FailedError(Exception):
+    """Tells Hypothesis that an example fails."""
+
+
+class _Stop(BaseException):
+    """Ends the search. Hypothesis lets it pass."""
+
+
+def check_program(program: Program) -> Verdict:
+    """Write the program's script, and check it."""
+    script: dict[str, Any] = {"__name__": "script"}
+    exec(compile(source_of(program), "<script>", "exec"), script)
+    return check(script["train"], program.cluster)
+
+
+@dataclass
+class Search:
+    """Tries scripts until one fails, `scripts` have run, or the `seconds` are over. Shrinking has as long again."""
+
+    store: str
+    seed: int
+    seconds: float = math.inf
+    scripts: float = math.inf
+    shrinks: bool = True
+    failure: Failure | None = None
+    """The shortest one so far."""
+    total: Verdict = field(default_factory=Verdict)
+    """The counts of all runs before the first failure."""
+    _failed: dict[Program, bool] = field(default_factory=dict)
+    _deadline: float = math.inf
+
+    def run(self, on_progress: Callable[[], object] = lambda: None) -> Failure | None:
+        """Search, and return the failure, if there is one. on_progress: called after each script."""
+        self._deadline = time.monotonic() + self.seconds
+        with frozen_heap(), without_local_constants(), warnings.catch_warnings(), suppress(_Stop, _FailedError):
+            warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")  # after a scaler has skipped one
+            for batch in count():
+                test = hypothesis.given(programs(self.store))(lambda program: self._try(program, on_progress))
+                hypothesis.seed(f"{self.seed} {batch}")(_SETTINGS(test))()
+        return self.failure
+
+    def _try(self, program: Program, on_progress: Callable[[], object]) -> None:
+        if program not in self._failed:
+            is_done = not self.shrinks if self.failure else self.total.counts["scripts"] >= self.scripts
+            if is_done or time.monotonic() > self._deadline:
+                raise _Stop
+            self._note(program, check_program(program))
+            on_progress()
+        if self._failed[program]:
+            raise _FailedError
+
+    def _note(self, program: Program, verdict: Verdict) -> None:
+        self._failed[program] = bool(verdict.wrong)
+        if self.failure is None:
+            self.total.counts += verdict.counts + Counter(scripts=1)
+            self.total.faults += verdict.faults
+            self.total.moments += verdict.moments
+            self._deadline = time.monotonic() + self.seconds if verdict.wrong else self._deadline
+        if verdict.wrong and (self.failure is None or len(source_of(program)) <= len(self.failure.source)):
+            self.failure = Failure(source_of(program), verdict.wrong[0])

@@ -1,0 +1,363 @@
+"""Runs a script on the real `DataParallel` in the simulation, and judges the run."""
+
+import contextlib
+import math
+import random
+import re
+import sys
+import tempfile
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import torch
+
+from coxless._internal.trees import digests
+from coxless.errors import CoxlessError, CrewEndedError, IncompleteSumError, UnfinishedJobError
+from coxless.runtime.config import REJOIN_TIMEOUT, RESCUE
+from coxless.training import Batches, DataParallel, batch_at
+from coxless.training.state import rollback
+from coxless_traces.simulation import rank
+from coxless_traces.simulation.coverage import noting
+from coxless_traces.simulation.faults import Fault, kinds_in
+from coxless_traces.simulation.generated.history import OUTSIDE, Attempt, History, Place, Saved, Site, flat
+from coxless_traces.simulation.generated.injector import MOMENTS, Injector
+from coxless_traces.simulation.generated.program import ERROR, NEVER, Cluster
+from coxless_traces.simulation.generated.reference import run_reference
+from coxless_traces.simulation.generated.watched import Job, Train, generator_states
+from coxless_traces.simulation.machine.generators import OwnGenerators
+from coxless_traces.simulation.machine.real_thread import on_a_real_thread
+from coxless_traces.simulation.machine.scheduler import Scheduler
+from coxless_traces.simulation.network.links import Network
+from coxless_traces.simulation.run import Outcome, as_a_large_state, installed
+from coxless_traces.simulation.world import Pace, World
+from coxless_traces.simulation.world import Place as Seat
+
+PACE = Pace(step=0.5, heartbeat_interval=1.0, heartbeat_timeout=5.0, join_timeout=20.0)
+REJOINS = 20
+"""How long (s) the ranks wait for one that their launcher restarts."""
+_STANDS_STILL = 300.0
+"""A job that does nothing for so many seconds has hung. The longest fault takes 90, and a collective 68."""
+_GOES_ON_WITHIN = 8.0
+"""The longest pause (s) that a death may cause in a loop that waits for nobody. It can take the heartbeat timeout."""
+_FALSE_ALARMS = re.compile(
+    "changed gradients|have set other hyperparameters|a failed attempt had changed|too much to be put back|"
+    "weights its pieces by their rows|state is lost|cannot be sent|the script has changed|what the set-up gives|"
+    "some samples come twice|did you mean|has reported"
+)
+"""Warnings of mistakes that no generated script makes."""
+
+
+class InjectedError(ArithmeticError):
+    """The exception of the fault "error"."""
+
+
+@dataclass
+class Verdict:
+    """What a run has shown."""
+
+    wrong: list[str] = field(default_factory=list)
+    log: list[str] = field(default_factory=list)
+    counts: Counter[str] = field(default_factory=Counter)
+    """How much was done and compared."""
+    faults: Counter[str] = field(default_factory=Counter)
+    moments: Counter[str] = field(default_factory=Counter)
+
+
+class Run:
+    """One run of a script, and what its processes share."""
+
+    def __init__(self, train: Train, cluster: Cluster, folder: Path) -> None:
+        self.train, self.cluster, self.history, self.verdict = train, cluster, History(), Verdict()
+        self.scheduler = Scheduler(cluster.seed)
+        self.world = World(Network(self.scheduler), self._main, cluster.setup, pace=PACE, ends=math.inf, folder=folder)
+        self.world.rejoin_timeout, self.world.disk.on_written = REJOINS, self._read_back
+        generators, ranks = OwnGenerators(), self.world.network.ranks
+        self.scheduler.on_switch = lambda process: generators.switch(process) if process in ranks else None
+        self.injector = Injector(self.world, self._tell)
+        self.fired: set[int] = set()
+        """The lines whose `job.fault` has had its turn."""
+        self.firsts: defaultdict[int, list[bool]] = defaultdict(list)
+        """By iteration, what `trainer.first` was after its update on each rank."""
+        self.waits = False
+        """The script has made a call that may wait for a dead rank."""
+        self.last_update = 0.0
+        self.has_checkpoints = False
+        self.mistake: tuple[str, str] | None = None
+        """The class of the error that the script has announced, and words of its text."""
+        self._errors: list[Exception] = []
+        """The documented errors that have ended the job."""
+        self._gone: set[int] = set()
+        """The ranks that do not come back."""
+        self._finished: set[int] = set()
+
+    def _tell(self, what: str, fault: Fault) -> None:
+        self.verdict.log.append(f"{self.scheduler.now:9.3f} fault {what}: {str(fault).partition(' s  ')[2]}")
+
+    def _read_back(self, file: Path) -> None:
+        if file.exists():  # an older one may be deleted at once
+            self.history.saved.append(Saved.of(torch.load(file)))
+
+    def _main(self, world: World, seat: Seat) -> None:
+        if not self.cluster.launcher:
+            for name in (REJOIN_TIMEOUT, RESCUE):
+                self.scheduler.running().environment.pop(name, None)
+        process = self.scheduler.running()
+        process.at_end.append(lambda: self._gone.add(seat.rank) if seat.restart >= NEVER else None)
+        random.seed(0)
+        try:
+            rank.main(self._loop, world, seat)
+        except Exception as error:
+            if not self._expects(error, seat):
+                raise
+            raise SystemExit(1) from None
+
+    def _expects(self, error: Exception, seat: Seat) -> bool:
+        """Return whether the manual allows a rank to end with this error, and note one that ends the job."""
+        if isinstance(error, InjectedError) or "gone on without this rank" in str(error):
+            return True
+        if isinstance(error, CrewEndedError) and any(each.rank in self._gone for each in self.world.hosts[seat.host]):
+            return bool(self.cluster.hosts)
+        ends_the_job = CoxlessError if self._errors else IncompleteSumError | UnfinishedJobError
+        if not self.mistake and not isinstance(error, ends_the_job):
+            return False
+        self._errors.append(error.with_traceback(None))
+        seat.restart, self.world.observer.ending = NEVER, True
+        self.world.disk.all_died()
+        return True
+
+    def _loop(self, world: World, seat: Seat, crew: Any) -> bool:
+        self.verdict.counts["processes"] += 1
+        SimulatedJob(self, seat, crew).run(self.train, crew)
+        self._finished.add(seat.rank)
+        return True
+
+    def _has_ended(self) -> bool:
+        """Whether each rank has finished or failed, or is in a unit that has lost a rank for good."""
+        world = self.world
+        if self._errors and all(seat.process and seat.process.code is not None for seat in world.places):
+            return True
+        units = world.hosts if self.cluster.hosts else [[seat] for seat in world.places]
+        codes = {seat.rank: seat.process and seat.process.code for seat in world.places}
+        return all(
+            any(seat.rank in self._gone for seat in unit) or all(codes[seat.rank] == 0 for seat in unit)
+            for unit in units
+        )
+
+    def watch(self) -> list[str]:
+        """Run the world to its end, or until something is wrong."""
+        world, scheduler = self.world, self.scheduler
+        for host in range(len(world.hosts)):
+            world.start(host)
+        while not self._has_ended():
+            scheduler.run(scheduler.now + 0.5)
+            if wrong := self.history.wrong + world.observer.wrong + world.errors():
+                return wrong
+            if scheduler.now > self.last_update + _STANDS_STILL:
+                return [f"the job has not ended, and has made no update since {self.last_update:.1f} s"]
+        return []
+
+    def judge(self) -> Iterator[str]:
+        """Yield what is wrong with a run that has ended."""
+        if self.mistake:
+            yield from self._judge_mistake(*self.mistake)
+            return
+        history, done, error = self.history, self.injector.done, next(iter(self._errors), None)
+        reference = partial(run_reference, self.train, self.cluster.ranks, history)
+        yield from history.differences(reference, is_complete=error is None)
+        yield from (f"a false alarm: {line.strip()}" for line in self.verdict.log if _FALSE_ALARMS.search(line))
+        end = 1 + max((each.position for each in history.updates), default=-1)
+        is_saved = any(each.position == end for each in history.saved)
+        disk_failed = any(each.kind.endswith(" disk") for each in done)
+        is_away = any(each.lasts > REJOINS / 4 for each in done)
+        if error is None and not self._finished:
+            yield "no rank has come to the end of the script"
+        elif error is None and self.has_checkpoints and not is_saved and not disk_failed and self.cluster.launcher:
+            yield f"the job has ended without a checkpoint of position {end}"
+        elif error is not None and not (is_away or (done and (self.cluster.hosts or not self.cluster.launcher))):
+            yield f"the job ends although each rank came back in time: {error!r}"
+        elif isinstance(error, IncompleteSumError) and end and not is_saved and not disk_failed:
+            yield f"the job ends with an error, and has not saved its state of position {end}: {error!r}"
+
+    def _judge_mistake(self, name: str, words: str) -> Iterator[str]:
+        if not any(type(each).__name__ == name and words in str(each) for each in self._errors):
+            yield f"no rank has got a {name} that says {words!r}: the errors are {self._errors}"
+        elif name == "DivergedError" and len({repr(each) for each in self.history.saved[-len(self._errors) :]}) < 2:
+            yield "the ranks have diverged, and have not saved their different states"
+
+
+class SimulatedJob(Job):
+    """The `job` of one process."""
+
+    def __init__(self, run: Run, seat: Seat, crew: Any) -> None:
+        self._run, self._seat, self._crew, self._process = run, seat, crew, run.scheduler.running()
+        self.rank, self.folder, self.nccl = seat.rank, run.world.disk.folder, run.world.gloo.like_nccl
+        self._who, self._attempt = f"rank {seat.rank}", Attempt(Place(0, OUTSIDE), ())
+        self._step: Any = None
+        self._applied: tuple[Place, float] | None = None
+
+    def make_trainer(self, crew: Any, *arguments: Any, **options: Any) -> DataParallel:
+        world, observe = self._run.world, options.pop("observer")
+
+        def observer(event: str, iteration: Any, details: Any) -> None:
+            if event == "opened":
+                self._run.injector.in_body.discard(self._process)
+            self._run.verdict.counts["transfers"] += event == "received" and iteration.number > 1
+            self._run.verdict.counts["failed attempts"] += event == "failed"
+            observe(event, iteration, details)
+
+        if "checkpoint" in options:
+            self._run.has_checkpoints, world.disk.every = True, options.get("every", 100)
+        timeout = timedelta(seconds=world.collective_timeout)
+        self._trainer = DataParallel(crew, *arguments, timeout=timeout, observer=observer, **options)
+        return self._trainer
+
+    def is_in_loop(self) -> bool:
+        return self._trainer._driver.is_in_call
+
+    def fault(self, kind: str, **details: Any) -> None:
+        """Inject a fault, the first time that this line is reached at the `position`.
+
+        Args:
+            kind: "error", or one of `coxless simulate`.
+            details: `rank` is whom it strikes, and `lasts` the seconds until it is over or the rank is restarted; None
+                for never. With `at`, it waits for that rank's next "collective", "store" command, or collective of a
+                "transfer", or for the next "save" of any rank. `after` lets so many of those pass.
+        """
+        self._fault(kind, **details)
+
+    def _fault(
+        self,
+        kind: str,
+        *,
+        rank: int,
+        position: int | None = None,
+        at: str = "line",
+        after: int = 0,
+        lasts: float | None = 0.1,
+    ) -> None:
+        run, caller = self._run, sys._getframe(2)
+        if kind not in (ERROR, *kinds_in(run.cluster.setup)) or at not in MOMENTS or not 0 <= rank < run.cluster.ranks:
+            raise ValueError(f"there is no fault {kind!r} of rank {rank} at {at!r}: see `coxless simulate --help`")
+        is_here = position in (None, self._trainer.position) and (at != "line" or rank == self.rank)
+        if not is_here or caller.f_lineno in run.fired:
+            return
+        run.fired.add(caller.f_lineno)
+        kind = "die" if kind == "kill" and not run.cluster.launcher else kind
+        fault = Fault(0.0, kind, rank, NEVER if lasts is None else lasts)
+        if at != "line":
+            run.injector.arm(fault, at, after)
+        elif kind != ERROR:
+            run.scheduler.call_at(run.scheduler.now, partial(run.injector.strike, fault, at))
+            run.scheduler.sleep(1e-3)
+        elif (self.is_in_loop() and self._step._work.unwinds) or run.injector.strike(fault._replace(kind="leave"), at):
+            run.verdict.faults[ERROR] += 1
+            run.waits = True  # the step is repeated
+            raise InjectedError("an injected error")
+
+    def mistake(self, error: str, *, saying: str) -> None:
+        self._run.mistake = error, saying
+
+    def computes(self, share: float) -> None:
+        if self._seat.hangs:
+            self._run.world.computes(self._seat)
+        self._run.scheduler.sleep(share * PACE.step * self._run.scheduler.random.uniform(0.5, 1.5))
+
+    def began(self, place: Place, step: Any) -> None:
+        run, roster = self._run, tuple(step._work.roster)
+        self._step, self._attempt = step, Attempt(place, roster)
+        run.history.began(self._attempt)
+        run.injector.in_body.add(self._process)
+        run.world.disk.reached(self._crew.iteration.number, step.position)
+        if self.rank in roster and (step.index, step.size) != (roster.index(self.rank), len(roster)):
+            run.history.wrong.append(f"{self._who} is number {step.index} of {step.size} among the ranks {roster}")
+
+    def committed(self, *, first: bool) -> None:
+        run, now, place = self._run, self._run.scheduler.now, self._attempt.place
+        run.history.committed(self._attempt)
+        (firsts := run.firsts[self._step.iteration.number]).append(first)
+        if sum(firsts) > 1 or (len(firsts) == len(self._step.iteration.participants) and not any(firsts)):
+            run.history.wrong.append(f"trainer.first is true on {sum(firsts)} ranks after position {place.position}")
+        only_deaths = all(each.kind in ("kill", "die") for each in run.injector.done) and not run.cluster.hosts
+        pause = now - self._applied[1] if self._applied and self._applied[0].call == place.call else 0.0
+        if only_deaths and not run.waits and pause > _GOES_ON_WITHIN * len(run.injector.done) + 4 * PACE.step:
+            run.history.wrong.append(f"{self._who} waits for {pause:.0f} s at position {place.position}")
+        self._applied, run.last_update = (place, now), now
+
+    def waits_for_all(self) -> None:
+        self._run.waits = True
+
+    def saved(self, trainer: Any) -> None:
+        self._run.history.saved.append(Saved.of(trainer.state_dict()))
+
+    def saw(self, site: Site, value: Callable[[], Any], *, in_attempt: bool, if_committed: bool = False) -> None:
+        attempt = self._attempt if in_attempt else None
+        self._run.history.saw(self._who, site, flat(value()), attempt, if_committed=if_committed)
+        self._run.world.disk.in_loop &= site.place.position != OUTSIDE
+
+    def draws(self, site: Site, seed: int | None) -> None:
+        self._run.history.drew(self._who, site, seed, generator_states())
+
+    def batch_at(self, position: int, *, samples: int, batch_size: int) -> torch.Tensor:
+        rows, first = batch_at(position, samples=samples, batch_size=batch_size), position * batch_size
+        places = list(range(first, first + batch_size))
+        self._run.history.loaded(self._who, places, rows.tolist(), samples=samples, is_shuffled=True)
+        return rows
+
+    def batches(self, dataset: Any, *, batch_size: int) -> Callable[[Any], Any]:
+        batches, is_shuffled = Batches(dataset, batch_size=batch_size), hasattr(dataset, "__len__")
+        samples = sum(1 for _ in dataset)
+
+        def load(step: Any) -> Any:
+            batch = batches(step)
+            places = (torch.arange(batch_size) + step.position * batch_size).tensor_split(step.size)[step.index]
+            rows = [] if batch is None else batch[0].tolist()
+            self._run.history.loaded(self._who, places.tolist(), rows, samples=samples, is_shuffled=is_shuffled)
+            return batch
+
+        return load
+
+
+@contextlib.contextmanager
+def _gathers_may_block(scheduler: Scheduler, train: Train) -> Iterator[None]:
+    """The backward pass of `step.all_gather` waits for a collective inside of torch."""
+    backward = torch.Tensor.backward
+
+    def elsewhere(loss: torch.Tensor) -> None:
+        on_a_real_thread(scheduler, partial(backward, loss))
+
+    gathers = "all_gather" in train.__code__.co_names
+    with patch.object(torch.Tensor, "backward", elsewhere) if gathers else contextlib.nullcontext():
+        yield
+
+
+def check(train: Train, cluster: Cluster) -> Verdict:
+    """Run a script's function on simulated ranks, and compare all that they see with plain torch."""
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="coxless-hypothesis-")))
+        stack.enter_context(patch.object(tempfile, "tempdir", str(folder)))  # for the rescue folders
+        run = Run(train, cluster, folder)
+        if cluster.large:
+            stack.enter_context(as_a_large_state(Outcome(cluster.seed)))
+            stack.enter_context(patch.object(rollback, "SMALL", 0))
+            stack.enter_context(patch.object(digests, "SMALL", 128))
+        verdict, recorder = run.verdict, noting(run.scheduler, lambda *_: None, writes=False)
+        with _gathers_may_block(run.scheduler, train), installed(run.world, recorder, verdict.log, named=True):
+            verdict.wrong = run.watch()
+    verdict.wrong = verdict.wrong or list(run.judge())
+    verdict.counts.update(updates=len(run.firsts), values=len(run.history.observations), states=len(run.history.saved))
+    verdict.faults.update(each.kind for each in run.injector.done if each.kind != "leave")
+    verdict.moments = run.injector.moments
+    return verdict
+
+
+def main(train: Train, **cluster: Any) -> None:
+    """Check a saved script, print the log and the verdict, and exit with 1 if something is wrong."""
+    verdict = check(train, Cluster(**cluster))
+    print(*verdict.log, "", *verdict.wrong[:1] or ["all values are those of plain torch"], sep="\n")
+    sys.exit(int(bool(verdict.wrong)))
