@@ -300,6 +300,13 @@ class Context(ABC):
             if self.machine.kind is Kind.LOOP:
                 self.journal.keep_weights(self.state.contents)
 
+    def copy_if_due(self) -> None:
+        """Copy the committed state for a periodic checkpoint, if this rank has to write one now."""
+        state, saver = self.state, self.storage.saver
+        # While updates are skipped, checkpoints of the same weights would push out those from before the divergence.
+        if saver is not None and not self.budget.is_void and saver.due(state.position, first=may_save(self.machine)):
+            saver.copy(state.position, self.checkpoint, state.structure().fixed)
+
     def save_at_break(self) -> None:
         """Begin to write the checkpoint of a `break`. The other holders keep it, since that rank may die meanwhile."""
         now, self.at_break = self.machine, {}

@@ -19,7 +19,7 @@ from coxless.training.health.monitor import Standing
 from coxless.training.machine import rendezvous
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Ballot, Event, Kind, Replica
-from coxless.training.machine.steps import counts, may_checkpoint
+from coxless.training.machine.steps import counts, may_checkpoint, may_save
 from coxless.training.state.delta.replica import prepared
 
 logger = logging.getLogger(__name__)
@@ -73,6 +73,9 @@ def _advance(rank: Context) -> IterationLike:
     with rank.termination.waiting(patient=now.ballot is Ballot.UPDATE and saver is not None and may_checkpoint(now)):
         if now.ballot is Ballot.UPDATE and saver is not None:
             assert rank.update is not None
+            if saver.takes_over(now.position, first=may_save(now)):  # the writer has died while this step was suspended
+                rank.copy_if_due()
+                saver.write()
             saver.keep_up(rank.state.position + rank.update.positions)
         if now.stopped and now.gap and hasattr(rank.crew, "expect_no_update"):
             rank.crew.expect_no_update()

@@ -22,6 +22,7 @@ from coxless._internal.trees.packing import pack, unpack
 from coxless.training.machine.state import Kind
 from coxless.training.state.backup import backup_of, differs, end_copy_on_write
 from coxless.training.state.contents import Contents
+from coxless.training.state.rollback import FROZEN_BODY
 
 COPIED_BYTES = 256 << 20
 """A final state up to this size is copied. A larger one serves only while the script does not write into it."""
@@ -85,10 +86,12 @@ class Journal:
         self._after_loop: dict[str, tuple[Tensor, Tensor]] = {}  # by name: the tensor, and its backup
 
     def keep_weights(self, contents: Contents) -> None:
-        """Backs up the trained parameters and the buffers at the end of a training loop, whose gradients make room."""
+        """Backs up the model at the end of a training loop, whose gradients make room. A large frozen body is left."""
         self.drop_weights()
-        trained = {name: each for name, each in contents.parameters().items() if each.requires_grad}
-        named = trained | contents.buffers()
+        parameters = contents.parameters()
+        is_large = sum(each.nbytes for each in parameters.values() if not each.requires_grad) > FROZEN_BODY
+        named = {name: each for name, each in parameters.items() if each.requires_grad or not is_large}
+        named |= contents.buffers()
         backups = {key: backup_of(each) for key, each in {id(each): each for each in named.values()}.items()}
         self._after_loop = {name: (each.detach(), backups[id(each)]) for name, each in named.items()}
 

@@ -196,14 +196,15 @@ class Participants:
         started = time.monotonic()
         rows, digests, source = self.rows, self._digests, self.index_of(plan.source.rank)
         holders = [index for index, row in enumerate(rows) if row.replica == Replica.CURRENT]
-        reference, odd = odd_ones([each[:2] for each in digests], holders or [source])
+        is_in_body = any(row.suspended for row in rows)  # which may have changed buffers, also their shapes
+        reference, odd = odd_ones([each[: 1 if is_in_body else 2] for each in digests], holders or [source])
         lacking = [index for index in range(len(rows)) if index not in holders]
         odd += [index for index in lacking if digests[index].fixed != digests[reference].fixed]
         refuse_odd_ones(self.group, self._state, iteration, reference, odd, device=self.device)
         states = self.weights(plan)
         if plan.overwrite and not plan.source.suspended:
             lacking += [index for index in holders if states[index] != states[source]]
-        elif not any(row.suspended for row in rows):  # their forward passes have changed the buffers
+        elif not is_in_body:
             locate = partial(first_difference, self.group, self._state.named_weights, self.device)
             compare(iteration, holders, states, locate)
         if not lacking:
@@ -217,7 +218,7 @@ class Participants:
 
         def take(state: dict[str, Any]) -> dict[str, Any]:
             load(state)
-            if halves(self._state.fingerprints()[1]) != digests[source].carried:
+            if not is_in_body and halves(self._state.fingerprints()[1]) != digests[source].carried:
                 raise StateTransferError("frozen parameters, parameter groups or buffers are not as on that rank")
             return self._state.state_dict()
 

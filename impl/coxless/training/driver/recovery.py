@@ -23,6 +23,7 @@ from coxless.training.machine import state as machine
 from coxless.training.machine.restore import Ending, beyond, binding, calls_ahead
 from coxless.training.machine.state import Event, Failure, Kind, Phase, Replica
 from coxless.training.machine.steps import heir
+from coxless.training.state.buffers import put_buffers
 
 logger = logging.getLogger(__name__)
 
@@ -178,9 +179,12 @@ def _show(rank: Context, recorded: dict[str, Any], *, again: bool) -> None:
     others = {name: present[name] for name in present.keys() - scalars(present)}
     values.load_state_dict(values.state_dict() | copy.deepcopy(others) | recorded)
     if again or not pending.get("shown"):
-        own, pending["shown"] = rank.state.model.state_dict(), True
+        model, buffers, pending["shown"] = rank.state.model, rank.state.contents.buffers(), True
+        came = {name: each for name, each in pending["model"].items() if name in buffers}
+        put_buffers(model, came)  # they may have grown
+        own = model.state_dict()
         fitting = {name: each for name, each in pending["model"].items() if _shape(own.get(name)) == _shape(each)}
-        rank.state.model.load_state_dict(fitting, strict=False)
+        model.load_state_dict(fitting, strict=False)
 
 
 def fail(rank: Context) -> NoReturn:

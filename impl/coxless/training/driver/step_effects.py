@@ -36,15 +36,13 @@ _EMPTY = (
 
 def begin(rank: Context) -> Event:
     """Take the snapshot, and begin an attempt."""
-    state, saver = rank.state, rank.storage.saver
+    state = rank.state
     if rank.machine.ballot is Ballot.UNUSED:
         rank.spend()
     drop_gradients(state.optimizer)
     if digest := due_digest(rank):  # now: the forward pass changes the buffers
         _check_weights(rank, kind_of(digest) & WHOLE)
-    # While updates are skipped, checkpoints of the same weights would push out those from before the divergence.
-    if saver is not None and not rank.budget.is_void and saver.due(state.position, first=may_save(rank.machine)):
-        saver.copy(state.position, rank.checkpoint, state.structure().fixed)
+    rank.copy_if_due()
     rank.snapshot.snapshot()  # last: to hash or save a tensor that has a copy-on-write clone would copy it
     rank.optimizer_states = states_of(state.optimizer)
     rank.seed()

@@ -54,8 +54,9 @@ def refuse_odd_ones(
     other = rank_of(iteration, reference)
     if group.index not in odd:
         raise CollectiveError(f"{ranks_of(iteration, odd)} trains something else than rank {other}, and was told so")
-    # What is carried comes with the state, unless this rank should hold that already.
-    halves_ = [half for half in mine if half == "agreed" or iteration.holders[group.index]]
+    # What is carried comes with the state, unless this rank holds that already, or has just received it.
+    holds = iteration.holders[group.index] or mine["agreed"] == theirs["agreed"]
+    halves_ = [half for half in mine if half == "agreed" or holds]
     told = "; ".join(filter(None, (differences(mine[half], theirs[half]) for half in halves_)))
     raise StateMismatchError(
         f"rank {rank_of(iteration, group.index)} trains something else than rank {other}, which holds the state: "

@@ -15,6 +15,7 @@ OWN_BUFFERS = f"{HABITS}test_the_body_sums_its_own_buffers_and_all_end_with_the_
 FIRST_SAVES = f"{HABITS}test_the_first_rank_saves_the_lowest_ranks_statistics_whoever_it_is"
 CHANGED_AGAIN = f"{HABITS}test_a_buffer_that_one_rank_changes_again_after_the_average_ends_as_on_the_lowest"
 CONTRAST = f"{GATHER}test_the_weights_are_those_of_the_whole_batch_through_a_death"
+GENERATED = "traces/simulation/generated/test_scripts.py::"
 LOSSES = f"{REPORTS}test_each_rank_reads_the_loss_of_each_global_batch_through_a_death"
 
 # The formatter would need twice as many lines.
@@ -78,6 +79,18 @@ FAULTS: tuple[Fault, ...] = (
     Fault("training.driver.journal:FinalState._versions_now",
         "sampled_digest(self._tensors)", "0",
         "a large final state is sent although the script has swapped it through `.data`", (BETWEEN,)),
+    Fault("training.driver.journal:Journal.keep_weights",
+        "each.requires_grad or not is_large", "each.requires_grad",
+        "a state that is saved between two loops has swapped-in frozen weights",
+        (f"{GENERATED}test_frozen_weights_that_are_swapped_after_the_loop_are_not_saved_as_the_model",)),
+    Fault("training.driver.recovery:_show",
+        "put_buffers(model, came)", "pass",
+        "a rank that skips a loop runs the code after it with a buffer of the first size",
+        (f"{GENERATED}test_a_rank_that_skips_a_loop_takes_the_buffer_that_has_grown_in_it",)),
+    Fault("training.driver.participants:Participants.sync",
+        "any(row.suspended for row in rows)", "False",
+        "no rank can join a suspended step that has grown a buffer",
+        (f"{GENERATED}test_a_rank_joins_a_suspended_step_that_has_grown_a_buffer",)),
     # --- modes, buffers, token weights, draws
     Fault("training.state.training_state:TrainingState.load_state_dict",
         "modes.get(name, module.training)", "module.training",
@@ -137,6 +150,10 @@ FAULTS: tuple[Fault, ...] = (
         "the ranks may start a bucket and the backward pass of a gather in different orders",
         (f"{GATHER}test_no_bucket_is_sent_between_the_backward_passes_of_the_gathers",)),
     # --- the rescue
+    Fault("training.driver.crew_effects:_advance",
+        "rank.copy_if_due()", "pass",
+        "more than `every` updates are lost if the writer dies in a suspended step",
+        (f"{GENERATED}test_at_most_every_updates_are_lost_although_the_writer_dies_in_a_suspended_step",)),
     Fault("training.driver.context:Context.rescue",
         "self.save_if_missing(self.state.position)", "pass",
         "when the first rank is lost at a `break`, the next run repeats the steps since the last checkpoint",
