@@ -6,6 +6,7 @@ the gathered tensor. Each rank takes its own rows of that, divided by its w, whi
 
 from __future__ import annotations
 
+import weakref
 import zlib
 from collections.abc import Callable
 from functools import partial
@@ -44,7 +45,9 @@ class Gathers:
         perform = partial(_gather_rows, self._participants, tensor, counts=self._rank is not None)
         starts, whole = self._collective("step.all_gather()", perform)
         rows = None if self._rank is None else slice(starts[self._rank], starts[self._rank] + len(tensor))
-        result: Tensor = _Gathered.apply(tensor, whole, partial(self._own_gradient, rows, tensor.shape))
+        # The traceback of a failed attempt holds the graph, and Python frees no cycle that passes through a graph.
+        backward = partial(Gathers._own_gradient, weakref.proxy(self), rows, tensor.shape)
+        result: Tensor = _Gathered.apply(tensor, whole, backward)
         return result
 
     def _own_gradient(self, rows: slice | None, shape: torch.Size, gradient: Tensor) -> Tensor:

@@ -94,3 +94,8 @@ def test_at_most_every_updates_are_lost_although_the_writer_dies_in_a_suspended_
     )
     loop = Loop(6, averages=True, after=statements("sum"), faults=faults)
     assert survives(loop, features={"checkpoints"}).faults.total() == 3
+
+
+def test_a_step_that_fails_in_a_gather_leaves_nothing_in_memory():
+    kill = Injection("kill", 0, step=1, line=2, at="line", after=0, lasts=0.1)
+    assert survives(Loop(3, "gather", with_step=True, faults=(kill,)), features=()).counts["failed attempts"]

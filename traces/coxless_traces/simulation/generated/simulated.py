@@ -21,6 +21,7 @@ from coxless._internal.trees import digests
 from coxless.errors import CoxlessError, CrewEndedError, IncompleteSumError, UnfinishedJobError
 from coxless.runtime.config import REJOIN_TIMEOUT, RESCUE
 from coxless.training import Batches, DataParallel, batch_at
+from coxless.training.group import pending_work
 from coxless.training.state import rollback
 from coxless_traces.simulation import rank
 from coxless_traces.simulation.coverage import noting
@@ -301,7 +302,8 @@ class SimulatedJob(Job):
         self._run.world.disk.in_loop &= site.place.position != OUTSIDE
 
     def draws(self, site: Site, seed: int | None) -> None:
-        self._run.history.drew(self._who, site, seed, generator_states())
+        if self._step._work.failure is None:  # else the attempt is rolled back
+            self._run.history.drew(self._who, site, seed, generator_states())
 
     def batch_at(self, position: int, *, samples: int, batch_size: int) -> torch.Tensor:
         rows, first = batch_at(position, samples=samples, batch_size=batch_size), position * batch_size
@@ -341,6 +343,7 @@ def check(train: Train, cluster: Cluster) -> Verdict:
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="coxless-hypothesis-")))
         stack.enter_context(patch.object(tempfile, "tempdir", str(folder)))  # for the rescue folders
+        stack.enter_context(patch.object(pending_work, "LONGEST_NAP", 0.05))  # or a long wait for NCCL takes real seconds
         run = Run(train, cluster, folder)
         if cluster.large:
             stack.enter_context(as_a_large_state(Outcome(cluster.seed)))
