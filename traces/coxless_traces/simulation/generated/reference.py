@@ -259,7 +259,7 @@ class Trainer:
                 self.position, self.reported = self.position + 1, step.reported()
                 self._observer("applied", None, {})
         except GeneratorExit:  # a `break`
-            if step.parts:
+            if any(part.weight for part in step.parts):
                 _put_buffers(self.model, step.parts[step.lowest].buffers)
         self.step = None
         self._observer("loop ended", None, {})
