@@ -217,7 +217,10 @@ def hold_store(connection: Connection, mine: str) -> str:
 
 
 def claim_provisionally(connection: Connection, mine: str) -> str:
-    """Claim the store if it is empty, in such a way that an established run can take it back. Return who has it."""
+    """Claim an empty store for the run `mine`, and return the name of the run that owns the store now.
+
+    Until `mine` has founded a crew, the ranks of a run that used this store before it lost its data can take it over.
+    """
     with connection.within(""):
         owner = connection.read(keys.RUN)
     return _open_claim(connection, "", mine) if owner is None else owner
@@ -238,7 +241,10 @@ def decide_heir(connection: Connection, run: str, candidate: str) -> None:
 
 
 def delete_given_up(run: str, connection: Connection) -> None:
-    """Delete the keys of a run from which the store was taken back. `HEIR` stays: more of its ranks may follow."""
+    """Delete the store keys of a provisional run that has yielded to another.
+
+    The key that names the other run stays, since further ranks of `run` may have to read it.
+    """
     with connection.within(prefix_of(run)):
         if connection.read(HEIR) not in (None, OPEN, run):
             for key in connection.list_keys():

@@ -51,7 +51,7 @@ def needs_dns(host: str) -> bool:
 
 
 def look_up_as_the_store(address: str) -> None:
-    """Ask for the name of an IP address as a TCPStore of coxless does. Only a daemon can make that wait."""
+    """Do a reverse lookup of an IP address as a TCPStore does. It blocks only if nscd or the like asks DNS."""
     # torch prefers IPv6 sockets, and /etc/hosts does not answer for an IPv4 address in that form.
     with without_dns(), suppress(OSError):
         socket.getnameinfo((address if ":" in address else f"::ffff:{address}", 0), socket.NI_NUMERICSERV)

@@ -69,7 +69,7 @@ def judge_latency(seconds: float) -> list[Finding]:
 
 
 def check_lookup(store: str | None, *, alone: bool) -> list[Finding]:
-    """Nothing, unless TCPStore's reverse lookups wait for a name server. It looks up an address of this machine.
+    """Time a reverse DNS lookup of this machine's address. Return a warning if it would stall a TCPStore.
 
     Call it before anything connects: nscd remembers a failure, and glibc avoids nscd after one.
 

@@ -52,7 +52,7 @@ class Absences:
 
     @property
     def sees_a_silent_member(self) -> bool:
-        """Whether a member's heartbeat has been missing for long in the present iteration."""
+        """Whether this rank waits for a member that has sent no heartbeat for `long_silence` seconds."""
         self._follow_iteration()
         return any(seconds >= self.long_silence for seconds in self._silence.values())
 

@@ -33,7 +33,10 @@ def write_report(connection: Connection, member: Member, heartbeat: str | None, 
 
 
 def report_on(connection: Connection, member: Member, heartbeat: str | None) -> Report | None:
-    """Return the report on a member whose `heartbeat` was just read; None if there is none, or a heartbeat voids it."""
+    """Read from the store whether another rank has seen this member's connection close, or its machine go silent.
+
+    Returns None if none has, or if the member's `heartbeat`, which the caller has just read, is newer than the report.
+    """
     text = connection.read(report_key(member.rank)) or ""
     if text.removesuffix(_SILENT) != f"{member} {heartbeat}":
         return None

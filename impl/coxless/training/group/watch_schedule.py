@@ -32,7 +32,7 @@ class WatchSchedule:
 
     @property
     def usual(self) -> float:
-        """The longest wait (s) that is not unusual."""
+        """Twice the longest recent wait (s), without the outliers. A longer wait suggests a fault."""
         return 2 * sorted(self._waits)[-1 - _OUTLIERS]
 
     def pauses(self) -> Iterator[tuple[float, bool]]:

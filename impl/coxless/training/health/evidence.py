@@ -43,7 +43,7 @@ class Evidence:
         return parse_as(Eviction, self._read(keys.eviction(rank)))
 
     def eviction_at(self, member: Member, barrier: int) -> Eviction | None:
-        """The eviction of this member at the end of iteration `barrier`, which is over."""
+        """Return why the member was evicted at the end of a past iteration, number `barrier`; None if it was not."""
         return self._driver.ask(lambda _: self._driver.peers.evictions.mark_at(member, barrier))
 
     def step_aside(self, mark: Eviction) -> None:

@@ -22,12 +22,14 @@ _LONGEST_UNWATCHED = 1.0
 """The longest delay (s) of the first question where no connection tells of a death."""
 
 
-def calm_until(usual: float, question: float, longest: float) -> float:
-    """Return for how many seconds a collective waits without asking the store.
+def first_poll_after(usual: float, question: float, longest: float) -> float:
+    """Return for how many seconds a collective waits before it first polls the store for a dead rank.
+
+    That is longer than recent waits, and long enough that a poll delays the collective little.
 
     Args:
-        usual: A wait up to this long is like the last ones.
-        question: How long it takes to ask.
+        usual: The seconds that recent waits have stayed below.
+        question: The seconds that one poll takes.
         longest: The upper bound of the result.
     """
     return min(longest, max(usual, min(WORTH * question, _LONGEST_FOR_A_QUESTION)))
@@ -57,7 +59,7 @@ class Waits:
             self._questions.append(time.monotonic() - began)
 
     def is_calm(self, waited: float, usual: float) -> bool:
-        """Return whether a wait of `waited` seconds can go on without calling `trouble`; `usual` as in `calm_until`."""
+        """Return whether a wait of `waited` seconds can go on without calling `trouble`. See `first_poll_after`."""
         crew, longest, before, self._waited = self._crew, _LONGEST_UNWATCHED, self._waited, waited
         with in_call(crew) if isinstance(crew, Crew) else nullcontext():
             if before < WARN_AFTER <= waited and usual < WARN_AFTER:
@@ -66,7 +68,7 @@ class Waits:
             if watch_deaths(crew).misses_a_peer:
                 return False
             longest = crew.timing.heartbeat_timeout.total_seconds()
-        return not self._must_end() and waited < calm_until(usual, min(self._questions, default=0.0), longest)
+        return not self._must_end() and waited < first_poll_after(usual, min(self._questions, default=0.0), longest)
 
     def _log(self, waited: float) -> None:
         crew, iteration = self._crew, self._crew.iteration

@@ -34,7 +34,7 @@ class Parties(NamedTuple):
         return bool(self.receivers) and index in (self.sources[0], self.receivers[0])
 
     def named(self, indices: Sequence[int]) -> str:
-        """Such as "ranks 0, 1"."""
+        """Return the ranks of these participants in words, such as "ranks 0, 1"."""
         word, numbers = ("participant", indices) if self.ranks is None else ("rank", [self.ranks[at] for at in indices])
         return f"{word}{'s' * (len(numbers) > 1)} {listed([*map(str, sorted(numbers))])}"
 

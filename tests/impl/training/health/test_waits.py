@@ -9,7 +9,7 @@ import pytest
 from coxless import Crew
 from coxless.protocol.values import Member
 from coxless.runtime.peers.deaths import DeathWatch
-from coxless.training.health.waits import Waits, calm_until
+from coxless.training.health.waits import Waits, first_poll_after
 from tests.impl.training.health.test_sick_ranks import learn, run, trainer_of, updates
 
 
@@ -19,7 +19,7 @@ from tests.impl.training.health.test_sick_ranks import learn, run, trainer_of, u
     ids=["at once on a quick network", "not in a usual wait", "later on a slow one", "a store that hangs", "at last"],
 )
 def test_the_first_question_of_a_wait_comes(usual, question, seconds):
-    assert calm_until(usual, question, 30.0) == seconds
+    assert first_poll_after(usual, question, 30.0) == seconds
 
 
 def waits_of_rank_1(must_end=bool):

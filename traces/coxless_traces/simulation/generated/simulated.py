@@ -343,7 +343,9 @@ def check(train: Train, cluster: Cluster) -> Verdict:
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="coxless-hypothesis-")))
         stack.enter_context(patch.object(tempfile, "tempdir", str(folder)))  # for the rescue folders
-        stack.enter_context(patch.object(pending_work, "LONGEST_NAP", 0.05))  # or a long wait for NCCL takes real seconds
+        stack.enter_context(
+            patch.object(pending_work, "LONGEST_NAP", 0.05)
+        )  # or a long wait for NCCL takes real seconds
         run = Run(train, cluster, folder)
         if cluster.large:
             stack.enter_context(as_a_large_state(Outcome(cluster.seed)))
