@@ -7,7 +7,7 @@ import pytest
 pytest.importorskip("cosmic_ray", reason="cosmic-ray is not installed")
 
 from tests.project.faults.sampling.__main__ import export
-from tests.project.faults.sampling.areas import AREAS, HYPOTHESIS
+from tests.project.faults.sampling.areas import AREAS
 from tests.project.faults.sampling.population import Mutant, mutants_of, shuffled
 from tests.project.faults.sampling.probes import Probes
 from tests.project.faults.sampling.report import Result, summary
@@ -24,7 +24,7 @@ def clipped(value: int | None, *, strict):
 
 def test_each_pattern_of_an_area_matches_a_file():
     patterns = {f"impl/coxless/{each}" for area in AREAS.values() for each in area.files}
-    patterns |= {f"tests/{each}" for area in AREAS.values() for each in area.suites + HYPOTHESIS}
+    patterns |= {f"tests/{each}" for area in AREAS.values() for each in (*area.suites, area.judge)}
     assert [each for each in patterns if not any(ROOT.glob(each))] == []
 
 

@@ -6,6 +6,7 @@ probes.py            which tests reach a mutant
 sandbox.py           runs tests in namespaces, and notices hangs
 trials.py            tries mutants on a copy of one commit
 hypothesis_judge.py  `coxless hypothesis --target tcp` in place of the gate's tests
+training_judge.py    the same for `coxless hypothesis training --target tcp`
 report.py            the score
 equivalent.toml      survivors that change no behaviour, with the reasons
 

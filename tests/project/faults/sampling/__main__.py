@@ -7,6 +7,7 @@ on, and a higher --cap tries only the further tests.
 import argparse
 import difflib
 import json
+import math
 import re
 import subprocess
 import tomllib
@@ -18,7 +19,7 @@ from pathlib import Path
 
 from bench import provenance
 
-from tests.project.faults.sampling.areas import AREAS, HYPOTHESIS
+from tests.project.faults.sampling.areas import AREAS
 from tests.project.faults.sampling.population import Mutant, mutants_of, shuffled
 from tests.project.faults.sampling.report import Result, summary
 from tests.project.faults.sampling.trials import Trials, cached
@@ -58,7 +59,7 @@ def main():
         "--judge",
         choices=("gate", "hypothesis"),
         default="gate",
-        help="the gate's tests, or `coxless hypothesis --target tcp` alone (gate)",
+        help="the gate's tests, or the area's `coxless hypothesis` alone (gate)",
     )
     parser.add_argument("--commit", default="HEAD", help="whose library and tests are used (HEAD)")
     parser.add_argument("--count", type=int, default=200, help="mutants to draw (200)")
@@ -73,13 +74,13 @@ def main():
     area, by_gate = AREAS[given.area], given.judge == "gate"
     export(commit, folder := ROOT / "out/mutants" / f"{commit}-{given.area}-{given.judge}")
     with closing(Trials(folder, area.files)) as trials:
-        trials.record_coverage(area.suites if by_gate else HYPOTHESIS)
+        trials.record_coverage(area.suites if by_gate else (area.judge,))
         if not trials.tests:
             raise SystemExit("no score, since no test passes without a mutant")
         sources = trials.sources
         every = cached(folder / "mutants.json", lambda: [it for file in sources.items() for it in mutants_of(*file)])
         drawn = islice(shuffled([Mutant(*each) for each in every], sources, given.seed), given.count)
-        verdicts = {mutant: verdict_on(mutant, trials, given.cap, folder) for mutant in drawn}
+        verdicts = {mutant: verdict_on(mutant, trials, given.cap if by_gate else math.inf, folder) for mutant in drawn}
         killers = sorted({killer for killer, _ in verdicts.values() if killer})
         if killers and (failure := trials.control(killers)):
             raise SystemExit(f"no score, since {failure[0]} fails without a mutant too: {failure[1]}")
@@ -89,7 +90,7 @@ def main():
     line += f" --cap {given.cap:g}" if by_gate else " --judge hypothesis"
     origin = re.sub(r"commit \S+$", f"commit {commit}", provenance(line))
     sample = f"{len(results)} of the {len(every):,} mutants of Cosmic Ray {version('cosmic-ray')}"
-    judges = f"{len(trials.tests):,} tests" if by_gate else "`coxless hypothesis --target tcp --seed 0` alone"
+    judges = f"{len(trials.tests):,} tests" if by_gate else f"`{area.command}` alone"
     text = "\n".join([f"{origin}.", f"The sample is {sample}, against {judges}.", *summary(results)])
     print(f"\n{text}")
     if given.out is not None:

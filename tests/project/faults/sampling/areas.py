@@ -11,6 +11,9 @@ class Area(NamedTuple):
 
     Tests marked `processes` are left out: they cost much, and load can fail them.
     """
+    judge: str = "project/faults/sampling/hypothesis_judge.py"
+    """The suite that runs only `command`."""
+    command: str = "coxless hypothesis --target tcp --seed 0"
 
 
 _LAUNCHER = Area(
@@ -56,6 +59,16 @@ AREAS = {
     "core": Area(("protocol/**/*.py", "runtime/**/*.py"), _CORE_SUITES),
     "protocol": Area(("protocol/**/*.py",), _CORE_SUITES),
     "crew": Area(tuple(f"runtime/{module}.py" for module in _CREW), _CORE_SUITES),
+    "training": Area(
+        ("training/**/*.py", "hosts/*.py"),
+        (
+            "impl/training",
+            "impl/hosts",
+            "conformance/data_parallel",
+            "traces/simulation/generated",
+            "traces/simulation/test_[gjr]*.py",
+        ),
+        "project/faults/sampling/training_judge.py",
+        "coxless hypothesis training --target tcp --seed 0",
+    ),
 }
-HYPOTHESIS = ("project/faults/sampling/hypothesis_judge.py",)
-"""The suite that runs only `coxless hypothesis --target tcp`."""

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import count
 from typing import Any, NamedTuple
 
 import hypothesis
@@ -71,12 +70,17 @@ class Search:
     _failed: dict[Program, bool] = field(default_factory=dict)
     _deadline: float = math.inf
 
-    def run(self, on_progress: Callable[[], object] = lambda: None) -> Failure | None:
-        """Search, and return the failure, if there is one. on_progress: called after each script."""
+    def run(self, on_progress: Callable[[], object] = lambda: None, batches: range = range(1 << 30)) -> Failure | None:
+        """Search, and return the failure, if there is one.
+
+        Args:
+            on_progress: Called after each script.
+            batches: The numbers of the batches to try. The scripts of each depend only on that and the seed.
+        """
         self._deadline = time.monotonic() + self.seconds
         with frozen_heap(), without_local_constants(), warnings.catch_warnings(), suppress(_Stop, _FailedError):
             warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")  # after a scaler has skipped one
-            for batch in count():
+            for batch in batches:
                 test = hypothesis.given(programs(self.store))(lambda program: self._try(program, on_progress))
                 hypothesis.seed(f"{self.seed} {batch}")(_SETTINGS(test))()
         return self.failure
