@@ -3,11 +3,14 @@
 from coxless_model.narration.step import Step, around_hub
 from coxless_model.pictures.scene import Broken, Scene
 from coxless_model.pictures.svg import width
+from coxless_model.registry.folds import Fold
 from coxless_model.runs.code_trace import CALLS, CodeTrace, Event
 from coxless_model.runs.files import printable
 
 LONGEST_LINE = 320
 """The width (px) from which a call is wrapped."""
+BEFORE_A_FAULT = 5
+"""How many steps for each rank are drawn before the first fault."""
 
 
 def code_scene(trace: CodeTrace) -> Scene:
@@ -20,8 +23,10 @@ def code_scene(trace: CodeTrace) -> Scene:
         printable(f"{trace.code.rpartition('/')[2]} violates '{name}'"),
         f"{wrong[:1].upper()}{wrong[1:]}. {trace.story()}",
     )
-    room = min(round(max((width(each.said) for each in steps if not each.ends), default=0)), LONGEST_LINE)
-    return Scene(title, story, "", lanes, store, steps, broken, None, room=room)
+    folded, opening = trace.opening(kept=BEFORE_A_FAULT * trace.ranks)
+    folds = (Fold(1, folded, opening),) if folded else ()
+    room = min(round(max((width(each.said) for each in steps[folded:] if not each.ends), default=0)), LONGEST_LINE)
+    return Scene(title, story, "", lanes, store, steps, broken, None, folds=folds, room=room)
 
 
 def _step(lane: int, event: Event, remark: str) -> Step:

@@ -14,6 +14,10 @@ FORMAT = "coxless code trace 1"
 CALLS = ("call", "blocks", "wakes", "timeout")
 """The kinds of events at the store: a call with its reply, one that has to wait, and the two ends of such a wait."""
 FAULTS = ("delay", "pause", "crash")
+AT_ONCE = "at once"
+"""The `reply` of a call that times out although its keys are there: its timeout is 0."""
+LEAST_FOLDED = 6
+"""The minimum number of steps in a fold."""
 
 
 class Fault(NamedTuple):
@@ -34,7 +38,7 @@ class Event(NamedTuple):
     time: float
     rank: int
     kind: str
-    """One of `CALLS`, of `FAULTS`, `busy`, `enters`, `restart` or `ends`."""
+    """One of `CALLS`, of `FAULTS`, `busy`, `fails`, `enters`, `restart` or `ends`."""
     what: str
     """The method of the store, or for other kinds what happens, in words."""
     where: str = ""
@@ -64,6 +68,22 @@ def _short(value: object) -> str:
     return text if len(text) <= 60 else f"{text[:28]}…{text[-28:]}"
 
 
+def difference(one: Event | None, other: Event | None) -> tuple[str, str]:
+    """Describe two events so that the first place at which they differ is visible, however long they are."""
+    texts = []
+    for each in (one, other):
+        call = each and f"{each.what}({', '.join(repr(plain(value)) for value in each.arguments)})"
+        reply = each and each.answer and f" → {each.answer if each.reply is None else repr(plain(each.reply))}"
+        texts.append("nothing" if each is None else f"{call}{reply}" if each.kind in CALLS else each.what)
+    at = sum(1 for _ in takewhile(bool, map(str.__eq__, *texts)))
+    cut = [text[:30] + "…" + text[at - 20 :] if at > 60 else text for text in texts]
+    first, then = (
+        f"{text[:90]}{'…' * (len(text) > 90)}" + (f" as rank {each.rank} at {each.time} s" if each else "")
+        for text, each in zip(cut, (one, other), strict=True)
+    )
+    return first, then
+
+
 class CodeTrace(NamedTuple):
     """The record of one run of a user's own code: its bounds, faults and events, and the property it violates."""
 
@@ -77,12 +97,12 @@ class CodeTrace(NamedTuple):
     wrong: str
     faults: Sequence[Fault]
     events: Sequence[Event]
+    store_in_rank_0: bool = False
 
     def shown(self) -> Iterator[tuple[Event, str]]:
         """Return the events worth showing, each with a remark on those left out before it, or "".
 
-        They begin two iterations before the first fault, or before the end if there is none. Of a call that is
-        repeated within an iteration, only the first and the last remain.
+        Of a call that is repeated within an iteration, only the first and the last remain.
         """
         entered, alike = [0] * self.ranks, defaultdict(list)
         for index, each in enumerate(self.events):
@@ -95,11 +115,25 @@ class CodeTrace(NamedTuple):
         for same in alike.values():
             folded = {same[0]: "", same[-1]: f"{len(same) - 2} earlier repeats of this call are not shown"}
             remarks |= dict.fromkeys(same, "") if len(same) <= 3 else folded
-        quiet = takewhile(lambda index: self.events[index].kind not in FAULTS, range(len(self.events)))
-        entries = [index for index in quiet if self.events[index].kind == "enters"]
-        first = entries[-2 * self.ranks - 1] if len(entries) > 2 * self.ranks else 0
-        remarks |= {first: f"after {first} steps without a fault"} if first else {}
-        return ((self.events[index], remarks[index]) for index in sorted(remarks) if index >= first)
+        return ((self.events[index], remarks[index]) for index in sorted(remarks))
+
+    def opening(self, kept: int | None = None) -> tuple[int, str]:
+        """Return how many steps of `shown` are a quiet opening, and a sentence to stand for them; or 0 and "".
+
+        The opening ends two iterations before the first fault, or before the end if there is none.
+        kept: let it end at most so many steps before a fault.
+        """
+        steps = [each for each, _ in self.shown()]
+        quiet = list(takewhile(lambda each: each.kind not in FAULTS, steps))
+        entries = [number for number, each in enumerate(quiet, start=1) if each.kind == "enters"]
+        count = entries[-2 * self.ranks - 1] if len(entries) > 2 * self.ranks else 0
+        if kept is not None and len(quiet) < len(steps):
+            count = max(count, len(quiet) - kept)
+        if count < LEAST_FOLDED:
+            return 0, ""
+        reached = [f"rank {each.rank} {each.what}" for each in quiet[:count] if each.kind == "enters"]
+        what = reached[-1] if reached else "the ranks start"
+        return count, files.printable(f"Steps 1 to {count}: without a fault, {what}.")
 
     def story(self) -> str:
         """The faults in words, each with the number of its step."""
@@ -109,16 +143,19 @@ class CodeTrace(NamedTuple):
 
     def lines(self) -> Iterator[str]:
         """Yield a line for each event of `shown`, and then the violated property with its explanation."""
-        shown = list(self.shown())
+        folded, opening = self.opening()
+        shown = list(self.shown())[folded:]
+        yield from [f"     {opening}"] * bool(folded)
         width = max((len(each.where) for each, _ in shown), default=0)
-        for number, (each, remark) in enumerate(shown, start=1):
+        for number, (each, remark) in enumerate(shown, start=folded + 1):
             words = each.said + (each.answer and f" → {each.answer}") + (remark and f"  ({remark})")
             words = words if each.kind in CALLS else f"** {words}"
             yield files.printable(f"{number:4} {each.time:8.3f} s  rank {each.rank}  {each.where:{width}}  {words}")
         yield files.printable(f"\nThe property '{self.broken}' is violated: {self.wrong}.\n{self.story()}")
 
     def write(self, path: Path) -> None:
-        head = json.dumps({"format": FORMAT, **self._asdict(), "events": []}).removesuffix("]}")
+        fields = {name: value for name, value in self._asdict().items() if name != "events" and value is not False}
+        head = json.dumps({"format": FORMAT, **fields, "events": []}).removesuffix("]}")
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(head + "\n" + ",\n".join(map(json.dumps, plain(self.events))) + "\n]}\n", encoding="utf-8")
 
@@ -133,9 +170,10 @@ def read(given: str) -> CodeTrace | None:
         return None
     try:
         whole = files.parse(text)
-        trace = CodeTrace(*(whole[name] for name in CodeTrace._fields))
+        trace = CodeTrace(*(whole[name] for name in CodeTrace._fields[:-1]))
+        trace = trace._replace(store_in_rank_0=whole.get("store_in_rank_0", False))
         faults, events = [Fault(*each) for each in trace.faults], [Event(*each) for each in trace.events]
-        typed = [(trace, (str, int, int, int, str, str))]
+        typed = [(trace, (str, int, int, int, str, str, list, list, bool))]
         typed += [(each, (int, int, str, int)) for each in faults]  # type: ignore[misc]
         typed += [(each, (float | int, int, str, str, str, list)) for each in events]  # type: ignore[misc]
         if not all(all(map(isinstance, values, kinds)) for values, kinds in typed):

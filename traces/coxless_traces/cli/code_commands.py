@@ -14,7 +14,7 @@ from coxless_model.runs.files import printable
 from coxless_traces.conformance.targets import Target, Torch
 from coxless_traces.simulation.own_code.program import UncheckableCodeError
 
-_BOUNDS = ("ranks", "crashes", "restarts", "iterations", "max_delay", "max_examples")
+_BOUNDS = ("ranks", "crashes", "restarts", "iterations", "max_delay", "max_examples", "store_in_rank_0")
 _SECONDS = 60.0
 """The default time limit (s) of a search, used if neither --seconds nor --max-examples is given."""
 
@@ -25,6 +25,13 @@ def _refuse_other_options(context: click.Context, *taken: str) -> None:
         if given and each.name not in taken:
             what = each.opts[0] if isinstance(each, click.Option) else context.params[each.name or ""]
             raise click.UsageError(f"{what} does not apply to your own code: leave it out")
+
+
+def only_with_code(context: click.Context, option: click.Parameter, value: bool) -> bool:
+    """Refuse a flag if --code, which is an eager option, is not given."""
+    if value and context.params.get("code") is None:
+        raise click.UsageError(f"{option.opts[0]} is for --code: add that, or leave it out")
+    return value
 
 
 def search(context: click.Context) -> int:
@@ -39,9 +46,11 @@ def search(context: click.Context) -> int:
     seconds = options["seconds"] or (math.inf if options["max_examples"] else _SECONDS)
     bounds |= {"seed": seed, "output": options["output"], "max_seconds": seconds}
     faults = "--crashes {crashes} --restarts {restarts} --max-delay {max_delay:g}".format(**bounds)
-    click.echo(printable(f"Checking {options['code']} with --ranks {bounds['ranks']} {faults} --seed {seed}\n"))
+    faults += " --store-in-rank-0" * bounds["store_in_rank_0"]
+    size = "--ranks {ranks} --iterations {iterations}".format(**bounds)
+    click.echo(printable(f"Checking {options['code']} with {size} {faults} --seed {seed}\n"))
     try:
-        click.echo(search.check_code(options["code"], **bounds))
+        click.echo(printable(search.check_code(options["code"], **bounds)))
     except search.CodeFailure as failure:
         click.echo(printable(str(failure)))
         return 1
@@ -119,4 +128,5 @@ def _search_command(trace: CodeTrace, code: str) -> str:
     bounds = f"--ranks {trace.ranks} --iterations {trace.iterations} --crashes {crashes} --restarts {trace.restarts}"
     held = -(-sum(each.milliseconds for each in trace.faults if each.kind != "crash") // 1000)
     longer = ["--max-delay", str(held)] * (held > 60)  # the default
-    return command_line(["hypothesis", "--code", argument(code), *bounds.split(), *longer])
+    store = ["--store-in-rank-0"] * trace.store_in_rank_0
+    return command_line(["hypothesis", "--code", argument(code), *bounds.split(), *longer, *store])

@@ -32,6 +32,7 @@ _OTHER_SEEDS = 1 << 32
 @click.option(
     "--code",
     metavar="FILE.py:FUNCTION",
+    is_eager=True,
     help="Check your own code in place of a model: a generator `train(store, rank, world_size)` that yields each "
     "iteration that it enters.",
 )
@@ -39,6 +40,12 @@ _OTHER_SEEDS = 1 << 32
     "--max-delay",
     type=Real(0),
     help="With --code: the total number of seconds by which a run may delay its ranks.  [default: 60]",
+)
+@click.option(
+    "--store-in-rank-0",
+    is_flag=True,
+    callback=code_commands.only_with_code,
+    help="With --code: the store ends when rank 0 exits or crashes, as under most launchers.",
 )
 @random_options
 @click.pass_context
@@ -54,6 +61,7 @@ def hypothesis(context: click.Context, /, what: str, seconds: float | None, **op
     `savepoints`, `mirrors`, `failover` and their mutants have longer runs, with more faults.
 
     With --code there are 2 ranks, no crash and no restart unless you ask for them, and up to 1000 runs or 60 seconds.
+    Code that cannot be simulated, or of which a property was never checked, gives exit code 2.
 
     `training` with --target lets Hypothesis write training loops and their faults for 60 seconds. They run on the real
     `DataParallel` in a simulation, and are compared with plain torch. One that fails is saved as a script.

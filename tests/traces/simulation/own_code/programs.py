@@ -4,12 +4,14 @@ import os
 import pickle
 import queue
 import random
+import select
 import sys
 import threading
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta
+from multiprocessing.pool import ThreadPool
 from time import sleep
 
 import numpy
@@ -265,3 +267,35 @@ def spins(store, rank, size):
     while rank < size:
         pass
     yield 1
+
+
+def reads_a_pipe(store, rank, size):
+    ends = os.pipe()
+    try:
+        yield os.read(ends[0], 1)
+    finally:
+        os.close(ends[0]), os.close(ends[1])
+
+
+def makes_a_pool(store, rank, size):
+    yield ThreadPool(2)
+
+
+def selects(store, rank, size):
+    yield select.select([0], [], [])
+
+
+def remembers_within_a_long_value(store, rank, size):
+    sys.long_runs = getattr(sys, "long_runs", 0) + 1
+    store.set("a", f"{'x' * 200}<{sys.long_runs}>{'y' * 200}")
+    yield 1
+
+
+class Wrapper(Store):
+    def __init__(self, store):
+        super().__init__()
+        self.store = store
+
+
+def prefixes_a_wrapper(store, rank, size):
+    yield PrefixStore("p", Wrapper(store))

@@ -16,11 +16,13 @@ from torch.distributed import PrefixStore, TCPStore
 
 from coxless_model.runs.code_trace import Fault
 from coxless_traces import CodeFailure, UncheckableCodeError, check_code
-from coxless_traces.simulation.own_code import search
+from coxless_traces.simulation.own_code import guards, search
+from coxless_traces.simulation.own_code.excuses import GAVE_UP
 from coxless_traces.simulation.own_code.program import Program
 from coxless_traces.simulation.own_code.properties import AGREEMENT, FORWARD, NO_ERROR, NO_SKIP, PROGRESS
 from coxless_traces.simulation.own_code.replay import first_difference
 from coxless_traces.simulation.own_code.run import Job
+from coxless_traces.simulation.own_code.runner import Runner
 from tests.traces.simulation.own_code import programs
 
 EXAMPLES = Path(__file__).parents[4] / "examples" / "own_code"
@@ -90,7 +92,7 @@ def test_a_long_delay_excuses_running_ahead_unless_participants_or_a_property_fo
         return all((1 - rank, number - 1) in entered for rank, number in entered if number)
 
     def broken(train, *properties):
-        runner = search.Runner(Job(Program(train), ranks=2, restarts=0, iterations=3, properties=properties))
+        runner = Runner(Job(Program(train), ranks=2, restarts=0, iterations=3, properties=properties))
         with runner.installed():
             return runner.run([Fault(1, 0, "pause", 11_000)]).trace().broken
 
@@ -106,7 +108,7 @@ def test_a_timeout_that_counts_polls_expires_after_the_sum_of_its_sleeps():
 
 
 def test_a_delay_that_is_cut_short_is_the_run_of_a_shorter_delay():
-    runner = search.Runner(Job(Program(programs.restartable), ranks=2, restarts=0, iterations=3))
+    runner = Runner(Job(Program(programs.restartable), ranks=2, restarts=0, iterations=3))
     with runner.installed():
         cut = runner.run([Fault(0, 1, "delay", 60_000)], budget=300)
         assert cut.struck == [Fault(0, 1, "delay", 500)] and runner.run(cut.struck).events == cut.events
@@ -118,20 +120,21 @@ def test_a_search_says_that_it_has_cut_delays_short(monkeypatch):
 
 
 def test_a_rank_that_polls_for_ever_is_stuck_and_the_failure_says_where_the_run_was_cut(monkeypatch):
-    monkeypatch.setattr(search, "THOROUGH", 2_000)
+    monkeypatch.setattr("coxless_traces.simulation.own_code.runner.THOROUGH", 2_000)
     with pytest.raises(CodeFailure, match=r"enters no iteration in 11 s\. The run is cut short there"):
         check_code(programs.polls_for_ever)
 
 
 def test_a_rank_that_gives_up_on_a_long_delay_is_no_failure_but_is_reported():
-    assert "give up, as with DistStoreError" in check_code(programs.gives_up_after_five_seconds, max_examples=30)
+    verdict = check_code(programs.gives_up_after_five_seconds, max_examples=30)
+    assert re.search(rf"(\d+) runs were excused:\n  \1, because {GAVE_UP}. In one, .* with DistStoreError", verdict)
 
 
 def test_a_timeout_within_coxless_counts_as_giving_up_too():
-    runner = search.Runner(Job(Program(f"{EXAMPLES}/with_coxless.py:train"), ranks=2, restarts=1, iterations=3))
+    runner = Runner(Job(Program(f"{EXAMPLES}/with_coxless.py:train"), ranks=2, restarts=1, iterations=3))
     with runner.installed():
         run = runner.run([Fault(0, 0, "pause", 10_400), Fault(1, 0, "crash", 10_288)])
-    assert run.violation is None and run.gave_up.startswith("StoreUnreachableError")
+    assert run.violation is None and "StoreUnreachableError" in run.excuses.used[GAVE_UP]
 
 
 def test_a_crash_runs_no_handler_and_no_finally():
@@ -168,7 +171,7 @@ def test_a_property_of_the_users_sees_the_yields_and_the_store():
 def test_quiet_iterations_are_left_out_of_the_steps_that_are_shown():
     trace = failure(programs.starts_from_zero, properties=[lambda history: len(history.entries) < 30])
     lines = list(trace.lines())
-    assert len(lines) < 20 < len(trace.events) and "steps without a fault" in lines[0]
+    assert len(lines) < 20 < len(trace.events) and "Steps 1 to 78: without a fault" in lines[0]
 
 
 def test_a_mistake_in_a_property_is_raised_as_it_is():
@@ -187,11 +190,17 @@ def test_a_mistake_in_a_property_is_raised_as_it_is():
         ("remembers", r"programs.py:\d+ in remembers: the code is not deterministic"),
         ("connects", r"programs.py:\d+ in connects: the code opens a TCPStore"),
         ("spins", r"programs.py:\d+ in spins: the code has computed for 0.3 s without a store call"),
+        ("reads_a_pipe", r"programs.py:\d+ in reads_a_pipe: the code has waited in the kernel for 0.3 s"),
+        ("makes_a_pool", "makes a pool of `multiprocessing`: use ThreadPoolExecutor"),
+        ("selects", "waits in `select`"),
+        ("prefixes_a_wrapper", "puts a PrefixStore over its own Wrapper"),
+        ("remembers_within_a_long_value", r"it did set\('a', 'x+…x+<1>y+… .*, and then set\('a', 'x+…x+<3>y+…"),
         ("absent", "has no function absent"),
     ],
 )
 def test_code_that_cannot_be_checked_gets_one_error(function, message, monkeypatch, tmp_path):
-    monkeypatch.setattr(search, "SPINS", 0.3 if function == "spins" else search.SPINS)
+    monkeypatch.setattr(guards, "SPINS", 0.3 if function == "spins" else guards.SPINS)
+    monkeypatch.setattr(guards, "BLOCKS", 0.3 if function == "reads_a_pipe" else guards.BLOCKS)
     with pytest.raises(UncheckableCodeError, match=message):
         check_code(f"{programs.__file__}:{function}")
     assert not list(tmp_path.glob("*.json"))

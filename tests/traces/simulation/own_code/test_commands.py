@@ -15,7 +15,7 @@ FLAWED = """
 from pathlib import Path
 from beside import meet
 
-Path("has run").touch()
+Path(__file__).with_name("has run").touch()
 
 def train(store, rank, size):
     while True:
@@ -110,6 +110,29 @@ def test_a_picture_keeps_the_repeats_and_the_time_of_a_timeout(picture, tmp_path
     assert all(each in Path(picture).read_text() for each in ("at 2.000 s", "at 298.000 s", "147 earlier repeats"))
 
 
+@pytest.mark.parametrize("picture", ["late.svg", "late.mmd"])
+def test_a_picture_folds_the_steps_long_before_the_first_fault(picture, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    events = [Event(0.0, 0, "call", "set", "mine.py:3 in train", [f"key{n}", ""]) for n in range(1, 21)]
+    events.append(Event(0.0, 0, "crash", "crashes before its set"))
+    CodeTrace("mine.py:train", 1, 0, 1, "progress", "rank 0 is stuck", [], events).write(Path(TRACE))
+    assert coxless(f"picture {TRACE} -o {picture}").exit_code == 0
+    drawn = Path(picture).read_text()
+    assert "Steps 1 to 15" in drawn and "key15" not in drawn and "key16" in drawn
+
+
+@pytest.mark.processes
+def test_a_trace_keeps_the_store_in_rank_0_for_its_replay(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    example = Path(__file__).parents[4] / "examples/own_code/store_in_rank_0.py"
+    result = coxless(f"hypothesis --store-in-rank-0 --code {example}:train --max-examples 20 --seed 1 -o end.json")
+    assert result.exit_code == 1 and "returns, and the store ends with it" in result.output
+    output = coxless(f"replay end.json --code {example}:train").output
+    assert "the store has ended with the process of rank 0" in output and "the same reply to each call" in output
+    assert output.rstrip().endswith("--store-in-rank-0")
+    assert "violates no built-in property" in coxless(f"replay end.json --code {example}:leaves_last").output
+
+
 @pytest.mark.parametrize(
     ("line", "message"),
     [
@@ -119,6 +142,7 @@ def test_a_picture_keeps_the_repeats_and_the_time_of_a_timeout(picture, tmp_path
         ("hypothesis --code mine.py:train --hangs 1", "--hangs does not apply to your own code"),
         ("hypothesis --code mine.py:train --crashes 0 --restarts 1", "only a crashed rank restarts"),
         ("hypothesis --max-delay 1", "--max-delay is for --code"),
+        ("hypothesis --store-in-rank-0", "--store-in-rank-0 is for --code"),
         ("replay two_winners --code mine.py:train", "--code is for a trace of"),
         ("picture damaged.json -o x.svg", "damaged.json is a damaged trace"),
     ],

@@ -3,6 +3,7 @@
 Its rules are those that tests/impl/stores pins on the real server. `tests/traces/simulation` runs the same tests here.
 """
 
+import re
 import weakref
 from collections.abc import Callable
 from datetime import timedelta
@@ -60,9 +61,10 @@ class Server(Listener):
         if count is None:
             link.close()
             return
-        self.data[key] = str(count + amount).encode()
+        count = _wrapped(count + amount)
+        self.data[key] = str(count).encode()
         self._wake(key)
-        link.reply(count + amount)
+        link.reply(count)
 
     def _compare_set(self, link: Link, key: str, expected: bytes, desired: bytes) -> None:
         present = self.data.get(key, b"")
@@ -97,8 +99,9 @@ class Server(Listener):
         if count is None:
             link.close()
             return
-        self.data[key] = str(count + 1).encode()
-        if count + 1 >= size:
+        count = _wrapped(count + 1)
+        self.data[key] = str(count).encode()
+        if count >= size:
             self._wake(key)
             link.reply(STOP_WAITING)
         else:
@@ -280,15 +283,11 @@ def _bytes(value: str | bytes) -> bytes:
     return value.encode() if isinstance(value, str) else value
 
 
+def _wrapped(number: int) -> int:
+    return (number + 2**63) % 2**64 - 2**63
+
+
 def _number(text: bytes) -> int | None:
-    """Read a number as the server does: "12abc" is 12."""
-    if text.isdigit():
-        return int(text)
-    digits = text.decode("latin-1").strip()
-    end = 1 if digits[:1] in "+-" else 0
-    while end < len(digits) and digits[end].isdigit():
-        end += 1
-    try:
-        return int(digits[:end])
-    except ValueError:
-        return None
+    """Read a number of 64 bits as the server does: "12abc" is 12."""
+    match = re.match(rb"\s*([+-]?)0*(\d{1,20})", text)
+    return number if match and (number := int(match[1] + match[2])) == _wrapped(number) else None

@@ -5,16 +5,16 @@ import os
 import random
 import sys
 import threading
-from collections import Counter
 from collections.abc import Callable
 from types import ModuleType
-from typing import NoReturn
+from typing import Any, NoReturn, Protocol
 
 import torch
 from numpy.random import MT19937
 from numpy.random.mtrand import get_bit_generator, set_bit_generator
 
 from coxless_traces.simulation.machine.scheduler import SWITCH, Process, Scheduler, Task
+from coxless_traces.simulation.own_code.timing import TrueTime
 
 CALL = 0.001
 """How long (s) a store call takes."""
@@ -22,34 +22,60 @@ _undying: list[object] = []
 """Keeps alive the threads that swallow every exception: garbage collection would resume them after the run."""
 
 
+class Host(Protocol):
+    """What the computer needs of its run."""
+
+    def guarded(self, target: Callable[[], object]) -> None:
+        """Run the body of a thread."""
+
+    def refuse(self, what: str) -> NoReturn:
+        """End the search, because the code does something that cannot be simulated."""
+
+    def exit_at_once(self, code: int) -> NoReturn:
+        """End the current process, as `os._exit` does."""
+
+    def line(self) -> str:
+        """Return the line of the user's code that the current thread is in."""
+
+
+class Environment(dict[str, str]):
+    """The `os.environ` of a simulated process."""
+
+    def __setitem__(self, name: str, value: str) -> None:
+        for each in (name, value):
+            if not isinstance(each, str):
+                raise TypeError(f"str expected, not {type(each).__name__}")
+        super().__setitem__(name, value)
+
+    def setdefault(self, name: str, value: Any = None) -> str:
+        self[name] = self.get(name, value)
+        return self[name]
+
+    def update(self, *others: Any, **named: Any) -> None:
+        for name, value in dict(*others, **named).items():
+            self[name] = value
+
+
 class Own:
     """The private state of one simulated process: its imported modules and its random generators."""
 
     def __init__(self, process: Process) -> None:
         self.modules: dict[str, ModuleType] = {}
+        self.at_exit: list[Callable[[], object]] = []
         self.random = random.Random(process.random.getrandbits(64))
         self.numpy = MT19937(process.random.getrandbits(32))
         self.torch = torch.Generator().manual_seed(process.random.getrandbits(32)).get_state()
 
 
 class Computer(Scheduler):
-    """A deterministic scheduler for the processes and threads of one run.
+    """A deterministic scheduler for the processes and threads of one run."""
 
-    Args:
-        guarded: Runs the body of each thread.
-        refuse: Ends the search with a reason, when the code does something that cannot be simulated.
-    """
-
-    def __init__(self, guarded: Callable[[Callable[[], object]], None], refuse: Callable[[str], NoReturn]) -> None:
+    def __init__(self, host: Host) -> None:
         super().__init__(seed=0)
         self.real_thread = threading.get_ident()
         self.threads: dict[Task, threading.Thread] = {}
         self.own: dict[Process, Own] = {}
-        self.sleeps: Counter[Task | None] = Counter()
-        """How often each thread has slept since it last changed the store or entered an iteration."""
-        self.has_measured_time = False
-        """Whether the user's code has read a clock or hit a timeout, and so may have noticed a slow rank."""
-        self.longest_sleep, self._guarded, self.refuse = 0.0, guarded, refuse
+        self.host, self.time, self.longest_sleep = host, TrueTime(self, host.line), 0.0
         self._clock_reads = self._kills = 0
         self._loaded: Process | None = None
         self.real_environment = dict(os.environ)
@@ -58,34 +84,41 @@ class Computer(Scheduler):
     def start(self, process: Process, target: Callable[[], object], name: str) -> Task:
         if process not in self.own:
             self.own[process] = Own(process)
-        return super().start(process, lambda: self._guarded(target), name)
+        return super().start(process, lambda: self.host.guarded(target), name)
 
     def preempt(self) -> None:
         """Do nothing: threads switch only where they block."""
 
     def monotonic(self) -> float:
-        self.has_measured_time = True  # by coxless, if the user's code calls it
-        return self.now
+        return self.time.shown()
 
     def clock(self) -> float:
         """Return the simulated time. Each reading advances it, so a loop that only reads the clock ends too."""
-        self.has_measured_time = True
         self._clock_reads += 1
         if self._clock_reads > 100:
-            self.block(CALL)
+            self.idle(CALL)
             self._clock_reads = 95
         self.now += 1e-6
-        return self.now
+        return self.time.read()
 
     def sleep(self, seconds: float) -> None:
         if seconds < 0:
             raise ValueError("sleep length must be non-negative")
         self.longest_sleep = max(self.longest_sleep, seconds)
-        self.block(0.0) if self.over else super().sleep(seconds or CALL / 10)  # a loop on sleep(0) must let time pass
-        self.sleeps[self.current] += 1
-        self.has_measured_time |= self.sleeps[self.current] > 2  # it may count its sleeps
+        until = self.now + (seconds or CALL / 10)  # a loop on sleep(0) must let time pass
+        while self.now < until:
+            self.time.wait(until - self.now, sleeps=True)
 
     def block(self, seconds: float | None = None) -> bool:
+        """Wait as the code does, with a timeout that a control run may hold back."""
+        return self.time.wait(seconds) if seconds else self.idle(seconds)
+
+    def expire(self, task: Task, turn: int) -> None:
+        """End the `idle` that the thread has begun in this turn, as if its time was over."""
+        self._resume(task, turn, False)
+
+    def idle(self, seconds: float | None = None) -> bool:
+        """Let others run until this thread is woken or the true time is over. Returns whether it was woken."""
         self._kills += self.over
         if self._kills > 200:
             _undying.append(self.current)
@@ -97,7 +130,7 @@ class Computer(Scheduler):
         if everybody:
             self._queue.clear()
         while True:
-            self.block()
+            self.idle()
 
     def close(self) -> None:
         try:

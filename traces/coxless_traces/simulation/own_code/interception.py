@@ -14,9 +14,13 @@ import ctypes
 import gc
 import importlib
 import logging
+import multiprocessing.pool
+import multiprocessing.process
 import os
 import queue
 import random
+import select
+import shutil
 import signal
 import socket
 import subprocess
@@ -43,6 +47,7 @@ from coxless_traces.simulation.machine.scheduler import Task
 from coxless_traces.simulation.machine.standins import EPOCH, OfEachProcess, simulated
 from coxless_traces.simulation.machine.threads import Lock, Thread
 from coxless_traces.simulation.own_code.computer import Computer
+from coxless_traces.simulation.own_code.folder import Folder
 
 Replacement = Callable[..., Any]
 """A simulated version of a function. It takes the `Computer`, and then the arguments of the call."""
@@ -58,6 +63,11 @@ class Present:
     def become(self, computer: Computer) -> None:
         self.computer = computer
         self.random.seed(0)
+
+    @property
+    def now(self) -> float:
+        assert self.computer is not None
+        return self.computer.time.shown()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.computer, name)
@@ -81,6 +91,17 @@ class Redirected:
         binds = instance is not None and hasattr(self.__wrapped__, "__get__")
         return MethodType(self, instance) if binds else self
 
+    # From Python 3.13 on, `threading.Lock` is a class.
+
+    def __or__(self, other: Any) -> Any:
+        return self.__wrapped__ | other
+
+    def __ror__(self, other: Any) -> Any:
+        return other | self.__wrapped__
+
+    def __instancecheck__(self, instance: object) -> bool:
+        return isinstance(instance, self.__wrapped__) or type(instance) is self._instead
+
 
 @contextlib.contextmanager
 def outside(computer: Computer) -> Iterator[None]:
@@ -94,17 +115,40 @@ def outside(computer: Computer) -> Iterator[None]:
 
 class _Lock(Lock):
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        acquired = super().acquire(blocking, timeout)
-        if not acquired and timeout > 0:
-            PRESENT.computer.has_measured_time = True
-        return acquired
+        if timeout != -1 and (timeout < 0 or not blocking):
+            raise ValueError("timeout value must be positive" if blocking else "a non-blocking call takes no timeout")
+        return super().acquire(blocking, timeout)
+
+    def release(self) -> None:
+        if not self.locked() and not self._scheduler.over:
+            raise RuntimeError("release unlocked lock")
+        super().release()
 
 
 def _thread_of(computer: Computer, task: Task) -> threading.Thread:
     if task not in computer.threads:
         with outside(computer):
-            computer.threads[task] = threading.Thread(name=task.name, daemon=False)
+            computer.threads[task] = threading.Thread(name=task.name, daemon=task is not task.process.tasks[0])
+        vars(computer.threads[task])["_ident"] = task.ident
     return computer.threads[task]
+
+
+def _threads(computer: Computer) -> list[threading.Thread]:
+    return [_thread_of(computer, each) for each in computer.running().tasks if not each.done]
+
+
+def finalize(computer: Computer) -> None:
+    """Do what Python does after the main thread: join the threads that are no daemons, and run `atexit`'s handlers."""
+    for thread in _threads(computer)[1:]:
+        if not thread.daemon and thread not in concurrent.futures.thread._threads_queues:
+            thread.join()
+    for handler in computer.own[computer.running()].at_exit[::-1]:
+        handler()
+
+
+def _at_exit(computer: Computer, function: Any, /, *arguments: Any, **named: Any) -> Any:
+    computer.own[computer.running()].at_exit.append(partial(function, *arguments, **named))
+    return function
 
 
 def _start(computer: Computer, thread: Any) -> None:
@@ -153,7 +197,44 @@ def _seed(real: Any, computer: Computer, generator: random.Random, a: Any = None
 
 
 def _refused(what: str) -> Replacement:
-    return lambda computer, /, *_, **__: computer.refuse(what)
+    return lambda computer, /, *_, **__: computer.host.refuse(what)
+
+
+def _pool(computer: Computer, pool: Any, /, *_: object, **__: object) -> None:
+    pool._state = None  # its finalizer reads that
+    computer.host.refuse("makes a pool of `multiprocessing`: use ThreadPoolExecutor")
+
+
+def _kill(computer: Computer, pid: int, number: int) -> None:
+    if (pid, number) != (computer.running().pid, signal.SIGKILL):
+        computer.host.refuse("sends a signal. Only a SIGKILL to itself is simulated: use that, or an exception")
+    computer.host.exit_at_once(-number)
+
+
+def _select(computer: Computer, read: Any, write: Any, error: Any, timeout: float | None = None) -> Any:
+    if read or write or error or timeout is None:
+        computer.host.refuse("waits in `select`. Only the store is simulated: wait on that, or on a `threading.Event`")
+    computer.sleep(timeout)
+    return [], [], []
+
+
+def _of_now(real: Any, computer: Computer, seconds: float | None = None) -> Any:
+    return real(EPOCH + computer.clock() if seconds is None else seconds)
+
+
+def _clock_of(computer: Computer, clock: int) -> float:
+    return computer.clock() + EPOCH * (clock == time.CLOCK_REALTIME)
+
+
+def _writing(folder: Folder, real: Any, paths: slice, computer: Computer, /, *arguments: Any, **named: Any) -> Any:
+    """Call a function that may change files. paths: which of its positional arguments name them."""
+    mode = arguments[1] if len(arguments) > 1 else named.get("mode", named.get("flags", "r"))
+    reads = real.__name__ == "open" and not (set(mode) & set("wax+") if isinstance(mode, str) else mode & os.O_ACCMODE)
+    if not reads and named.get("dir_fd") is None:
+        with outside(computer):
+            for each in (*arguments[paths], *(named.get(name) for name in ("file", "path", "f", "src", "dst"))):
+                folder.before_writing(each, only_its_entry=real.__name__ in ("mkdir", "rename", "replace", "unlink"))
+    return real(*arguments, **named)
 
 
 def _set_on_datetime(name: str, method: object) -> None:
@@ -163,14 +244,18 @@ def _set_on_datetime(name: str, method: object) -> None:
 
 
 @contextlib.contextmanager
-def intercepted(owns: Callable[[str], bool]) -> Iterator[None]:
-    """Redirect clocks, threads, locks and random numbers to the simulation during the block.
+def intercepted(owns: Callable[[str], bool], folder: Folder) -> Iterator[None]:
+    """Redirect clocks, threads, locks, random numbers and files to the simulation during the block.
 
     owns: returns whether a module name is one of the user's.
     """
     bootstrap, dist = vars(importlib)["_bootstrap"], torch.distributed
     collective = _refused("makes a process group. Only the store is simulated: put a sleep in place of the collectives")
     process = _refused("starts or signals a process. Only threads are simulated: use one, or leave this out")
+    timer = _refused("uses a signal. Signals are not simulated: use a `threading.Timer`")
+    strftime, asctime = time.strftime, time.asctime
+    writers = [(open, 0, 1), (torch.save, 1, 2), (shutil.rmtree, 0, 1), (os.rename, 0, 2), (os.replace, 0, 2)]
+    writers += [(each, 0, 1) for each in (os.open, os.mkdir, os.rmdir, os.remove, os.unlink, os.truncate)]
     # These are also replaced in each module that has imported them by name.
     everywhere: dict[object, Replacement] = {
         time.sleep: lambda c, seconds: c.sleep(seconds),
@@ -178,6 +263,18 @@ def intercepted(owns: Callable[[str], bool]) -> Iterator[None]:
         time.time_ns: lambda c: round((EPOCH + c.clock()) * 1e9),
         **dict.fromkeys((time.monotonic, time.perf_counter), lambda c: c.clock()),
         **dict.fromkeys((time.monotonic_ns, time.perf_counter_ns), lambda c: round(c.clock() * 1e9)),
+        time.clock_gettime: _clock_of,
+        time.clock_gettime_ns: lambda c, clock: round(_clock_of(c, clock) * 1e9),
+        **{each: partial(_of_now, each) for each in (time.localtime, time.gmtime, time.ctime)},
+        strftime: lambda _, form, at=None: strftime(form, at or time.localtime()),
+        asctime: lambda _, at=None: asctime(at or time.localtime()),
+        select.select: _select,
+        **{each: partial(_writing, folder, each, slice(first, end)) for each, first, end in writers},
+        os._exit: lambda c, status: c.host.exit_at_once(status),
+        os.abort: lambda c: c.host.exit_at_once(-signal.SIGABRT),
+        os.kill: _kill,
+        threading.enumerate: _threads,
+        threading.active_count: lambda c: len(_threads(c)),
         os.urandom: lambda c, size: c.running().random.randbytes(size),
         uuid.uuid1: lambda *_, **__: uuid.uuid4(),
         threading.current_thread: lambda c: _thread_of(c, c.current),
@@ -194,15 +291,21 @@ def intercepted(owns: Callable[[str], bool]) -> Iterator[None]:
         *((random, name, partial(_draw, name)) for name in random.__all__ if name.islower()),
         (random.Random, "seed", partial(_seed, random.Random.seed)),
         (os, "getpid", lambda c: c.running().pid),
-        (os, "_exit", lambda _, code: sys.exit(code)),
         (bootstrap, "_find_and_load", partial(_import, owns, bootstrap._find_and_load)),
-        (atexit, "register", lambda _, function=None, /, *__, **___: function),
+        (atexit, "register", _at_exit),
         (logging.Logger, "addHandler", lambda *_, **__: None),
         (signal, "signal", lambda *_: signal.SIG_DFL),
-        *((os, name, process) for name in ("fork", "kill", "system")),
+        *((os, name, process) for name in ("fork", "killpg", "system", "posix_spawn", "execv", "execve")),
+        *((signal, name, timer) for name in ("alarm", "setitimer", "pause", "pthread_kill", "raise_signal")),
+        (multiprocessing.process.BaseProcess, "start", process),
+        (multiprocessing.pool.Pool, "__init__", _pool),
+        (_thread, "start_new_thread", _refused("starts a thread with `_thread`: use `threading`")),
         (subprocess.Popen, "__init__", process),
         (dist.ProcessGroupGloo, "__init__", collective),
-        (dist.TCPStore, "__init__", _refused("opens a TCPStore. Use the store that it is given, or `store.clone()`")),
+        *(
+            (kind, "__init__", _refused(f"opens a {kind.__name__}. Use the store that it is given, or `store.clone()`"))
+            for kind in (dist.TCPStore, dist.FileStore, dist.HashStore)
+        ),
         (socket.socket, "connect", _refused("opens a connection. Only the store is simulated: leave this out")),
         (asyncio.BaseEventLoop, "run_until_complete", _refused("runs asyncio. Only threads are simulated: use those")),
     ]

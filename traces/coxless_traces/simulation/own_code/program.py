@@ -4,14 +4,19 @@ import contextlib
 import importlib.util
 import inspect
 import sys
+import sysconfig
 from collections.abc import Callable, Container, Iterable, Iterator
 from functools import cache
+from itertools import islice
 from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any
 from unittest.mock import patch
 
 Train = Callable[[Any, int, int], Any]
+_NEVER_OWN = ("torch", "numpy", "__main__")
+_SMALL = 100
+"""The most files of an installed package that each process imports anew, if it calls the store."""
 
 
 class UncheckableCodeError(Exception):
@@ -19,7 +24,7 @@ class UncheckableCodeError(Exception):
 
 
 class Program:
-    """The user's training function, with its file and the modules beside it.
+    """The user's training function, with its file and the modules that are not installed libraries.
 
     The constructor raises UncheckableCodeError if `code` is no function, or its file cannot be compiled.
     """
@@ -46,33 +51,51 @@ class Program:
         root = next(each for each in self.file.parents if not (each / "__init__.py").exists())
         self._module = ".".join(self.file.relative_to(root).with_suffix("").parts)
         self._folders = [] if root.name.endswith("-packages") else [self.file.parent, root, Path.cwd()]
-        self._is_beside = cache(self._is_beside)  # type: ignore[method-assign]
+        self._adopted: set[str] = set()
+        self._hidden: dict[str, ModuleType] = {}
+        self._is_users = cache(self._is_users)  # type: ignore[method-assign]
         if self._module in sys.modules and not self.owns(self._module):
             self._module += "_checked"  # the file is named like a library
 
     def owns(self, module: str) -> bool:
         """Whether `module` is one of the user's, of which each simulated process imports its own copy."""
-        return self._given is None and self._is_beside(module.partition(".")[0])
+        top = module.partition(".")[0]
+        return self._given is None and (top in self._adopted or self._is_users(top))
 
-    def _is_beside(self, top: str) -> bool:
-        if top.startswith(("coxless", "__main__")):
-            return False
-        try:
-            spec = importlib.util.find_spec(top)
-        except (ImportError, ValueError):
-            return False
-        places = () if spec is None else spec.submodule_search_locations or [spec.origin or ""]
-        return any(Path(each).is_absolute() and Path(each).parent in self._folders for each in places)
+    def _is_users(self, top: str) -> bool:
+        places = _places(top)
+        if any(each.parent in self._folders for each in places):
+            return True
+        return any(not _is_library_folder(each.parent) and not _is_compiled(each) for each in places)
+
+    def shared(self, modules: Iterable[str]) -> list[str]:
+        """Return those packages of `modules` that the ranks share, although they may keep a rank's state."""
+        tops = {each.partition(".")[0] for each in modules if not self.owns(each)} - sys.stdlib_module_names
+        return sorted(each for each in tops - {self._module.partition(".")[0]} if _places(each))
+
+    def adopt(self, modules: Iterable[str]) -> bool:
+        """Own the small shared packages of `modules` from now on, and return whether there was one."""
+        for top in self.shared(modules) if self._given is None else ():
+            places = _places(top)
+            files = islice((file for each in places for file in each.rglob("*.py")), _SMALL + 1)
+            if len([*files]) <= _SMALL and not any(map(_is_compiled, places)):
+                self._adopted.add(top)
+                self._hide()
+                return True
+        return False
+
+    def _hide(self) -> None:
+        self._hidden |= {name: sys.modules.pop(name) for name in [*filter(self.owns, list(sys.modules))]}
 
     @contextlib.contextmanager
     def importable(self) -> Iterator[None]:
         """Within the block, the file's folder is in `sys.path`, and the user's modules are not in `sys.modules`."""
         with patch.object(sys, "path", [*map(str, self._folders), *sys.path]):
-            hidden = {name: sys.modules.pop(name) for name in [*filter(self.owns, list(sys.modules))]}
+            self._hide()
             try:
                 yield
             finally:
-                sys.modules.update(hidden)
+                sys.modules.update(self._hidden)
 
     def load(self, modules: dict[str, ModuleType]) -> Any:
         """Execute the user's file for a new simulated process, and return its function; None if it is not defined.
@@ -100,3 +123,26 @@ class Program:
             if not fallback and not own_only and not module.startswith("coxless_traces.simulation"):
                 fallback = place
         return fallback
+
+
+def _places(top: str) -> list[Path]:
+    """Return the file or the folders of a top-level module; nothing for one that can never be the user's."""
+    if top.startswith("coxless") or top in _NEVER_OWN:
+        return []
+    try:
+        spec = importlib.util.find_spec(top)
+    except (ImportError, ValueError):
+        return []
+    places = () if spec is None else spec.submodule_search_locations or [spec.origin or ""]
+    return [Path(each) for each in places if Path(each).is_absolute()]
+
+
+@cache
+def _is_library_folder(folder: Path) -> bool:
+    is_installed = any(each.endswith("-packages") for each in folder.parts) or any(folder.glob("*.dist-info"))
+    return is_installed or folder.resolve().is_relative_to(Path(sysconfig.get_path("stdlib")).resolve())
+
+
+def _is_compiled(place: Path) -> bool:
+    """Whether a module has an extension, which cannot be imported twice."""
+    return place.suffix == ".so" or any(place.rglob("*.so"))

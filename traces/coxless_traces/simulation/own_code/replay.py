@@ -4,7 +4,7 @@ from typing import Any
 
 from torch.distributed import Store
 
-from coxless_model.runs.code_trace import CALLS, CodeTrace, Event, plain
+from coxless_model.runs.code_trace import AT_ONCE, CALLS, CodeTrace, Event, plain
 
 _VALUES = ("set", "append", "compare_set", "multi_set")
 _OTHERS = ("add", "delete_key", "check", "num_keys", "list_keys", "get", "multi_get", "wait", "barrier")
@@ -17,7 +17,7 @@ def first_difference(trace: CodeTrace, store: Store) -> str | None:
         ValueError: The trace has a malformed or unknown store call.
     """
     for each in (Event(*plain(each)) for each in trace.events):
-        if each.kind in CALLS:
+        if each.kind in CALLS and (each.kind, each.reply) != ("timeout", AT_ONCE):
             try:
                 if each.what not in (*_VALUES, *_OTHERS):
                     raise TypeError
@@ -35,6 +35,7 @@ def _perform(event: Event, store: Store) -> Any:
     A blocking call only checks whether it would block: a later event of the trace ends the wait.
     """
     name, arguments = event.what, list(event.arguments)
+    arguments[:1] = [_bytes(each, "utf-8") for each in arguments[:1]]
     if name == "barrier":
         waits = event.kind in ("call", "blocks") and store.add(arguments[0], 1) < arguments[1]
         return None if waits == (event.kind == "blocks") else "a wait" if waits else "no wait"
@@ -50,11 +51,17 @@ def _perform(event: Event, store: Store) -> Any:
         if event.kind != "call":
             return "no wait"
     if name == "list_keys":
-        return sorted(store.list_keys())
+        try:
+            return sorted(store.list_keys())
+        except UnicodeDecodeError:  # as the code has seen too
+            is_same = store.num_keys() == len(event.reply) and store.check(_bytes(event.reply, "utf-8"))
+            return event.reply if is_same else "other keys"
     if name in _VALUES:
         arguments[1:] = map(_bytes, arguments[1:])
     return plain(getattr(store, name)(*arguments))
 
 
-def _bytes(value: Any) -> Any:
-    return [_bytes(each) for each in value] if isinstance(value, list) else value.encode("latin-1")
+def _bytes(value: Any, encoding: str = "latin-1") -> Any:
+    if isinstance(value, list):
+        return [_bytes(each, encoding) for each in value]
+    return value.encode(encoding, "surrogateescape")

@@ -5,7 +5,7 @@ import gc
 import sys
 import traceback
 from collections import Counter
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Collection, Generator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
@@ -14,9 +14,11 @@ from coxless_model.runs.code_trace import CodeTrace, Event, Fault
 from coxless_traces.simulation.machine.scheduler import Killed, Process, Task
 from coxless_traces.simulation.network.tcp_store import Server
 from coxless_traces.simulation.own_code import interception, properties
-from coxless_traces.simulation.own_code.computer import CALL, Computer
+from coxless_traces.simulation.own_code.computer import CALL, Computer, Environment
+from coxless_traces.simulation.own_code.excuses import AHEAD, GAVE_UP, MISSED_THE_END, STORE_LOST, Baseline, Excuses
 from coxless_traces.simulation.own_code.program import Program, UncheckableCodeError
 from coxless_traces.simulation.own_code.properties import Entry, History, Property, Violation
+from coxless_traces.simulation.own_code.timing import CountedTime, HiddenTime
 
 NOTICEABLE = 0.1
 """The total delay (s) from which a timeout in the user's code may expire."""
@@ -24,6 +26,8 @@ STANDS_STILL = 900.0
 """How long (s) a rank may enter no iteration after the last fault: three of torch's default timeouts."""
 AFTERWARDS = 2
 """The number of iterations that each rank has to enter after the last fault."""
+FURTHER, TO_THE_END = 20, 200
+"""How many more iterations the run without faults has: usually, and if the store ends with rank 0."""
 LEAD = 5
 """A delay or a downtime ends early once another rank has entered this many iterations during it."""
 TICK = 250
@@ -40,6 +44,21 @@ class Job(NamedTuple):
     restarts: int
     iterations: int
     properties: Sequence[Property] = ()
+    store_in_rank_0: bool = False
+
+
+class Trial(NamedTuple):
+    """How a run is changed to test an excuse."""
+
+    denied: Collection[str] = ()
+    """The excuses that do not count."""
+    hides_time: bool = False
+    """Whether it is a control run, as `timing.py` describes it."""
+    endless: Collection[tuple[int, int]] = ()
+    """The timeouts of the store that do not expire, each as a rank and its count of timeouts."""
+
+
+USUAL = Trial()
 
 
 @dataclass
@@ -53,8 +72,13 @@ class Rank:
     goal: int = 0
     entered_anew: int = 0
     """The number of iterations that the rank has entered since its last start."""
+    marks: list[int] = field(default_factory=list)
+    """The number of its calls before each of its iterations."""
     held: float = 0.0
     crashed: bool = False
+    timeouts: int = 0
+    timed_out: float | None = None
+    """When a wait of it last timed out, if that was after its last iteration."""
     since: tuple[float, int] = (0.0, 0)
     """The time and the turn of its last iteration, or of the end of the last fault."""
 
@@ -68,29 +92,46 @@ class Run:
         connect: Opens the store that a rank's code gets.
         patience: A rank hangs if it enters no iteration in so many switches for each rank of the job.
         budget: A delay or a downtime ends early after so many switches. `struck` then has its shorter length.
+        baseline: None in the run without faults.
     """
 
     def __init__(
-        self, job: Job, faults: Sequence[Fault], connect: Callable[["Run"], object], patience: int, budget: float
+        self,
+        job: Job,
+        faults: Sequence[Fault],
+        connect: Callable[["Run"], object],
+        patience: int,
+        budget: float,
+        baseline: Baseline | None,
+        trial: Trial,
     ) -> None:
         self.job, self._connect, self._patience, self._budget = job, connect, patience, budget
-        self.computer, self.server = Computer(self._guarded, self.refuse), Server()
+        self._baseline, self._trial, self.excuses = baseline, trial, Excuses(trial.denied)
+        self.computer, self.server = Computer(self), Server()
+        if baseline is None:
+            self.computer.time = CountedTime(self.computer, self.line)
+        elif trial.hides_time:
+            self.computer.time = HiddenTime(self.computer, self.line, baseline.waits)
         self.events: list[Event] = []
         self.entries: list[Entry] = []
         self.struck: list[Fault] = []
         self.woken: list[tuple[Task, str, str, Sequence[Any]]] = []
         self.violation: Violation | None = None
-        self.out_of_patience = self.over_budget = self._ended = self._returned = False
-        self.gave_up = ""
-        """The first error with which a rank gave up after a fault. It is no violation."""
-        self.ranks = [Rank(number, goal=job.iterations + (1 if faults else 20)) for number in range(job.ranks)]
-        self.calls = [0] * job.ranks
-        """How many calls of each rank come before the end of its first `job.iterations` iterations."""
+        self.out_of_patience = self.over_budget = self.returned = self.is_stuck = self._ended = False
+        self.fatal: tuple[int, int] | None = None
+        """The timeout of the store at which the first rank gave up, as in `Trial.endless`."""
+        self.callers: set[str] = set()
+        """The modules that have called the store. Only the run without faults notes them."""
+        further = 1 if faults else TO_THE_END if job.store_in_rank_0 else FURTHER
+        self.ranks = [Rank(number, goal=job.iterations + further) for number in range(job.ranks)]
+        self._gave_up = ""
+        """The excuse with which the first rank has given up. It also covers those that then wait for that rank."""
+        self._is_repeat = False
         self._faults = {(each.rank, each.call): each for each in faults}
         self._rank_of: dict[Process, Rank] = {}
         self._pending: dict[Callable[[], None], Counter[int]] = {}
         """The faults in progress: the callback that ends each, and the iterations that each rank entered in it."""
-        self._calm = self._lost = 0.0
+        self._calm = self._lost = self._longest = 0.0
         self._error: BaseException | None = None
 
     def go(self) -> "Run":
@@ -114,13 +155,28 @@ class Run:
 
     def trace(self) -> CodeTrace:
         job, verdict = self.job, self.violation or Violation("", "")
-        return CodeTrace(job.program.name, job.ranks, job.restarts, job.iterations, *verdict, self.struck, self.events)
+        bounds = job.ranks, job.restarts, job.iterations
+        return CodeTrace(job.program.name, *bounds, *verdict, self.struck, self.events, job.store_in_rank_0)
+
+    def baseline(self) -> Baseline:
+        assert isinstance(self.computer.time, CountedTime)
+        highest = max((each.number for each in self.entries), default=0)
+        return Baseline(self.computer.time.most, self._longest, highest, self.returned)
+
+    def runs_the_store(self) -> bool:
+        """Whether the store is in the current process."""
+        return self.job.store_in_rank_0 and self._current().number == 0
+
+    def _current(self) -> Rank:
+        return self._rank_of[self.computer.running()]
 
     def _start(self, rank: Rank) -> None:
         own = {"RANK": rank.number, "LOCAL_RANK": rank.number, "WORLD_SIZE": self.job.ranks}
-        variables = {**self.computer.real_environment, **{name: str(value) for name, value in own.items()}}
+        variables = Environment(self.computer.real_environment | {name: str(value) for name, value in own.items()})
         rank.process = self.computer.process(f"rank{rank.number}", partial(self._main, rank), variables)
-        rank.entered_anew, self._rank_of[rank.process] = 0, rank
+        rank.entered_anew, rank.timed_out, self._rank_of[rank.process] = 0, None, rank
+        if self.job.store_in_rank_0 and rank.number == 0:
+            rank.process.at_end.append(self.server.kill)
         rank.repeats.clear()
 
     def _main(self, rank: Rank) -> None:
@@ -135,49 +191,104 @@ class Run:
         with contextlib.closing(loop) if isinstance(loop, Generator) else contextlib.nullcontext():
             for value in loop:
                 self._enter(rank, value, getattr(loop, "gi_frame", None))
-                self.computer.block(CALL)
+                self.computer.idle(CALL)
         self._ends(rank, "returns")
 
-    def _ends(self, rank: Rank, how: str) -> None:
-        self._returned = True
-        self._note(rank, "ends", how)
+    def _ends(self, rank: Rank, how: str, *, at_once: bool = False) -> None:
+        if self._ends_early(rank):
+            wrong = f"rank {rank.number} {how} before iteration {self._highest() + 1}, and without a fault it goes on"
+            violation = Violation(properties.PROGRESS, wrong)
+            if not self._gives_up(rank, violation):
+                self._note_end(rank, how)
+                self._stop(violation)
+        self.returned = True
+        if self.runs_the_store() and not at_once:
+            interception.finalize(self.computer)
+        self._note_end(rank, how)
         self.computer.kill(rank.process, 0)
+        if self._trial.endless:
+            self._stop()
 
-    def _guarded(self, target: Callable[[], object]) -> None:
+    def _ends_early(self, rank: Rank) -> bool:
+        """Whether the rank gives up by ending. A job may also end sooner by its own rule, as after a fixed time."""
+        usual = self._baseline
+        if usual is None or rank.crashed or self._highest() >= usual.highest:
+            return False
+        return not usual.ends or self._has_just_timed_out(rank)
+
+    def _has_just_timed_out(self, rank: Rank) -> bool:
+        return rank.timed_out is not None and self.computer.now - rank.timed_out < NOTICEABLE
+
+    def _highest(self) -> int:
+        return max((each.number for each in self.entries), default=-1)
+
+    def _note_end(self, rank: Rank, how: str, where: str = "") -> None:
+        self._note(rank, "ends", how + ", and the store ends with it" * self.runs_the_store(), where)
+
+    def exit_at_once(self, code: int) -> NoReturn:
+        """End the current process as `os._exit` does: with all threads, and without any `finally`."""
+        rank, where = self._current(), self.line()
+        if code:
+            self._fails(rank, SystemExit(code), f"exits at once with code {code}", [where])
+        else:
+            self._ends(rank, "exits at once", at_once=True)
+        self.computer.park()
+
+    def guarded(self, target: Callable[[], object]) -> None:
         """Run the body of a simulated thread, and classify any exception that it raises."""
         try:
-            target()
+            try:
+                target()
+            except SystemExit as error:  # here, since the end of a process may still run the user's code
+                is_main = self.computer.current is self.computer.running().tasks[0]
+                if is_main and error.code:
+                    raise
+                if is_main:
+                    self._ends(self._current(), "exits")
         except Killed:
             raise
         except KeyboardInterrupt as error:
             self._stop(error=error)
         except BaseException as error:  # noqa: BLE001  (it is the user's)
             if not self.computer.over:
-                self._raised(self._rank_of[self.computer.running()], error)
+                self._raised(self._current(), error)
 
     def _raised(self, rank: Rank, error: BaseException) -> None:
-        is_main = self.computer.current is rank.process.tasks[0]
-        if isinstance(error, SystemExit) and not (is_main and error.code):
-            return self._ends(rank, "exits") if is_main else None
         frames = list(traceback.walk_tb(error.__traceback__))[::-1]
         places = [self._where(frames), *(self._where([each], own_only=True) for each in frames)]
-        where = ", called from ".join(dict.fromkeys(filter(None, places)))
         told = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]:.200}".removesuffix(": ")
+        self._fails(rank, error, f"raises {told}", places)
+
+    def _fails(self, rank: Rank, error: BaseException, how: str, places: Sequence[str]) -> None:
+        where, told = ", called from ".join(dict.fromkeys(filter(None, places))), how.removeprefix("raises ")
+        is_mistake = isinstance(error, MISTAKES)
         timed_out = any(each in f"{told} {error.__context__!r}".lower() for each in ("timeout", "timed out"))
-        self._note(rank, "ends", f"raises {told}", places[0])
-        slow = self._noticed(self._lost) and (self._pending or self.computer.now - self._calm <= self._lost)
-        if (slow or self.gave_up or self._is_late(rank)) and not isinstance(error, MISTAKES):
-            self.gave_up = self.gave_up or f"{told}, at {where}"
-            self.computer.kill(rank.process, 1)
-        elif timed_out and not isinstance(error, MISTAKES):
-            self._stop(Violation(properties.PROGRESS, f"rank {rank.number} gives up at {where}, with {told}"))
-        elif self.struck or (self.entries and isinstance(error, AssertionError)):
-            self._stop(Violation(properties.NO_ERROR, f"rank {rank.number} raises {told}, at {where}"))
+        self._note_end(rank, how, places[0])
+        if timed_out and not is_mistake:
+            violation = Violation(properties.PROGRESS, f"rank {rank.number} gives up at {where}, with {told}")
+        elif self.struck or not self.server.up or (self.entries and isinstance(error, AssertionError)):
+            violation = Violation(properties.NO_ERROR, f"rank {rank.number} {how}, at {where}")
         else:
-            wrong = f"rank {rank.number} raises without any fault, so mend this first: {told}"
+            wrong = f"rank {rank.number} {how.split()[0]} without any fault, so mend this first: {told}"
             failed = UncheckableCodeError(f"{where or self.job.program.name}: {wrong}")
             failed.__cause__ = error
             self._stop(error=failed)
+        if is_mistake or not (excuse := self._gives_up(rank, violation)):
+            self._stop(violation)
+        self._gave_up = excuse
+        self.computer.kill(rank.process, 1)
+
+    def _gives_up(self, rank: Rank, violation: Violation) -> str:
+        """Return the excuse with which this rank may give up now; "" if there is none."""
+        slack = self._baseline.longest if self._baseline else 0.0  # a delay shows only at the next barrier
+        is_slow = self._lost >= NOTICEABLE and (self._pending or self.computer.now - self._calm <= self._lost + slack)
+        is_store_lost = not self.server.up and self.ranks[0].crashed
+        excuse = self._gave_up or STORE_LOST * is_store_lost or self._lateness(rank) or GAVE_UP * bool(is_slow)
+        if not self.excuses.cover(excuse, violation):
+            return ""
+        if excuse == GAVE_UP and not self._gave_up and not self.returned and self._has_just_timed_out(rank):
+            self.fatal = rank.number, rank.timeouts
+        return excuse
 
     def refuse(self, what: str) -> NoReturn:
         """End the search with an UncheckableCodeError. `what` completes the sentence "the code ..."."""
@@ -188,6 +299,9 @@ class Run:
         if not self._ended and not self.computer.over:
             self._ended, self.violation, self._error = True, violation, error
         self.computer.park(everybody=True)
+
+    def line(self) -> str:
+        return self._where(traceback.walk_stack(sys._getframe()))
 
     def _where(self, frames: Any, *, own_only: bool = False) -> str:
         modules = self.computer.own[self.computer.running()].modules
@@ -200,30 +314,38 @@ class Run:
 
     def before_call(self, name: str, arguments: Sequence[Any]) -> str:
         """Let other threads run before a store call, and inject any due fault. Returns the call's `file:line`."""
-        self.computer.block(CALL)
-        rank, where = self._rank_of[self.computer.running()], self._where(traceback.walk_stack(sys._getframe()))
+        self.computer.idle(CALL)
+        rank, where = self._current(), self.line()
+        if self._baseline is None:
+            self.callers.update(each.f_globals.get("__name__", "") for each, _ in traceback.walk_stack(sys._getframe()))
         call = where, name, str(arguments[:1])
         rank.repeats[call] += 1
-        if rank.repeats[call] <= 2:
+        is_repeat = rank.repeats[call] > 2
+        if not is_repeat:
             rank.calls += 1
-            if rank.entered < self.job.iterations:
-                self.calls[rank.number] = rank.calls
             if fault := self._faults.get((rank.number, rank.calls - 1)):
                 self._strike(rank, fault, where, name)
+        self._is_repeat = is_repeat
         return where
+
+    def times_out(self) -> bool:
+        """Return whether the timeout of the current thread's wait expires, now that its time is over."""
+        rank = self._current()
+        rank.timeouts, rank.timed_out = rank.timeouts + 1, self.computer.now
+        return (rank.number, rank.timeouts) not in self._trial.endless
 
     def record(
         self, kind: str, what: str, where: str, arguments: Sequence[Any], reply: object = None, *, changed: bool = False
     ) -> None:
         """Note an event at the store, and wake those whose wait it ends. Check the properties if it has `changed`."""
-        self._note(self._rank_of[self.computer.running()], kind, what, where, arguments, reply)
+        self._note(self._current(), kind, what, where, arguments, reply)
         woken, self.woken = self.woken, []
         for task, *call in woken:
             if task.process.code is None:
                 self._note(self._rank_of[task.process], "wakes", *call)  # type: ignore[arg-type]
                 self.computer.wake(task)
+        self.computer.time.called(advances=changed and not self._is_repeat)
         if changed:
-            self.computer.sleeps.pop(self.computer.current, None)
             self._check_own()
 
     def _enter(self, rank: Rank, value: object, frame: Any) -> None:
@@ -235,27 +357,43 @@ class Run:
             self._stop(error=UncheckableCodeError(f"{where}: the code yields {value!r:.60}: {wanted}"))
         together = "" if new.participants is None else f" with the ranks {list(new.participants)}"
         self._note(rank, "enters", f"enters iteration {new.number}{together}", where)
-        suspects = self._noticed(sum(each.held for each in self.ranks))
-        alive = [each for each in self.ranks if each.process.code is None]
-        settled = [each for each in alive if not each.crashed or each.entered_anew > 1]  # the first may be to catch up
-        witnessed = any(each.entered and not self._is_disturbed(each) for each in self.ranks)
-        if suspects and new.participants and (self._pending or any(each.crashed for each in self.ranks)):
-            witnessed = False  # a held-up rank may have left out the healthy ones
-        expected = [] if suspects else [each.number for each in settled]
-        if found := properties.violation(self.entries, new, expected, witnessed):
-            self._stop(found)
+        self._check_entry(new)
         self.entries.append(new)
         self._check_own()
+        self._longest = max(self._longest, self.computer.now - rank.since[0])
         rank.entered, rank.entered_anew = rank.entered + 1, rank.entered_anew + 1
-        rank.since = self.computer.now, self.computer.turns
+        rank.since, rank.timed_out = (self.computer.now, self.computer.turns), None
+        rank.marks.append(rank.calls)
         rank.repeats.clear()
-        self.computer.sleeps.pop(self.computer.current, None)
+        self.computer.time.entered(rank.process)
         for end, meanwhile in list(self._pending.items()):
             meanwhile[rank.number] += 1
             if meanwhile[rank.number] >= LEAD:
                 end()
-        if not self._pending and not self._awaited():
+        is_no_deadlock = self._trial.endless and rank.entered >= rank.goal and self._is_in_endless_wait()
+        if not self._pending and (is_no_deadlock or not self._awaited()):
             self._stop()
+
+    def _is_in_endless_wait(self) -> bool:
+        return all(self.ranks[number].timeouts >= count for number, count in self._trial.endless)
+
+    def _check_entry(self, new: Entry) -> None:
+        alive = [each for each in self.ranks if each.process.code is None]
+        # The first iteration after a restart may be to catch up.
+        settled = [each.number for each in alive if not each.crashed or each.entered_anew > 1]
+        witnesses = [each for each in self.ranks if each.entered and not each.crashed]
+        if not (found := properties.violation(self.entries, new, settled, bool(witnesses))):
+            return
+        if sum(each.held for each in self.ranks) < NOTICEABLE:
+            self._stop(found)
+        # A timeout may have made the others take a delayed rank for dead, or that rank the others.
+        witnessed = any(each.held < NOTICEABLE for each in witnesses)
+        if new.participants and (self._pending or any(each.crashed for each in self.ranks)):
+            witnessed = False
+        if inexcusable := properties.violation(self.entries, new, (), witnessed):
+            self._stop(inexcusable)
+        if not self.excuses.cover(AHEAD, found):
+            self._stop(found)
 
     def _check_own(self) -> None:
         if self.job.properties:
@@ -303,10 +441,13 @@ class Run:
         def held(seconds: float) -> str:
             return f"is {'paused, with all threads,' if fault.kind == 'pause' else 'delayed'} for {seconds:.3f} s"
 
-        for_good = crashes and sum(each.kind == "crash" for each in self.struck) > self.job.restarts
-        crash = f"crashes before its {name}" + ", and no restart is left" * for_good
+        with_store = crashes and self.runs_the_store()
+        for_good = with_store or (crashes and sum(each.kind == "crash" for each in self.struck) > self.job.restarts)
+        after = ", and the store ends with it" if with_store else ", and no restart is left" * for_good
+        crash = f"crashes before its {name}{after}"
         self._note(rank, fault.kind, crash if crashes else held(seconds), where)
         if not for_good:
+            computer.time.stop()
             self._pending[end], self._lost = Counter(), self._lost + seconds
             first = min(TICK, fault.milliseconds)
             computer.call_at(began + first / 1000, partial(tick, first))
@@ -318,22 +459,18 @@ class Run:
         rank.held += seconds
         process.frozen |= fault.kind == "pause"
         while end in self._pending:
-            computer.block()
+            computer.idle()
 
     def _calms(self) -> None:
         self._calm = self.computer.now
         for rank in self.ranks:
             rank.goal, rank.since = max(rank.goal, rank.entered + AFTERWARDS), (self._calm, self.computer.turns)
 
-    def _noticed(self, seconds: float) -> bool:
-        return seconds >= NOTICEABLE and self.computer.has_measured_time
-
-    def _is_disturbed(self, rank: Rank) -> bool:
-        return rank.crashed or self._noticed(rank.held)
-
-    def _is_late(self, rank: Rank) -> bool:
-        """Whether a fault has hit this rank and another has already finished, so that it may be unable to rejoin."""
-        return self._returned and self._is_disturbed(rank)
+    def _lateness(self, rank: Rank) -> str:
+        """Return the excuse of a rank that a fault has hit, if another has finished, so that it may be left alone."""
+        if not self.returned:
+            return ""
+        return MISSED_THE_END if rank.crashed else GAVE_UP * (rank.held >= NOTICEABLE)
 
     def _awaited(self) -> list[Rank]:
         """The ranks that have iterations left to enter."""
@@ -341,17 +478,26 @@ class Run:
 
     def _check_progress(self) -> None:
         computer = self.computer
-        for rank in [] if self._pending or self._ended else self._awaited():
+        if self._pending or self._ended:
+            return
+        if computer.time.stopped and self._baseline:
+            if computer.now - self._calm > 2 * (self._baseline.longest + min(computer.longest_sleep, 60.0)):
+                computer.time.resume()
+                for rank in self.ranks:
+                    rank.since = computer.now, computer.turns
+            return
+        for rank in self._awaited():
             waited, turns = computer.now - rank.since[0], computer.turns - rank.since[1]
             cut = turns > self._patience * self.job.ranks and waited > min(2 * computer.longest_sleep, STANDS_STILL)
             if cut or waited > STANDS_STILL + 10 * computer.longest_sleep:
                 self._ended = True
-                if not self.gave_up and not self._is_late(rank):
-                    main = rank.process.tasks[0].greenlet
-                    assert main is not None
-                    at = self.job.program.where(traceback.walk_stack(main.gr_frame), computer.own[rank.process].modules)
-                    after = " after the last fault" if self.struck else ""
-                    wrong = f"rank {rank.number} is stuck at {at}: it enters no iteration in {waited:.0f} s{after}"
-                    wrong += ". The run is cut short there, so a longer timeout could still end this wait" * cut
-                    self.out_of_patience, self.violation = cut, Violation(properties.PROGRESS, wrong)
+                main = rank.process.tasks[0].greenlet
+                assert main is not None
+                at = self.job.program.where(traceback.walk_stack(main.gr_frame), computer.own[rank.process].modules)
+                after = " after the last fault" if self.struck else ""
+                wrong = f"rank {rank.number} is stuck at {at}: it enters no iteration in {waited:.0f} s{after}"
+                wrong += ". The run is cut short there, so a longer timeout could still end this wait" * cut
+                violation = Violation(properties.PROGRESS, wrong)
+                if not self.excuses.cover(self._gave_up or self._lateness(rank), violation):
+                    self.out_of_patience, self.is_stuck, self.violation = cut, True, violation
                     return

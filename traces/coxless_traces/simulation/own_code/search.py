@@ -1,18 +1,11 @@
 """Searches with Hypothesis for faults that make the user's code fail, and shrinks and saves the failing run."""
 
 import contextlib
-import gc
-import io
-import logging
 import math
 import os
-import signal
-import sys
-import threading
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from unittest.mock import patch
 
 import hypothesis
 from hypothesis import strategies as st
@@ -21,21 +14,21 @@ from coxless_model.cli.next_commands import argument, command_line, quoted
 from coxless_model.hypothesis_machine import FIND
 from coxless_model.runs.code_trace import CodeTrace, Fault
 from coxless_model.testing.isolation import without_local_constants
-from coxless_traces.simulation.machine.scheduler import Killed
-from coxless_traces.simulation.own_code.interception import intercepted
 from coxless_traces.simulation.own_code.program import Program, Train, UncheckableCodeError
 from coxless_traces.simulation.own_code.properties import Property
 from coxless_traces.simulation.own_code.run import NOTICEABLE, Job, Run
-from coxless_traces.simulation.own_code.store import Client, prefixes_in_python
+from coxless_traces.simulation.own_code.runner import Runner
+from coxless_traces.simulation.own_code.tally import Tally
 
-SPINS = 3.0
-"""The CPU time (s) without a store call or a sleep after which the code counts as an endless loop."""
 DOWN = 60_000
 """The longest time (ms) until a restart."""
-QUICK, THOROUGH = 1_000, 50_000
-"""The `patience` of a `Run`: at first, and to confirm that a rank hangs."""
 BUDGET, UNLIMITED = 2_000, 20
 """The `budget` of a `Run` in the search, and after how many runs one has none."""
+TWO_DIGITS = 9, 12
+"""The iterations between which some runs have their faults: as text, 10 sorts before 9."""
+
+Places = Sequence[tuple[int, int]]
+"""Store calls, each as a rank and an index."""
 
 
 class CodeFailure(AssertionError):
@@ -44,12 +37,17 @@ class CodeFailure(AssertionError):
     The message lists the run's steps. `path` is the saved run, if it could be saved.
     """
 
-    def __init__(self, trace: CodeTrace, path: Path) -> None:
+    def __init__(self, trace: CodeTrace, path: Path, shared: Sequence[str] = ()) -> None:
         self.trace, lines = trace, [f"{trace.code} violates '{trace.broken}' in this run:\n", *trace.lines()]
         self.path: Path | None = path
         if (held := sum(each.milliseconds for each in trace.faults if each.kind != "crash") / 1000) >= NOTICEABLE:
             lines.append(
                 f"It takes delays of {held:g} s in all. If your design rules that out, lower --max-delay (`max_delay`)."
+            )
+        if shared:
+            lines.append(
+                f"The ranks share the global variables of {', '.join(shared)} here. If those hold a rank's state, this "
+                "failure may be false: check a top-level function of a file, with that source on PYTHONPATH."
             )
         try:
             trace.write(path)
@@ -67,107 +65,44 @@ class _Over(BaseException):
     """Ends the search. Hypothesis would run the example again after an Exception."""
 
 
-class Runner:
-    """Runs a job under different faults. Use it inside `with runner.installed()`."""
-
-    def __init__(self, job: Job) -> None:
-        self.job, self.patience = job, QUICK
-        self._latest: Run | None = None
-        self._seen: object = None
-
-    @contextlib.contextmanager
-    def installed(self) -> Iterator[None]:
-        """Patch the real process for the simulation during the block."""
-
-        def report(unraisable: "sys.UnraisableHookArgs") -> None:
-            if not isinstance(unraisable.exc_value, Killed):
-                hook(unraisable)
-
-        hook = sys.unraisablehook
-        with contextlib.ExitStack() as stack:
-            stack.enter_context(patch.object(sys, "unraisablehook", report))
-            stack.callback(gc.collect, 1)
-            stack.enter_context(self.job.program.importable())
-            stack.enter_context(intercepted(self.job.program.owns))
-            stack.enter_context(prefixes_in_python())
-            stack.callback(logging.disable, logging.root.manager.disable)
-            logging.disable()
-            if threading.current_thread() is threading.main_thread():
-                stack.callback(signal.signal, signal.SIGVTALRM, signal.signal(signal.SIGVTALRM, self._end_a_spin))
-                stack.callback(signal.setitimer, signal.ITIMER_VIRTUAL, 0)
-                signal.setitimer(signal.ITIMER_VIRTUAL, SPINS, SPINS)
-            yield
-
-    def _end_a_spin(self, *_: object) -> None:
-        run = self._latest
-        before, self._seen = self._seen, run and run.computer.current and (run, run.computer.turns)
-        if run and self._seen and before == self._seen:
-            run.refuse(f"has computed for {SPINS:g} s without a store call or a sleep. Put a sleep into this loop")
-
-    def run(self, faults: Sequence[Fault], patience: int = 0, budget: float = math.inf) -> Run:
-        self._latest = Run(self.job, faults, Client, patience or self.patience, budget)
-        with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
-            return self._latest.go()
-
-    def confirmed(self, run: Run) -> Run:
-        """Repeat a run to check that it is deterministic, and return the run to report.
-
-        A rank that seems to hang gets the `THOROUGH` patience first.
-        """
-        again = self.run(run.struck)
-        if again.events != run.events:
-            pairs = zip([*run.events, None], [*again.events, None], strict=False)
-            differing = next(pair for pair in pairs if pair[0] != pair[1])
-            first, then = (f"{each.said} at {each.time} s" if each else "nothing" for each in differing)
-            where = next((each.where for each in differing if each and each.where), self.job.program.name)
-            raise UncheckableCodeError(
-                f"{where}: the code is not deterministic. With the same schedule it did {first}, and then {then}. "
-                "Let it depend on no file, address of an object, or state that outlasts a run"
-            )
-        if run.violation and run.out_of_patience and self.patience < THOROUGH:
-            exact = self.run(run.struck, THOROUGH)
-            if exact.violation is None or exact.violation.broken != run.violation.broken:
-                self.patience = min(exact.computer.turns, THOROUGH)
-                return exact
-            run.violation = exact.violation
-        return run
-
-    def shrunk(self, run: Run, until: float) -> Run:
-        """Return the failing run with the fewest, shortest and earliest faults that violates the same property.
-
-        The search ends at `until`, on the real time.monotonic(). If it finds no simpler run, it returns `run`.
-        """
-        assert run.violation is not None
-        broken, tried = run.violation.broken, set()
-        candidates = _simpler(run.struck, self.job.ranks)
-        while time.monotonic() <= until and (faults := next(candidates, None)) is not None:
-            if faults not in tried and (other := self.run(faults)).violation and other.violation.broken == broken:
-                run, candidates = other, _simpler(other.struck, self.job.ranks)
-            tried.add(faults)
-        return run
+def _places(first: Run, begin: int, end: int) -> Places:
+    """Return the calls that the ranks of the run `first` make after `begin` iterations, and before number `end`."""
+    places = []
+    for rank in first.ranks:
+        marks = [0, *rank.marks]
+        since, until = marks[max(0, min(begin, rank.entered))], marks[end] if end <= rank.entered else rank.calls
+        places += [(rank.number, call) for call in range(since, until + 2)]
+    return places
 
 
-def _simpler(faults: Sequence[Fault], ranks: int) -> Iterator[tuple[Fault, ...]]:
-    yield from ((*faults[:index], *faults[index + 1 :]) for index in range(len(faults)))
-    if len(faults) > 1:
-        for each in faults:  # the others may only have moved it to the right place
-            for call in range(each.call + 4):
-                yield from ((each._replace(rank=rank, call=call),) for rank in range(ranks))
-        # All earlier by the same number of calls, as if an iteration was left out.
-        for shift in range(min(each.call for each in faults), 0, -1):
-            yield tuple(each._replace(call=each.call - shift) for each in faults)
-    for index, fault in enumerate(faults):
-        length = fault.milliseconds
-        lengths = (1, length // 10, length // 2, length * 4 // 5, length * 19 // 20)
-        others = [fault._replace(milliseconds=each) for each in lengths if 0 < each < length]
-        others += [fault._replace(kind="delay")] * (fault.kind == "pause")
-        others += [fault._replace(call=each) for each in range(fault.call)]
-        yield from ((*faults[:index], each, *faults[index + 1 :]) for each in others)
+def _stages(first: Run, crashes: int, longest: int) -> Iterator[tuple[float, int, st.SearchStrategy[list[Fault]]]]:
+    """Yield the stages of a search: the share of the runs at which each ends, its iterations, and its faults.
+
+    The mildest faults come first, so that a failure is blamed on a crash or a long delay only if it takes one.
+    """
+    iterations, short = first.job.iterations, min(longest, round(NOTICEABLE * 1000) - 1)
+    early, entered = _places(first, 0, iterations), max(each.entered for each in first.ranks)
+    late = []
+    if iterations < TWO_DIGITS[1] and entered > TWO_DIGITS[0]:
+        late.append((TWO_DIGITS[1], [*_places(first, *TWO_DIGITS)] * 3 + [*early]))
+    if first.returned and iterations <= entered:
+        late.append((entered + 1, [*_places(first, entered - 2, entered + 1)]))
+    scale = 1 - 0.12 * len(late)
+    for share, bounds in ((0.2, (0, short)), (0.5, (crashes, short)), (0.7, (0, longest)), (1.0, (crashes, longest))):
+        yield share * scale, iterations, _schedules(early, *bounds)
+    for number, (count, places) in enumerate(late, start=1 - len(late)):
+        if count > entered and first.job.store_in_rank_0 and longest and first.job.ranks > 1:
+            # Each of the others is late for one of its last calls, which chance may miss in a short search.
+            last = [(each.number, each.calls - back) for each in first.ranks[1:] for back in (1, 2, 3)]
+            delays = [[Fault(*place, "delay", length)] for place in last for length in (short, longest)]
+            yield 1 + 0.12 * (number - 0.3), count, st.sampled_from(delays)
+        yield 1 + 0.12 * (number - 0.6), count, _schedules(places, 0, longest)
+        yield 1 + 0.12 * number, count, _schedules(places, crashes, longest)
 
 
-def _schedules(calls: Sequence[int], crashes: int, longest: int) -> st.SearchStrategy[list[Fault]]:
+def _schedules(calls: Places, crashes: int, longest: int) -> st.SearchStrategy[list[Fault]]:
     """Lists of faults, whose delays add up to `longest` ms at most."""
-    places = st.sampled_from([(rank, call) for rank, count in enumerate(calls) for call in range(count + 2)])
+    places = st.sampled_from(calls)
 
     def faults(kinds: Sequence[str], most: int) -> st.SearchStrategy[Fault]:
         # A few calls' worth of time reorders them. Timeouts are of any magnitude.
@@ -199,8 +134,9 @@ def check_code(
     max_seconds: float = math.inf,
     seed: int = 0,
     output: str | os.PathLike[str] = ".",
+    store_in_rank_0: bool = False,
 ) -> str:
-    """Check your own code under delays, crashes and restarts, and return a sentence on what was tried.
+    """Check your own code under delays, crashes and restarts, and return a text on what was checked.
 
     A run fails if it violates one of these built-in properties:
 
@@ -210,12 +146,14 @@ def check_code(
     - No rank repeats or goes back. After a restart, it may enter its last iteration again.
     - Progress: after the last fault, no live rank times out, or enters no iteration for 15 minutes or 50,000 thread
       switches for each rank.
-    - No exception. A rank may give up after a long delay or after missing the end of the job, but not with an error
-      such as `AssertionError` or `KeyError`.
+      Nor does it return early, in place of an exception.
+    - No exception.
 
-    Delays of 0.1 s in all can expire a timeout, if the code uses time. From then on a rank may run ahead of the others,
-    since it may have taken them for dead. Participants are still compared, so yield them for a stricter check. To
-    forbid running ahead, add a property on `History.entries`.
+    After delays of 0.1 s in all, a timeout may excuse a rank that runs ahead or gives up. The run is then repeated with
+    clocks and timeouts that stand still during its faults, and fails if the violation stays. It also fails if no longer
+    wait would have ended a deadlock. Giving up is excused too after a restart that misses the end of the job, and after
+    a crash that ends the store. Nothing excuses participants that differ, or an error such as `AssertionError` or
+    `KeyError`. To forbid running ahead, add a property on `History.entries`.
 
     Args:
         train: A generator `train(store, rank, world_size)`, or "FILE.py:FUNCTION". It yields each iteration that it
@@ -223,17 +161,20 @@ def check_code(
         ranks: How many ranks run it.
         crashes: The most crashes in a run.
         restarts: How many of the crashes are followed by a restart. After any other, the survivors have to go on.
-        iterations: Faults are injected during this many iterations from the start.
+        iterations: Faults are injected during this many iterations from the start. Some runs have them around
+            iteration 10 instead, or at the end of code that returns within 20 more (200 with `store_in_rank_0`).
         max_delay: The most seconds by which the ranks of a run are held up, in all.
         properties: Functions that get a `History`, and fail an assertion or return False if it is wrong.
         max_examples: The most runs.
         max_seconds: Ends the search early. Shrinking may take as long again.
         seed: The random seed of the search.
         output: Where a failure is saved: a folder, or a file that ends in .json.
+        store_in_rank_0: The store ends when rank 0 exits or crashes. That rank is then not restarted.
 
     Raises:
         CodeFailure: A run violates a property. It is shrunk and saved.
-        UncheckableCodeError: The code raises without a fault, spins, is not deterministic or leaves the simulation.
+        UncheckableCodeError: The code raises without a fault, spins, is not deterministic or leaves the simulation. Or
+            no run has checked one of the properties.
         ValueError: A bound is out of range.
     """
     __tracebackhide__ = True
@@ -247,35 +188,34 @@ def check_code(
         )
     if ranks > 16 or not 0 <= max_delay <= 3600:
         raise ValueError(f"ranks is {ranks} and max_delay {max_delay}: give at most 16 ranks, and 0 to 3600 seconds")
-    runner = Runner(Job(Program(train), ranks, restarts, iterations, tuple(properties)))
+    runner = Runner(Job(Program(train), ranks, restarts, iterations, tuple(properties), bool(store_in_rank_0)))
     with runner.installed():
-        found = _search(runner, crashes, round(max_delay * 1000), max_examples, max_seconds, seed)
+        first = runner.without_faults()
+        found = (
+            first if first.violation else _search(runner, first, crashes, max_delay, max_examples, max_seconds, seed)
+        )
+        shared = runner.job.program.shared(first.callers)
     if isinstance(found, str):
         return found
     path, program = Path(output), runner.job.program
     if path.suffix.lower() != ".json" or path.is_dir():
         path /= f"{program.file.stem}-{program.function.strip('<>')}.trace.json"
-    raise CodeFailure(found.trace(), path)
+    raise CodeFailure(found.trace(), path, shared)
 
 
-def _search(runner: Runner, crashes: int, longest: int, most: int, seconds: float, seed: int) -> Run | str:
-    """Search for a failing run and return it shrunk. If none fails, return a summary of what was tried."""
-    run = first = runner.confirmed(runner.run(()))
-    if first.violation:
-        return first
-    if not first.entries or not any(first.calls):
+def _search(runner: Runner, first: Run, crashes: int, delay: float, most: int, seconds: float, seed: int) -> Run | str:
+    """Search for a failing run and return it shrunk. If none fails, return a summary of what was checked."""
+    if not first.entries or not any(each.calls for each in first.ranks):
         lacks = "makes no call of the store that it is given" if first.entries else "yields no iteration"
         raise UncheckableCodeError(f"{runner.job.program.name} {lacks}, so there is nothing to check")
-    began = time.monotonic()
-    gave_up, shortened = [first.gave_up], [False]  # for each run
+    run, began, tally = first, time.monotonic(), Tally(first, crashes, delay)
 
     def example(faults: list[Fault]) -> None:
         nonlocal run
-        if len(gave_up) >= most * share or time.monotonic() - began > seconds * share:
+        if tally.runs >= most * share or time.monotonic() - began > seconds * share:
             raise _Over
-        run = runner.run(faults, budget=BUDGET if len(gave_up) % UNLIMITED else math.inf)
-        gave_up.append(run.gave_up)
-        shortened.append(run.over_budget)
+        run = runner.run(faults, budget=BUDGET if tally.runs % UNLIMITED else math.inf)
+        tally.add(run)
         if run.out_of_patience:
             run = runner.confirmed(run)  # to shrink a long wait that ends well would take minutes
         if run.violation:
@@ -284,24 +224,15 @@ def _search(runner: Runner, crashes: int, longest: int, most: int, seconds: floa
         if run.violation:
             raise _Over
 
-    # The mildest faults come first, so that a failure is blamed on a crash or a long delay only if it takes one.
-    short = min(longest, round(NOTICEABLE * 1000) - 1)
     settings = hypothesis.settings(FIND, max_examples=most, verbosity=hypothesis.Verbosity.quiet)
-    for share, bounds in ((0.2, (0, short)), (0.5, (crashes, short)), (0.7, (0, longest)), (1.0, (crashes, longest))):
-        test = hypothesis.given(_schedules(first.calls, *bounds))(example)
+    for share, iterations, schedules in _stages(first, crashes, round(delay * 1000)):
+        runner.job = runner.job._replace(iterations=iterations)
+        test = hypothesis.given(schedules)(example)
         with contextlib.suppress(_Over), without_local_constants():
             hypothesis.seed(f"{seed} {share}")(settings(test))()
         if run.violation:
             return run
-    verdict = f"None of {len(gave_up)} runs failed, which is no proof."
-    if any(shortened):
-        verdict += (
-            f"\nIn {sum(shortened)} of them the code polled so often that a delay or a downtime was cut short. "
-            "Those say nothing about longer ones."
-        )
-    if errors := [each for each in gave_up if each]:
-        verdict += f"\nIn {len(errors)} of them a long delay or a crash made a rank give up, as with {errors[0]}."
-    return verdict
+    return tally.verdict(most)
 
 
 def under_the_faults_of(trace: CodeTrace, code: str) -> CodeTrace:
@@ -309,6 +240,7 @@ def under_the_faults_of(trace: CodeTrace, code: str) -> CodeTrace:
 
     Raises UncheckableCodeError if the function cannot be loaded, spins or is not deterministic.
     """
-    runner = Runner(Job(Program(code), trace.ranks, trace.restarts, trace.iterations))
+    runner = Runner(Job(Program(code), trace.ranks, trace.restarts, trace.iterations, (), trace.store_in_rank_0))
     with runner.installed():
-        return runner.confirmed(runner.run(trace.faults)).trace()
+        first = runner.without_faults()
+        return (runner.confirmed(runner.run(trace.faults)) if trace.faults else first).trace()
