@@ -18,10 +18,10 @@ from coxless_model.runs.code_trace import Fault
 from coxless_traces import CodeFailure, UncheckableCodeError, check_code
 from coxless_traces.simulation.own_code import guards, search
 from coxless_traces.simulation.own_code.excuses import GAVE_UP
+from coxless_traces.simulation.own_code.job import Job
 from coxless_traces.simulation.own_code.program import Program
 from coxless_traces.simulation.own_code.properties import AGREEMENT, FORWARD, NO_ERROR, NO_SKIP, PROGRESS
 from coxless_traces.simulation.own_code.replay import first_difference
-from coxless_traces.simulation.own_code.run import Job
 from coxless_traces.simulation.own_code.runner import Runner
 from tests.traces.simulation.own_code import programs
 

@@ -2,6 +2,7 @@
 
 import math
 import random
+import sys
 from collections import deque
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from datetime import timedelta
@@ -16,9 +17,10 @@ from torch.distributed import DistNetworkError, DistStoreError, PrefixStore, TCP
 
 from coxless_traces.simulation.network import tcp_store
 from coxless_traces.simulation.own_code import arguments, store
+from coxless_traces.simulation.own_code.job import USUAL, Job
 from coxless_traces.simulation.own_code.program import Program
 from coxless_traces.simulation.own_code.replay import first_difference
-from coxless_traces.simulation.own_code.run import USUAL, Job, Run
+from coxless_traces.simulation.own_code.run import Run
 from tests.fuzz.reach import reached, reaches
 
 pytestmark = pytest.mark.slow
@@ -104,7 +106,8 @@ class BothStores(RuleBasedStateMachine):
 
     def teardown(self):
         try:
-            assert first_difference(self.run.trace(), TCPStore("127.0.0.1", 0, is_master=True)) is None
+            if not sys.exception():
+                assert first_difference(self.run.trace(), TCPStore("127.0.0.1", 0, is_master=True)) is None
         finally:
             self.run.computer.close()
             del self.server  # which ends a real call that still waits

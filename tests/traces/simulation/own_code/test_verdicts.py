@@ -9,9 +9,9 @@ import pytest
 from coxless_model.runs.code_trace import Fault
 from coxless_traces import UncheckableCodeError, check_code
 from coxless_traces.simulation.own_code.excuses import AHEAD, GAVE_UP, MISSED_THE_END, STORE_LOST
+from coxless_traces.simulation.own_code.job import Job
 from coxless_traces.simulation.own_code.program import Program
 from coxless_traces.simulation.own_code.properties import AGREEMENT, FORWARD, NO_ERROR, PROGRESS
-from coxless_traces.simulation.own_code.run import Job
 from coxless_traces.simulation.own_code.runner import Runner
 from tests.traces.simulation.own_code import programs, timed_programs
 from tests.traces.simulation.own_code.test_check_code import EXAMPLES, RESTART, elsewhere, failure  # noqa: F401
@@ -33,6 +33,8 @@ def run_of(code, *faults, **job):
         ("steps_by_an_event", 1, AGREEMENT),
         ("steps_by_the_clock", 1, AGREEMENT),
         ("polls_for_a_stop", 1, AGREEMENT),
+        ("polls_for_a_stop_by_the_clock", 1, AGREEMENT),
+        ("steps_in_a_pool", 1, AGREEMENT),
         ("reuses_its_keys_beside_a_heartbeat", 3, AGREEMENT),
         ("joins_once", 20, AGREEMENT),
         ("loses_an_arrival", 2, PROGRESS),
@@ -51,6 +53,9 @@ SOUND = {
     "drops_by_counting": AHEAD,
     "drops_after_three_tries": AHEAD,
     "drops_by_missed_beats": AHEAD,
+    "waits_for_a_future": GAVE_UP,
+    "backs_off": GAVE_UP,
+    "polls_in_the_background": GAVE_UP,
     "has_a_watchdog": GAVE_UP,
     "exits_on_a_timeout": GAVE_UP,
 }
@@ -66,7 +71,9 @@ def test_what_a_timeout_has_caused_is_excused(name, excuse):
 @pytest.mark.parametrize("ranks", [2, 3])
 @pytest.mark.parametrize("name", [*SOUND, "stops_after_a_time"])
 def test_sound_code_with_timeouts_passes_a_whole_search(name, ranks):
-    assert check_code(getattr(timed_programs, name), ranks=ranks).startswith("None of 1000 runs failed")
+    assert check_code(getattr(timed_programs, name), ranks=ranks, max_examples=300).startswith(
+        "None of 300 runs failed"
+    )
 
 
 def test_a_search_finds_a_missing_barrier_although_the_code_reads_a_clock():

@@ -2,9 +2,11 @@
 
 import atexit
 import os
+import queue
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from itertools import count
 from pathlib import Path
@@ -53,6 +55,20 @@ def steps_by_the_clock(store, rank, size):
 
 def polls_for_a_stop(store, rank, size):
     return without_a_barrier(lambda: [store.check(["stop"]) or time.sleep(0.1) for _ in range(8)])
+
+
+def polls_for_a_stop_by_the_clock(store, rank, size):
+    def step():
+        until = time.time() + 1
+        while time.time() < until and not store.check(["stop"]):
+            time.sleep(0.1)
+
+    return without_a_barrier(step)
+
+
+def steps_in_a_pool(store, rank, size):
+    with ThreadPoolExecutor(1) as pool:
+        yield from without_a_barrier(lambda: (list(pool.map(time.sleep, [0.25] * 4)), store.add("steps", 1)))
 
 
 def reuses_its_keys_beside_a_heartbeat(store, rank, size):
@@ -210,6 +226,39 @@ def drops_by_missed_beats(store, rank, size):
         while not store.check([f"{number}/{each}" for each in range(size) if each not in dead]):
             time.sleep(0.25)
         yield number
+
+
+def waits_for_a_future(store, rank, size):
+    with ThreadPoolExecutor(1) as pool:
+        for number in count():
+            time.sleep(3)
+            store.set(f"{number}/{rank}", "1")
+            pool.submit(store.clone().wait, keys(number, size)).result(timeout=2)
+            yield number
+
+
+def backs_off(store, rank, size):
+    for number in count():
+        time.sleep(3 + rank)
+        store.set(f"{number}/{rank}", "1")
+        if not any(store.check(keys(number, size)) or time.sleep(0.02 * 2**each) for each in range(size + 8)):
+            raise RuntimeError("the others have not come")
+        yield number
+
+
+def polls_in_the_background(store, rank, size):
+    def poll(own):
+        for number in count():
+            while not own.check(keys(number, size)):
+                time.sleep(0.25)
+            complete.put(number)
+
+    complete = queue.Queue()
+    threading.Thread(target=poll, args=(store.clone(),), daemon=True).start()
+    for number in count():
+        time.sleep(6)
+        store.set(f"{number}/{rank}", "1")
+        yield complete.get(timeout=3)
 
 
 def has_a_watchdog(store, rank, size):

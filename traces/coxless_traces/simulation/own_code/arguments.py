@@ -6,7 +6,8 @@ from datetime import timedelta
 from types import GeneratorType
 from typing import Any
 
-_ITERABLES = (GeneratorType, set, frozenset, map, zip, type({}.keys()), type({}.values()), type({}.items()))
+_VIEWS = type(vars().keys()), type(vars().values()), type(vars().items())
+_ITERABLES = (GeneratorType, set, frozenset, map, zip, *_VIEWS)
 """What pybind11 takes for a list, besides sequences. A `filter` or an `iter` is not among them."""
 _MILLISECOND = timedelta(milliseconds=1)
 

@@ -5,6 +5,7 @@ import os
 import random
 import sys
 import threading
+from collections import Counter
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any, NoReturn, Protocol
@@ -76,6 +77,8 @@ class Computer(Scheduler):
         self.threads: dict[Task, threading.Thread] = {}
         self.own: dict[Process, Own] = {}
         self.host, self.time, self.longest_sleep = host, TrueTime(self, host.line), 0.0
+        self.wakes: Counter[Task] = Counter()
+        """How often each thread was woken. A wake-up is void if an `expire` comes first."""
         self._clock_reads = self._kills = 0
         self._loaded: Process | None = None
         self.real_environment = dict(os.environ)
@@ -112,6 +115,10 @@ class Computer(Scheduler):
     def block(self, seconds: float | None = None) -> bool:
         """Wait as the code does, with a timeout that a control run may hold back."""
         return self.time.wait(seconds) if seconds else self.idle(seconds)
+
+    def wake(self, task: Task) -> None:
+        self.wakes[task] += 1
+        super().wake(task)
 
     def expire(self, task: Task, turn: int) -> None:
         """End the `idle` that the thread has begun in this turn, as if its time was over."""

@@ -5,10 +5,9 @@ import gc
 import sys
 import traceback
 from collections import Counter
-from collections.abc import Callable, Collection, Generator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Generator, Sequence
 from functools import partial
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 from coxless_model.runs.code_trace import CodeTrace, Event, Fault
 from coxless_traces.simulation.machine.scheduler import Killed, Process, Task
@@ -16,8 +15,9 @@ from coxless_traces.simulation.network.tcp_store import Server
 from coxless_traces.simulation.own_code import interception, properties
 from coxless_traces.simulation.own_code.computer import CALL, Computer, Environment
 from coxless_traces.simulation.own_code.excuses import AHEAD, GAVE_UP, MISSED_THE_END, STORE_LOST, Baseline, Excuses
-from coxless_traces.simulation.own_code.program import Program, UncheckableCodeError
-from coxless_traces.simulation.own_code.properties import Entry, History, Property, Violation
+from coxless_traces.simulation.own_code.job import Job, Rank, Trial
+from coxless_traces.simulation.own_code.program import UncheckableCodeError
+from coxless_traces.simulation.own_code.properties import Entry, History, Violation
 from coxless_traces.simulation.own_code.timing import CountedTime, HiddenTime
 
 NOTICEABLE = 0.1
@@ -34,53 +34,6 @@ TICK = 250
 """The simulated time (ms) between two checks of a run's limits."""
 MISTAKES = (AssertionError, ArithmeticError, AttributeError, LookupError, NameError, TypeError, ValueError)
 """The exception types that always count as bugs, never as giving up on purpose after a fault."""
-
-
-class Job(NamedTuple):
-    """The program, bounds and properties that all runs of a search share."""
-
-    program: Program
-    ranks: int
-    restarts: int
-    iterations: int
-    properties: Sequence[Property] = ()
-    store_in_rank_0: bool = False
-
-
-class Trial(NamedTuple):
-    """How a run is changed to test an excuse."""
-
-    denied: Collection[str] = ()
-    """The excuses that do not count."""
-    hides_time: bool = False
-    """Whether it is a control run, as `timing.py` describes it."""
-    endless: Collection[tuple[int, int]] = ()
-    """The timeouts of the store that do not expire, each as a rank and its count of timeouts."""
-
-
-USUAL = Trial()
-
-
-@dataclass
-class Rank:
-    number: int
-    process: Process = field(init=False)
-    restarts: int = 0
-    calls: int = 0
-    repeats: Counter[object] = field(default_factory=Counter)
-    entered: int = 0
-    goal: int = 0
-    entered_anew: int = 0
-    """The number of iterations that the rank has entered since its last start."""
-    marks: list[int] = field(default_factory=list)
-    """The number of its calls before each of its iterations."""
-    held: float = 0.0
-    crashed: bool = False
-    timeouts: int = 0
-    timed_out: float | None = None
-    """When a wait of it last timed out, if that was after its last iteration."""
-    since: tuple[float, int] = (0.0, 0)
-    """The time and the turn of its last iteration, or of the end of the last fault."""
 
 
 class Run:
@@ -344,7 +297,8 @@ class Run:
             if task.process.code is None:
                 self._note(self._rank_of[task.process], "wakes", *call)  # type: ignore[arg-type]
                 self.computer.wake(task)
-        self.computer.time.called(advances=changed and not self._is_repeat)
+        keys = arguments[0] if arguments and isinstance(arguments[0], list) else arguments[:1]
+        self.computer.time.called(what, keys, advances=changed and not self._is_repeat)
         if changed:
             self._check_own()
 

@@ -16,9 +16,10 @@ from coxless_traces.simulation.own_code.excuses import AHEAD, GAVE_UP, Baseline
 from coxless_traces.simulation.own_code.folder import temporary_folder
 from coxless_traces.simulation.own_code.guards import guarded
 from coxless_traces.simulation.own_code.interception import intercepted
+from coxless_traces.simulation.own_code.job import USUAL, Job, Trial
 from coxless_traces.simulation.own_code.program import UncheckableCodeError
 from coxless_traces.simulation.own_code.properties import PROGRESS
-from coxless_traces.simulation.own_code.run import USUAL, Job, Run, Trial
+from coxless_traces.simulation.own_code.run import Run
 from coxless_traces.simulation.own_code.store import Client, prefixes_in_python
 
 QUICK, THOROUGH = 1_000, 50_000
@@ -88,6 +89,7 @@ class Runner:
         else:
             return run
         strict = self._once(faults, patience, budget, Trial(denied={excuse}))
+        strict.struck = run.struck  # the later ones may be what refutes the excuse
         if strict.violation:
             strict.violation = strict.violation._replace(wrong=f"{strict.violation.wrong}. {why}")
         return strict

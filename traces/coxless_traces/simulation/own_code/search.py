@@ -14,9 +14,10 @@ from coxless_model.cli.next_commands import argument, command_line, quoted
 from coxless_model.hypothesis_machine import FIND
 from coxless_model.runs.code_trace import CodeTrace, Fault
 from coxless_model.testing.isolation import without_local_constants
+from coxless_traces.simulation.own_code.job import Job
 from coxless_traces.simulation.own_code.program import Program, Train, UncheckableCodeError
 from coxless_traces.simulation.own_code.properties import Property
-from coxless_traces.simulation.own_code.run import NOTICEABLE, Job, Run
+from coxless_traces.simulation.own_code.run import NOTICEABLE, Run
 from coxless_traces.simulation.own_code.runner import Runner
 from coxless_traces.simulation.own_code.tally import Tally
 

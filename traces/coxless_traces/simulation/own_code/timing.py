@@ -5,14 +5,19 @@ fault, and until the ranks have had time to catch up. A sleep may stand for work
 counts its polls. The run without faults tells them apart: work is what a line has also slept there, in one iteration.
 """
 
-from collections import Counter
-from collections.abc import Callable, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from coxless_traces.simulation.machine.scheduler import Process, Task
 
 if TYPE_CHECKING:
     from coxless_traces.simulation.own_code.computer import Computer
+
+_WITH_VALUES = ("get", "multi_get", "compare_set", "list_keys")
+_SPIN = 2e-4
+"""How long (s) a reading takes in a loop that only reads the clock."""
 
 
 class TrueTime:
@@ -37,8 +42,8 @@ class TrueTime:
         """Block until the thread is woken or the time is over, and return whether it was woken."""
         return self._computer.idle(seconds)
 
-    def called(self, *, advances: bool) -> None:
-        """The current thread has called the store. advances: it has changed it, and not as a heartbeat does."""
+    def called(self, name: str, keys: Collection[str], *, advances: bool) -> None:
+        """The current thread has called this method of the store. advances: it has changed it, and not in a loop."""
 
     def entered(self, process: Process) -> None:
         """The process has entered an iteration."""
@@ -62,7 +67,7 @@ class CountedTime(TrueTime):
     def wait(self, seconds: float, *, sleeps: bool = False) -> bool:
         if self._computer.idle(seconds):
             return True
-        line = self._where()
+        line = self._line(sleeps)
         self.most[line] = max(self.most[line], self._count(line))
         return False
 
@@ -70,10 +75,30 @@ class CountedTime(TrueTime):
         for task in process.tasks:
             self._counts.pop(task, None)
 
+    def _line(self, sleeps: bool) -> str:
+        return f"{'sleep' if sleeps else 'timeout'} at {self._where()}"
+
     def _count(self, line: str) -> int:
         counts = self._counts.setdefault(self._computer.current, Counter())
         counts[line] += 1
         return counts[line]
+
+
+@dataclass
+class _Thread:
+    """What a control run keeps of a thread."""
+
+    worked: float = 0.0
+    """The sum (s) of its sleeps that stand for work."""
+    loops: dict[str, tuple[int, float]] = field(default_factory=dict)
+    """For each line at which it reads a clock: how often it has, and its `worked` at the first time."""
+    polled: set[str] | None = None
+    """The keys of its store calls since its last sleep; None if it has made no call."""
+    written: set[str] = field(default_factory=set)
+    has_news: bool = False
+    """Whether its next poll would find something new."""
+    held: int | None = None
+    """Its turn, while its time is over but for the stopped clocks."""
 
 
 class HiddenTime(CountedTime):
@@ -83,11 +108,7 @@ class HiddenTime(CountedTime):
         super().__init__(computer, where)
         self._usual = usual
         self._hidden = self._stopped_at = 0.0
-        self._advances = 0
-        self._held: dict[Task, int] = {}
-        """The threads whose time is over but for the stopped clocks, each with its turn."""
-        self._loops: dict[Task | None, dict[str, tuple[int, float]]] = {}
-        """For the lines at which a thread has read a clock since its last store call: how often, and first when."""
+        self._threads: dict[Task | None, _Thread] = defaultdict(_Thread)
 
     def shown(self) -> float:
         return (self._stopped_at if self.stopped else self._computer.now) - self._hidden
@@ -96,43 +117,62 @@ class HiddenTime(CountedTime):
         if not self.stopped:
             return self.shown()
         self._hidden -= 1e-6  # no two readings are equal
-        loops, line = self._loops.setdefault(self._computer.current, {}), self._where()
-        reads, began = loops.get(line, (0, self._computer.now))
-        loops[line] = reads + 1, began
-        # A loop that watches only the clock stands for work, so it has to end.
-        return self.shown() + (self._computer.now - began if reads > 1 else 0.0)
+        thread, line = self._threads[self._computer.current], self._where()
+        reads, worked = thread.loops.get(line, (0, thread.worked))
+        thread.loops[line] = reads + 1, worked
+        # A loop that works until a time has to end, so from its third reading on it sees its own work.
+        return self.shown() + (thread.worked - worked + reads * _SPIN if reads > 1 else 0.0)
 
     def wait(self, seconds: float, *, sleeps: bool = False) -> bool:
+        thread = self._threads[self._computer.current]
+        thread.has_news = False
+        try:
+            return self._wait(thread, seconds, sleeps)
+        finally:
+            thread.polled = thread.held = None
+
+    def _wait(self, thread: _Thread, seconds: float, sleeps: bool) -> bool:
         computer, task = self._computer, self._computer.current
-        began, until, advances = computer.now, self.shown() + seconds, self._advances
+        assert task is not None
+        began, until, wakes = computer.now, self.shown() + seconds, computer.wakes[task]
         if computer.idle(seconds):
             return True
-        assert task is not None
-        line, is_main = self._where(), task is task.process.tasks[0]
+        line, is_main = self._line(sleeps), task is task.process.tasks[0]
         usual = self._usual.get(line, 0)
-        # A thread in the background that sleeps again and again is a heartbeat, or watches one.
-        if self._count(line) <= (usual + usual // 10 + (usual > 1) if is_main else min(usual, 1)):
+        is_periodic = not is_main and thread.polled is not None  # a heartbeat or its watcher, which is no work
+        if self._count(line) <= (min(usual, 1) if is_periodic else usual + usual // 10):
+            thread.worked += seconds
             return False
-        polls = is_main and (sleeps or usual > 0)
-        self._loops.pop(task, None)
+        thread.loops.clear()
         while (left := until - self.shown()) > 1e-5:
-            if polls and advances != self._advances:  # there is something new for its next poll
-                rest = (began - computer.now) % seconds
+            if thread.has_news and (sleeps or usual) and (is_main or is_periodic):
+                rest = (began - computer.now) % seconds  # until its next poll is due
                 return 1e-5 < rest < seconds - 1e-5 and computer.idle(rest)
-            self._held[task] = task.turn
-            if computer.idle(None if self.stopped else left):
+            thread.held = task.turn
+            if computer.idle(None if self.stopped else left) or computer.wakes[task] != wakes:
                 return True
         return False
 
-    def called(self, *, advances: bool) -> None:
-        self._loops.pop(self._computer.current, None)
-        if advances:
-            self._advances += 1
-            self._release()
+    def called(self, name: str, keys: Collection[str], *, advances: bool) -> None:
+        task = self._computer.current
+        thread = self._threads[task]
+        thread.polled = {*(thread.polled or ()), *keys}
+        # A value may be a time stamp, which the thread must not compare with a clock of its own.
+        loops = {} if name in _WITH_VALUES else thread.loops
+        thread.loops = {line: (min(reads, 2), worked) for line, (reads, worked) in loops.items()}
+        if advances and task and (task is task.process.tasks[0] or not thread.written.issuperset(keys)):
+            thread.written.update(keys)
+            self._announce(keys)
 
     def entered(self, process: Process) -> None:
         super().entered(process)
-        self.called(advances=True)
+        self._threads[self._computer.current].loops.clear()
+
+    def _announce(self, keys: Collection[str]) -> None:
+        for task, thread in self._threads.items():
+            if not thread.polled or not thread.polled.isdisjoint(keys):
+                thread.has_news = True
+                self._release(task, thread)
 
     def stop(self) -> None:
         if not self.stopped:
@@ -141,10 +181,10 @@ class HiddenTime(CountedTime):
     def resume(self) -> None:
         if self.stopped:
             self.stopped, self._hidden = False, self._hidden + self._computer.now - self._stopped_at
-            self._loops.clear()
-            self._release()
+            for task, thread in self._threads.items():
+                thread.loops.clear()
+                self._release(task, thread)
 
-    def _release(self) -> None:
-        held, self._held = self._held, {}
-        for task, turn in held.items():
-            self._computer.expire(task, turn)
+    def _release(self, task: Task | None, thread: _Thread) -> None:
+        if task is not None and thread.held is not None:
+            self._computer.expire(task, thread.held)
