@@ -76,6 +76,11 @@ def test_sound_code_with_timeouts_passes_a_whole_search(name, ranks):
     )
 
 
+def test_a_rank_may_give_up_after_a_last_sleep_that_outlasts_the_delay():
+    run = run_of(timed_programs.backs_off, Fault(1, 1, "delay", 9_589))
+    assert run.violation is None and list(run.excuses.used) == [GAVE_UP]
+
+
 def test_a_search_finds_a_missing_barrier_although_the_code_reads_a_clock():
     assert failure(timed_programs.logs_the_time, max_examples=30).broken == AGREEMENT
 

@@ -233,7 +233,7 @@ class Run:
 
     def _gives_up(self, rank: Rank, violation: Violation) -> str:
         """Return the excuse with which this rank may give up now; "" if there is none."""
-        slack = self._baseline.longest if self._baseline else 0.0  # a delay shows only at the next barrier
+        slack = self._time_to_catch_up()
         is_slow = self._lost >= NOTICEABLE and (self._pending or self.computer.now - self._calm <= self._lost + slack)
         is_store_lost = not self.server.up and self.ranks[0].crashed
         excuse = self._gave_up or STORE_LOST * is_store_lost or self._lateness(rank) or GAVE_UP * bool(is_slow)
@@ -420,6 +420,10 @@ class Run:
         for rank in self.ranks:
             rank.goal, rank.since = max(rank.goal, rank.entered + AFTERWARDS), (self._calm, self.computer.turns)
 
+    def _time_to_catch_up(self) -> float:
+        """How long (s) the others may feel a fault after its end: at the next barrier, and after their next sleep."""
+        return (self._baseline.longest if self._baseline else 0.0) + min(self.computer.longest_sleep, 60.0)
+
     def _lateness(self, rank: Rank) -> str:
         """Return the excuse of a rank that a fault has hit, if another has finished, so that it may be left alone."""
         if not self.returned:
@@ -434,8 +438,8 @@ class Run:
         computer = self.computer
         if self._pending or self._ended:
             return
-        if computer.time.stopped and self._baseline:
-            if computer.now - self._calm > 2 * (self._baseline.longest + min(computer.longest_sleep, 60.0)):
+        if computer.time.stopped:
+            if computer.now - self._calm > 2 * self._time_to_catch_up():
                 computer.time.resume()
                 for rank in self.ranks:
                     rank.since = computer.now, computer.turns
