@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from coxless.cli import main
 from coxless_model.checker.system import violations
 from coxless_model.runs import formats, itf
+from tests.model.runs.test_corpus import COMMITTED
 from tests.releases import RELEASES
 
 HERE = Path(__file__).parent
@@ -99,6 +100,15 @@ def test_a_trace_with_a_lost_number_is_still_refused_once_it_is_changed(whose):
     changed = json.loads(lost_number(whose))
     changed["states"][-1]["store"]["instance"] += 1
     assert "this is no run of the model" in run_in(json.dumps(changed))
+
+
+def test_a_run_in_which_a_restored_list_stayed_behind_opens_as_a_run_of_that_mutant():
+    written = json.loads((COMMITTED / "mutants/without_clean_up_overruled.itf.json").read_text(encoding="utf-8"))
+    written["#meta"]["configuration"]["missing"] = []  # as the releases without that guard wrote it
+    trace = itf.loads(json.dumps(written))
+    run = itf.executed(trace.system, trace)
+    assert (len(run.actions), trace.broken, trace.system.setting.missing) == (24, "L3", ("clean_up_overruled",))
+    assert "L3" in dict(violations(trace.system, run.states[-1]))
 
 
 def process(state):

@@ -199,6 +199,9 @@ class RankState:
                 if k >= 1 and record.epoch != self.record.epoch:
                     self.deletions.append(keys.members(self.record.epoch))
             self._delete_vain_lists(record)
+        elif record.epoch != self.record.epoch and self.record.epoch in self.written:
+            # This rank has restored that list after a store loss, but k was decided again with other members.
+            self.deletions.append(keys.members(self.record.epoch))
         self.start_barrier(record, members, member=False)
         return Phase.JOIN
 

@@ -94,6 +94,7 @@ JOBS: tuple[Job, ...] = (
     Job(2, 2, {"store_losses": 1, "lost_replies": 1, "join_timeouts": 1}),
     Job(1, 2, {"store_losses": 1, "lost_replies": 1, "crashes": 1, "restarts": 1}),
     Job(1, 2, {"store_losses": 1, "lost_replies": 1, "second_processes": 1}),
+    Job(1, 2, {"store_losses": 1, "lost_replies": 1, "crashes": 1, "restarts": 1, "second_processes": 1}, lag=99),
     Job(2, 2, {"store_losses": 2}),
     Job(2, 2, ONE_OF_MANY),
     Job(2, 2, {**COMING_AND_GOING, "join_timeouts": 3}),

@@ -119,6 +119,7 @@ GUARDS: Mapping[str, str] = {
     "clean_up_behind": "In the library a rank that was left out deletes the keys of the last barriers that it knew.",
     "keep_queue": "In the library a rank whose patience runs out still deletes what it had to delete.",
     "clean_up_late": "In the library a rank that comes too late also deletes what it wrote at that barrier.",
+    "clean_up_overruled": "In the library a rank deletes the list that it restored, if another decision came first.",
     "clean_up_restored": "In the library a rank deletes a list again that it restored in vain.",
 }
 

@@ -15,7 +15,7 @@ The format has no null. Readers in Python make a class of each variant and name 
 import json
 import re
 import textwrap
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum
 from itertools import islice
 from pathlib import Path
@@ -37,6 +37,8 @@ OLD_NONE: Mapping[str, Any] = {"tag": "None", "value": {"#tup": []}}
 """How version 1 encodes None. It tells versions 1 and 2 apart, whose files do not name their version."""
 LARGEST = 2**53 - 1
 ACTION = ("rank", "name", "op", "result", "note")
+_LATER_GUARDS = ("renew_again", "clean_up_overruled")
+"""The guards that a released protocol lacked."""
 
 
 class CorruptTrace(ValueError):
@@ -253,8 +255,12 @@ def loads(text: str, name: str = "trace") -> TraceFile:
     if loop is not None and not 0 <= loop < len(states):
         take.wrong(f"it goes back to state {loop}, which there is not")
     trace = TraceFile(title, prose, settings, broken, wrong, tuple(variables), tuple(states), tuple(actions), loop)
-    if isinstance(system, Hardened) and any(_loses_a_number(each) for each in actions):
-        trace = _with_corrected_exit(trace, version)
+    if isinstance(system, Hardened) and any(
+        each["name"] == "restore_members" or _loses_a_number(each) for each in actions
+    ):
+        trace = next(
+            (each for each in _readings(trace) if isinstance(execute(each.system, each, version), Trace)), trace
+        )
     return trace if version == formats.VERSION else _migrated(trace.system, trace, version, name)
 
 
@@ -292,32 +298,29 @@ def _loses_a_number(action: Mapping[str, Any]) -> bool:
     return action["name"] in NAMING and any(word in str(action["note"]) for word in BREAKING)
 
 
-def _with_corrected_exit(trace: TraceFile, version: int) -> TraceFile:
-    """Migrate a trace up to 0.6.0 in which a process exits after the reply with an incarnation number was lost.
+def _readings(trace: TraceFile) -> Iterator[TraceFile]:
+    """Yield the trace as it is, and then as each earlier protocol would have meant it.
 
-    If the reply was its own, the trace is a run of today's mutant `without_renew_again`. If it was that of another
-    process, the exit is right, and no violation of L2. Any other trace is returned as it is.
+    A run that needs a later guard to be missing is a run of today's mutant. Up to 0.6.0 the model also took it for a
+    violation of L2 if a process gave way to another one that had lost the reply with its number.
     """
-
-    def deviates(other: TraceFile) -> bool:
-        return isinstance(execute(other.system, other, version), Deviation)
-
-    if not deviates(trace):
-        return trace
-    missing = list(dict.fromkeys((*trace.configuration.get("missing", ()), "renew_again")))
-    of_mutant = trace._replace(
-        configuration={**trace.configuration, "missing": missing},
-        prose=f"{trace.prose} An earlier protocol made this run. It lacked the guard `renew_again`.".lstrip(),
-    )
-    if not deviates(of_mutant):
-        return of_mutant
+    missing = trace.configuration.get("missing", ())
+    readings = [trace]
+    for guard in (each for each in _LATER_GUARDS if each not in missing):
+        readings += [_without_guard(each, guard) for each in readings]
+    yield from readings
     match trace.states[-2:]:
         case ({"ghost": {"wrong": before}}, {"ghost": dict(ghost)} as last) if trace.broken == "L2":
-            states = (*trace.states[:-1], {**last, "ghost": ghost | {"wrong": before}})
-            for each in (trace, of_mutant):
-                if not deviates(corrected := each._replace(states=states)):
-                    return _without_violation(corrected)
-    return trace
+            if any(map(_loses_a_number, trace.actions)):
+                states = (*trace.states[:-1], {**last, "ghost": ghost | {"wrong": before}})
+                yield from (_without_violation(each._replace(states=states)) for each in readings)
+
+
+def _without_guard(trace: TraceFile, guard: str) -> TraceFile:
+    return trace._replace(
+        configuration={**trace.configuration, "missing": [*trace.configuration.get("missing", ()), guard]},
+        prose=f"{trace.prose} An earlier protocol made this run. It lacked the guard `{guard}`.".lstrip(),
+    )
 
 
 class _Reader:

@@ -496,6 +496,12 @@ MUTANTS: tuple[Mutant, ...] = (
         "Each loss of the store leaves a list in it for good.",
         "L3", 1, 2, {"store_losses": 1, "crashes": 1, "restarts": 1},
     ),
+    Mutant(
+        "clean_up_overruled",
+        "a rank forgets the list that it restored, when its iteration was decided again with other members",
+        "Each such loss of the store leaves a list in it for good.",
+        "L3", 1, 2, {"store_losses": 1, "crashes": 1, "restarts": 1, "lost_replies": 1, "second_processes": 1},
+    ),
 )  # fmt: skip
 
 EQUIVALENT: tuple[Mutant, ...] = (

@@ -382,6 +382,7 @@ if [member for member, _ in candidates] == [member for member, _ in state.listed
     ),
     mutant("clean_up_late", (LEAVE_BEHIND, "record.iteration >= k + 2", "False")),
     mutant("clean_up_restored", (RECOVER, "state.written[decided.epoch] = state.listed", "pass")),
+    mutant("clean_up_overruled", (LEAVE_BEHIND, "self.record.epoch in self.written", "False")),
     # --- Equivalent in the model: they break no property. Replay finds the difference nevertheless ---
     mutant("wake", (RUN, "state.record.winner == state.me", "False")),
     mutant("replaced", (".closing:absent_of", "newest[member.rank] < member", "newest[member.rank] != member")),

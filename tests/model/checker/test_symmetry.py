@@ -100,7 +100,8 @@ def walk(system: System, seed: int, length: int) -> list[State]:
     return states
 
 
-SAFETY_MUTANTS = tuple(mutant for mutant in MUTANTS if not mutant.liveness)
+SAFETY_MUTANTS = tuple(mutant for mutant in MUTANTS if not mutant.liveness and mutant.ranks > 1)
+"""One rank has no symmetry."""
 
 
 @pytest.mark.long_after_first
