@@ -22,7 +22,7 @@ from coxless_model.checker.system import Action, State, Step, StepKind, System
 
 LOCAL_BITS = 18
 """Room for a quarter of a million different local parts. With two ranks and 16 million shared parts a state takes 60
-bits, which CPython keeps in 32 bytes.
+bits, which CPython keeps in 32 bytes. A single rank gets the room of two.
 """
 
 
@@ -66,12 +66,13 @@ class Packed:
         self.locals: list[Any] = []
         self._local_numbers: dict[Any, int] = {}
         self.ranks = len(initial.ranks)
-        self.shift = LOCAL_BITS * self.ranks
-        self.places = tuple(range(0, self.shift, LOCAL_BITS))
-        self.local_mask = (1 << LOCAL_BITS) - 1
+        self.local_bits = LOCAL_BITS * (2 if self.ranks == 1 else 1)
+        self.shift = self.local_bits * self.ranks
+        self.places = tuple(range(0, self.shift, self.local_bits))
+        self.local_mask = (1 << self.local_bits) - 1
         # The bits of a state that decide what an actor may do: the shared part, and for a rank its own local part.
         top = -1 << self.shift
-        self.masks = (*(top | self.local_mask << (LOCAL_BITS * rank) for rank in range(self.ranks)), top)
+        self.masks = (*(top | self.local_mask << (self.local_bits * rank) for rank in range(self.ranks)), top)
         self.initial = self.pack(initial)
 
     def number_of_code(self, code: int) -> int:
@@ -97,7 +98,7 @@ class Packed:
     def pack(self, state: State) -> int:
         key = self.number_of_shared(state.shared)
         for local in reversed(state.ranks):
-            key = key << LOCAL_BITS | self.number_of_local(local)
+            key = key << self.local_bits | self.number_of_local(local)
         return key
 
     def unpack(self, key: int) -> State:
@@ -125,7 +126,7 @@ class Packed:
             step: Step
             for step in kind(actor, shared, self.locals[own]):
                 onto_shared.append(self.collapse.difference(shared, step.shared, reads))
-                onto_local.append((self.number_of_local(step.local) - own) << (LOCAL_BITS * actor))
+                onto_local.append((self.number_of_local(step.local) - own) << (self.local_bits * actor))
                 actions.append(step.action)
         return Steps(self.collapse.read_masks(reads), tuple(onto_shared), tuple(onto_local), tuple(actions))
 
@@ -133,7 +134,7 @@ class Packed:
         """The steps of the actor in this state, from the specification."""
         number = key >> self.shift
         code = self.codes[number]
-        own = key >> (LOCAL_BITS * actor) & self.local_mask if actor < self.ranks else 0
+        own = key >> (self.local_bits * actor) & self.local_mask if actor < self.ranks else 0
         steps = self.ask(actor, code, own, self.system.local_steps)
         differences = tuple(
             ((self.number_of_code(code + onto) - number) << self.shift) + difference

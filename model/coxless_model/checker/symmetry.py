@@ -16,7 +16,7 @@ Only for safety: fairness tells ranks apart, so liveness is checked on the full 
 from itertools import permutations
 from typing import Any
 
-from coxless_model.checker.interning import LOCAL_BITS, Packed
+from coxless_model.checker.interning import Packed
 from coxless_model.checker.mapping import KeyComponents
 from coxless_model.checker.system import State, System
 
@@ -67,13 +67,13 @@ class Symmetry:
             candidates = self._rename_shared(number)
         if len(candidates) == 1 and not candidates[0][0]:
             return key  # Only the renaming that changes nothing is left.
-        mask = self.packed.local_mask
+        mask, bits = self.packed.local_mask, self.packed.local_bits
         best = -1
         for which, image in candidates:
             rest = key
             for rank, cache in enumerate(self._local[which]):
                 own = rest & mask
-                rest >>= LOCAL_BITS
+                rest >>= bits
                 moved = cache.get(own)
                 if moved is None:
                     moved = self._rename_local(which, rank, own)
@@ -144,6 +144,6 @@ class Symmetry:
     def _rename_local(self, which: int, rank: int, own: int) -> int:
         packed, perm = self.packed, self.perms[which]
         image = packed.number_of_local(packed.system.permute_local(packed.locals[own], perm))
-        moved = image << (LOCAL_BITS * perm[rank])
+        moved = image << (self.packed.local_bits * perm[rank])
         self._local[which][rank][own] = moved
         return moved
