@@ -1,6 +1,6 @@
 """The deep random search: Hypothesis drives any model, alone or with the library taking the same steps.
 
-`testing/protocol_machine.py` is the machine to read and to extend. This one finds more planted bugs in the same time.
+`testing/protocol_machine.py` is the machine to read and to extend. This one finds more safety bugs in the same time.
 
 A rule is a burst of steps (`testing/walk.py`), and every property is checked after each step. One rule for each step
 would cost several times the step itself, and an example would end before the first decision. When a run is over, the
@@ -10,12 +10,13 @@ A failure is shrunk step by step, by delta debugging. Hypothesis's own shrinker 
 one of them, all later ones take other steps.
 """
 
+import hashlib
 import math
 import time
 from collections.abc import Callable
 from functools import partial
 from random import Random
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import hypothesis
 from hypothesis import HealthCheck, Phase, Verbosity, settings
@@ -32,7 +33,7 @@ from coxless_model.testing.isolation import rare_collections, without_local_cons
 from coxless_model.testing.reach import Reach, count, nothing_yet
 from coxless_model.testing.run import Failure, Run
 from coxless_model.testing.shrink import in_a_smaller_job, shrunk
-from coxless_model.testing.walk import Pace, Walk, fault_kinds
+from coxless_model.testing.walk import Pace, Walk
 
 CI = settings(
     max_examples=25,
@@ -58,6 +59,7 @@ FIND = settings(CI, max_examples=300, phases=(Phase.generate,))
 PROFILES = {"ci": CI, "long": LONG}
 
 Broken = CounterexampleError
+NewRun = Callable[[], Run]
 BURSTS = st.binary(min_size=4, max_size=4)
 """A byte for each burst of a rule, which names its fault. Together they seed the choice of the steps."""
 ORIGIN = "Found by Hypothesis, and shrunk. It need not be the shortest."
@@ -84,6 +86,12 @@ class Watch:
     def restart(self) -> None:
         self._until = time.monotonic() + self._seconds
 
+    def part(self, share: float) -> "Watch":
+        """Return the watch of a search that may take this share of the time that is left."""
+        first = Watch(self._seconds, self._on_progress)
+        first._until = time.monotonic() + share * (self._until - time.monotonic())
+        return first
+
     def is_over(self, shrinking: Failure | None = None) -> bool:
         self._on_progress(shrinking)
         return time.monotonic() >= self._until
@@ -104,7 +112,7 @@ def check(
     folder: Folder,
     *,
     seed: int | None = None,
-    new_run: Callable[[], Run] | None = None,
+    new_run: NewRun | st.SearchStrategy[NewRun] | None = None,
     reach: Reach | None = None,
     watch: Watch | None = None,
 ) -> Reach:
@@ -115,7 +123,7 @@ def check(
         profile: How many examples there are, whether they are derandomized, and the example database.
         folder: Where the trace of a failure goes.
         seed: Makes the same examples again.
-        new_run: Begins a run. By default only the model runs.
+        new_run: Begins a run. By default only the model runs. From a strategy, each run draws one, with its own bounds.
         reach: Statistics to update in place, for a caller that needs them after a failure too.
         watch: Limits the time, and reports the progress.
 
@@ -152,19 +160,33 @@ def check(
 def state_machine(
     system: System,
     folder: Folder,
-    new_run: Callable[[], Run] | None = None,
+    new_run: NewRun | st.SearchStrategy[NewRun] | None = None,
     reach: Reach | None = None,
     watch: Watch | None = None,
 ) -> type["Machine"]:
     """The state machine of a system. The arguments are those of `check`."""
+    runs = partial(Run, system) if new_run is None else new_run
 
     class Protocol(Machine):
         def __init__(self) -> None:
-            super().__init__(
-                system, folder, new_run or partial(Run, system), reach or nothing_yet(system), watch or Watch()
-            )
+            super().__init__(folder, runs, reach or nothing_yet(system), watch or Watch())
 
+    # Hypothesis makes its database key from the class's source and name. A pass deletes the failures under its key.
+    Protocol.__name__ += f"_{_fingerprint(system, runs)}"
     return Protocol
+
+
+def _fingerprint(system: System, runs: object) -> str:
+    """Return a digest of the model, the user's changes to it and the kind of run, which is the same in each process."""
+
+    def named(code: Any) -> str:
+        code = getattr(code, "func", code)
+        return f"{getattr(code, '__module__', '')}.{getattr(code, '__qualname__', '')}"
+
+    model = entry_of(system)
+    variants = [(step, named(each)) for step, each in model.variants(system).items()]
+    properties = [(each.id, each.meaning) for each in system.invariants]
+    return hashlib.sha256(repr((model.stored(system), variants, properties, named(runs))).encode()).hexdigest()[:16]
 
 
 class Machine(RuleBasedStateMachine):
@@ -178,10 +200,9 @@ class Machine(RuleBasedStateMachine):
     """What the first failing example has raised."""
     _reported: ClassVar[tuple[Trace, CounterexampleError] | None] = None
 
-    def __init__(self, system: System, folder: Folder, new_run: Callable[[], Run], reach: Reach, watch: Watch) -> None:
+    def __init__(self, folder: Folder, runs: NewRun | st.SearchStrategy[NewRun], reach: Reach, watch: Watch) -> None:
         super().__init__()
-        self._new_run, self._folder, self._reach, self._watch = new_run, folder, reach, watch
-        self._faults = fault_kinds(system)
+        self._runs, self._folder, self._reach, self._watch = runs, folder, reach, watch
         self._walk: Walk | None = None
         self._chance, self._seeded = Random(0), Random(self.seed or 0)
 
@@ -190,32 +211,33 @@ class Machine(RuleBasedStateMachine):
         """The states of the latest run."""
         return [] if self._walk is None else self._walk.run.states
 
-    @rule(bursts=BURSTS)
-    def processes_take_turns(self, bursts: bytes) -> None:
-        self._run(Pace.TURNS, bursts)
+    @rule(bursts=BURSTS, data=st.data())
+    def processes_take_turns(self, bursts: bytes, data: st.DataObject) -> None:
+        self._run(Pace.TURNS, bursts, data)
 
-    @rule(bursts=BURSTS)
-    def one_process_stalls(self, bursts: bytes) -> None:
-        self._run(Pace.STALL, bursts)
+    @rule(bursts=BURSTS, data=st.data())
+    def one_process_stalls(self, bursts: bytes, data: st.DataObject) -> None:
+        self._run(Pace.STALL, bursts, data)
 
-    @rule(bursts=BURSTS)
-    def processes_interleave(self, bursts: bytes) -> None:
-        self._run(Pace.MIXED, bursts)
+    @rule(bursts=BURSTS, data=st.data())
+    def processes_interleave(self, bursts: bytes, data: st.DataObject) -> None:
+        self._run(Pace.MIXED, bursts, data)
 
-    def _run(self, pace: Pace, bursts: bytes) -> None:
+    def _run(self, pace: Pace, bursts: bytes, data: st.DataObject) -> None:
         if self.seed is not None and not any(bursts):  # the first example is all zeros: no fault, whatever the seed
             bursts = self._seeded.randbytes(len(bursts))
         if self._watch.is_over():
             raise _OutOfTime
         # Most of Hypothesis's examples are an earlier one with one change. Chained seeds make all after it new.
         self._chance.seed(self._chance.randbytes(8) + bursts + pace.name.encode())
-        # Two bursts in three name a fault.
-        faults = [self._faults[each // 3 % len(self._faults)] if each % 3 and self._faults else None for each in bursts]
+        if self._walk is None or self._walk.over:
+            self._end_run()
+            self._new_run: NewRun = data.draw(self._runs) if isinstance(self._runs, st.SearchStrategy) else self._runs
         try:
-            if self._walk is None or self._walk.over:
-                self._end_run()
-                self._walk = Walk(self._new_run(), self._chance)
-            self._walk.bursts(pace, faults)
+            self._walk = self._walk or Walk(self._new_run(), self._chance)
+            kinds = self._walk.kinds
+            # Two bursts in three name a fault.
+            self._walk.bursts(pace, [kinds[each // 3 % len(kinds)] if each % 3 and kinds else None for each in bursts])
             if self._walk.run.failure is not None:
                 raise self._report(self._walk.run, self._walk.run.failure)
         except Exception as error:

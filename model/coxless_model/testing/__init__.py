@@ -3,6 +3,8 @@
 protocol_machine.py `ProtocolMachine`: events as Hypothesis rules, guarantees as invariants
 machine_base.py     its base class: strategies, replay on the library, the report of a failure
 event_run.py        turns its events into steps of the model
+event_search.py     runs it for `coxless hypothesis`
+drawn_jobs.py       draws a job's size and faults, for the same command
 model.py            `Model`: a job's size, faults and properties, and its exhaustive search
 snapshot.py         the view of a state that a user's property gets
 variants.py         lets a user's function change a protocol step

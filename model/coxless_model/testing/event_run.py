@@ -7,6 +7,7 @@ from coxless_model.checker.system import ENVIRONMENT, Action, State, violations
 from coxless_model.runs import names
 from coxless_model.runs.configuration import MOST
 from coxless_model.spec.sickness import Cut
+from coxless_model.spec.store import REGISTER
 from coxless_model.testing.run import Failure, Option, Run, budgets, violation
 from coxless_model.testing.scenario import checked_number
 
@@ -231,6 +232,9 @@ class EventRun:
 
         A real job would time out and start without those ranks, so this does not count as a hang.
         """
+        register = self.run.state.shared.store.get(REGISTER)
+        if getattr(register, "iteration", 0):  # the job has started, whoever does not know it yet
+            return False
         waiting = (p for rank in self.running for p in self._processes(rank) if getattr(p, "record", None))
         return not self.has_left("join_timeouts") and any(p.k == 0 and not p.join_timeout for p in waiting)
 

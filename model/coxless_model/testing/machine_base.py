@@ -16,9 +16,10 @@ from hypothesis.stateful import INVARIANT_MARKER, RuleBasedStateMachine
 
 from coxless_model.checker.system import System
 from coxless_model.spec.environment import Hardened
-from coxless_model.spec.naive import Naive
+from coxless_model.spec.naive import Naive, naive
+from coxless_model.spec.properties import INVARIANTS, OF_EVICTIONS
 from coxless_model.testing.counterexamples import CounterexampleError, Folder, counterexample, folder_named
-from coxless_model.testing.event_run import EventRun
+from coxless_model.testing.event_run import HANG, LIBRARY, EventRun
 from coxless_model.testing.job_model import JobModel
 from coxless_model.testing.model import Model
 from coxless_model.testing.run import Failure, Run, violation
@@ -39,6 +40,7 @@ class Library(Protocol):
     def _lockstep(self, system: System) -> AbstractContextManager[Callable[[], Run]]: ...
 
 
+_BUILT_IN = {LIBRARY, HANG, *(each.id for each in (*INVARIANTS, *OF_EVICTIONS, *naive(1, 1).invariants))}
 _MACHINE = st.runner()
 _sampled_from = cache(st.sampled_from)
 
@@ -91,7 +93,7 @@ class MachineBase(RuleBasedStateMachine):
         folder_named(self.output)
         self._handled = sys.exception()
         self._stack = ExitStack()
-        run = Run(self.model._system) if self.library is None else self._in_lockstep(self.library)
+        run = self._new_run()
         self._stack.callback(run.close)
         self._run = EventRun(run)
 
@@ -100,6 +102,9 @@ class MachineBase(RuleBasedStateMachine):
         """The state that the job is in now."""
         assert isinstance(self._run.system, Hardened | Naive)
         return snapshot(self._run.system, self._run.run.state)
+
+    def _new_run(self) -> Run:
+        return Run(self.model._system) if self.library is None else self._in_lockstep(self.library)
 
     def _in_lockstep(self, library: Library) -> Run:
         try:
@@ -137,6 +142,9 @@ class MachineBase(RuleBasedStateMachine):
     def _assert_holds(self, *properties: str) -> None:
         __tracebackhide__ = True
         for name in properties:
+            if name not in _BUILT_IN and name not in self._run.own_properties:
+                known = ", ".join((*sorted(_BUILT_IN), *self._run.own_properties))
+                raise ValueError(f"there is no property {name!r:.60}, so it could never fail: name one of {known}")
             if name in self._run.violations:
                 self._run.is_over = True
                 self._stack.close()  # a pasted program does not get to its `teardown`

@@ -29,7 +29,16 @@ class ProtocolMachine(MachineBase):
     """
 
     model = Model(
-        ranks=3, iterations=5, crashes=2, restarts=2, suspicions=4, failed_votes=2, lost_replies=2, store_losses=1
+        ranks=3,
+        iterations=5,
+        crashes=2,
+        restarts=2,
+        suspicions=4,
+        failed_votes=2,
+        lost_replies=2,
+        store_losses=1,
+        hangs=2,
+        link_faults=1,
     )
 
     # --- The ranks work

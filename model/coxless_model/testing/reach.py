@@ -76,7 +76,7 @@ def count(reach: Reach, run: Run) -> None:
     reach.taken.update(each.name for each in run.actions)
     reach.faults.update(model.faults(run.system, run.trace))
     for each in run.system.situations:
-        if not reach.situations[each.name]:
+        if not reach.situations.get(each.name):
             reach.situations[each.name] = any(each.holds(*step) for step in steps)
     reach.iterations.update(model.decided(run.trace))
     reach.rejoins += model.rejoins(run.trace)

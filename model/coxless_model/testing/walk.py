@@ -54,7 +54,8 @@ class Walk:
         self._stuck = False
         self._pending: set[str] = set()
         model = entry_of(run.system)
-        self._urgency = {kind: chance.choice(model.urgencies(kind)) for kind in fault_kinds(run.system)}
+        self.kinds = fault_kinds(run.system)
+        self._urgency = {kind: chance.choice(model.urgencies(kind)) for kind in self.kinds}
         self._slow = {name for name, share in model.slow_actions.items() if chance.random() < share}
         self._windows = {kind: chance.choice(some) for kind, some in model.windows.items() if chance.random() < AIMED}
         if isinstance(run.system, Hardened) and chance.random() < CALM_STARTS:

@@ -5,8 +5,7 @@ and have to agree with `readers.py`.
 """
 
 import json
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
 from functools import partial
 from itertools import product
@@ -16,14 +15,11 @@ import coxless
 from coxless.errors import CorruptStoreError
 from coxless.protocol import keys, notes, text, values, variables
 from coxless.protocol.garbage import garbage
-from coxless.protocol.operations import Set, Wait
-from coxless_model.spec.process import Setting
-from coxless_traces.conformance.protocol import readers
-from coxless_traces.conformance.protocol.caller import Caller
+from coxless_traces.conformance.protocol.calls import joined, outcome
 from coxless_traces.conformance.protocol.lockstep import Difference
-from coxless_traces.conformance.protocol.readers import LONGEST
-from coxless_traces.conformance.protocol.stepped_store import ListKeys, Request
 from coxless_traces.conformance.targets import Target
+from tests.conformance.protocol import readers
+from tests.conformance.protocol.readers import LONGEST
 
 _Read = Callable[[str], object]
 
@@ -60,14 +56,6 @@ def differences_in_inputs(target: Target) -> Iterator[Difference]:
             yield Difference(what, f"{wanted!r:.300}", f"{found!r:.300}")
 
 
-def _outcome(call: Callable[..., object], *arguments: object) -> object:
-    """Return `call(*arguments)`, or the text "ErrorType: message" if it raises."""
-    try:
-        return call(*arguments)
-    except Exception as error:  # noqa: BLE001  (it is compared)
-        return f"{type(error).__name__}: {error}"
-
-
 def _refusal(what: str, found: object, error: type[Exception], *says: str) -> Difference:
     """Return the expected and the actual result of the test case `what`, a call that must raise `error`.
 
@@ -90,9 +78,9 @@ def _compared(
         try:
             wanted = reader(each)
         except ValueError:
-            yield _refusal(f"the {what} {each!r}", _outcome(parser, each), error)
+            yield _refusal(f"the {what} {each!r}", outcome(parser, each), error)
         else:
-            yield Difference(f"the {what} {each!r}", wanted, _outcome(parser, each))
+            yield Difference(f"the {what} {each!r}", wanted, outcome(parser, each))
 
 
 def _typos(*valid: str) -> list[str]:
@@ -105,45 +93,13 @@ def _typos(*valid: str) -> list[str]:
 # --- through a crew
 
 
-@contextmanager
-def _joined(target: Target, held: Mapping[str, str], **environment: str) -> Iterator[Callable[[Any], object]]:
-    """Fill the store with the keys and values `held`, and join it as rank 0 with these environment variables.
-
-    Yields a function that calls its argument with the crew, and returns the result, or the exception as text.
-    """
-
-    def perform(request: Request) -> Any:
-        return sorted(target.contents()) if isinstance(request, ListKeys) else line.perform(request)
-
-    def serve(request: Request, patience: float) -> Any:
-        caller.process.sleep(patience)  # nobody else runs, so each wait times out
-        return not isinstance(request, Wait) and caller.perform(request)
-
-    def ask(call: Callable[[coxless.Crew], object]) -> object:
-        found: list[object] = []
-        caller.process.do(lambda: found.append(_outcome(call, caller.crew)))
-        return found[0]
-
-    target.clear()
-    with closing(target.open()) as line:
-        for key, value in held.items():
-            line.perform(Set("", key, value))
-        caller = Caller(0, Setting(2, 1, 1000), perform, serve)
-        with closing(caller.process):
-            caller.process.processes[0].environment.update(environment)
-            caller.named(values.Member(0, 5, ""))  # so that its heartbeats are served; they are not compared here
-            caller.process.do(caller.join)
-            yield ask
-    target.clear()
-
-
 def _of_a_crew(target: Target) -> Iterator[Difference]:
     for key in _OLD_JOB:
-        with _joined(target, _OLD_JOB | {key: "x"}) as ask:
+        with joined(target, 2, _OLD_JOB | {key: "x"}) as ask:
             found = ask(coxless.Crew.advance)
             yield _refusal(f"an advance with a foreign {key}", found, CorruptStoreError, f"{key!r} holds 'x")
     texts = {keys.published("long"): "x" * LONGEST, keys.published("too long"): "x" * (LONGEST + 1)}
-    with _joined(target, _OLD_JOB | texts, COXLESS_MIN_RANKS=" ", COXLESS_JOIN_TIMEOUT=" 9\r") as ask:
+    with joined(target, 2, _OLD_JOB | texts, COXLESS_MIN_RANKS=" ", COXLESS_JOIN_TIMEOUT=" 9\r") as ask:
         found = ask(lambda crew: (crew.world.min_ranks, crew.timing.join_timeout))
         yield Difference("a blank variable and a padded one", (1, timedelta(seconds=9)), found)
         found = ask(lambda crew: (crew.advance().number, crew.member.number, crew.get_global_iteration()))
@@ -182,13 +138,13 @@ def _of_the_store() -> Iterator[Difference]:
     yield from _compared("member", readers.member, values.parse_member, _typos("0.10-a", _LARGEST), ValueError)
     for length in (1, 120, 121, 300):
         quoted = repr("x" * length) if length <= 120 else f"{'x' * 100!r}... ({length} in all)"
-        found = _outcome(values.parse_record, "x" * length)
+        found = outcome(values.parse_record, "x" * length)
         yield _refusal(f"a record of {length} characters", found, CorruptStoreError, f"holds {quoted},")
-    yield _refusal("a long member", _outcome(values.parse_member, "x" * 101), ValueError, f"{'x' * 100!r} is not")
+    yield _refusal("a long member", outcome(values.parse_member, "x" * 101), ValueError, f"{'x' * 100!r} is not")
     # Of each rank the heartbeats of the participant and of the newest process stay, and so do another program's keys.
     beats = [keys.heartbeat(each) for each in ("0.9-a", "0.10-a", "0.11-a", "1.2-a", "1.1-a", "x")]
     held = [keys.count(9) + keys.ADDED, keys.count(9) + keys.OPENED, keys.full(10), keys.arrived(11), *beats, "0.1-a"]
-    found = _outcome(garbage, held, 10, [values.Member(0, 10, "a")])
+    found = outcome(garbage, held, 10, [values.Member(0, 10, "a")])
     yield Difference(f"the garbage before iteration 10 among {held}", [keys.count(9), beats[0], beats[4]], found)
 
 
@@ -199,31 +155,31 @@ def _of_notes() -> Iterator[Difference]:
             json.dumps({"member": "1.1-a", name: value}) for name in defaults for value in (7, 7.5, "7", True, None)
         )
         for each in (*changed, bare, bare.ljust(LONGEST), bare.ljust(LONGEST + 1), bare[1:], "[]", "[" * LONGEST, None):
-            found = _outcome(notes.parse_as, kind, each)
+            found = outcome(notes.parse_as, kind, each)
             yield Difference(f"the {kind.__name__} {each!r:.100}", readers.note(defaults, each), found)
 
 
 def _of_users() -> Iterator[Difference]:
     characters = "".join(map(chr, (*range(0x100), *range(0x2020, 0x2070), 0xD7FF, 0xD800, 0xDFFF, 0xE000)))
     for each in characters:
-        found = _outcome(lambda given: (text.printable(given), text.printable(given, lines=True)), each)
+        found = outcome(lambda given: (text.printable(given), text.printable(given, lines=True)), each)
         yield Difference(
             f"{each!r} on a terminal", tuple(readers.printable(each, lines) for lines in (False, True)), found
         )
     for given, stored in (("plain", "plain"), ('"a"', r'"\"a\""'), ("\N{DEGREE SIGN}", r'"\u00b0"')):
-        found = _outcome(text.encode_text, given), _outcome(text.decode_text, stored)
+        found = outcome(text.encode_text, given), outcome(text.decode_text, stored)
         yield Difference(f"{given!r} in the store, and read back", (stored, given), found)
     for each in ("1e3", '"cut off'):
-        yield Difference(f"the stored text {each!r}", each, _outcome(text.decode_text, each))
+        yield Difference(f"the stored text {each!r}", each, outcome(text.decode_text, each))
     sizes = [*_typos("10", "64 MiB", "1.5g", "3Ki", "1tb", "0.9b", " 17\r"), "1", "1\N{KELVIN SIGN}"]
     yield from _compared("size", readers.size, _size, sizes, ValueError)
-    yield Difference("a blank size", 5, _outcome(_size, " "))
-    yield _refusal("a long size", _outcome(_size, "x" * 61), ValueError, f"A={'x' * 60!r} is not")
+    yield Difference("a blank size", 5, outcome(_size, " "))
+    yield _refusal("a long size", outcome(_size, "x" * 61), ValueError, f"A={'x' * 60!r} is not")
     environment = {"BLANK": " ", "PATH": "a ", variables.AUTH_TOKEN: "t", variables.AUTH_TOKEN_PATH: "t"}
-    found = [_outcome(variables.path_variable, name, environment) for name in ("BLANK", "PATH", "UNSET")]
+    found = [outcome(variables.path_variable, name, environment) for name in ("BLANK", "PATH", "UNSET")]
     yield Difference("paths in variables", [None, "a ", None], found)
     yield Difference(
-        "the variables of a child", {"BLANK": "b", "PATH": "c", "UNSET": "c"}, _outcome(_child, environment)
+        "the variables of a child", {"BLANK": "b", "PATH": "c", "UNSET": "c"}, outcome(_child, environment)
     )
     yield Difference("the variables afterwards", {"BLANK": "b", "PATH": "a "}, variables.without_token(environment))
 

@@ -1,24 +1,30 @@
-"""`coxless hypothesis`: the Hypothesis state machine, on the model or with the library in lockstep."""
+"""`coxless hypothesis`: the two Hypothesis state machines, on the model or with the library in lockstep."""
 
 import math
+from functools import partial
 from typing import Any
 
 import click
 from hypothesis import settings
+from hypothesis import strategies as st
 
 from coxless_model import hypothesis_machine
 from coxless_model.cli.bounds import model_argument, seconds_option
 from coxless_model.cli.progress import progress
 from coxless_model.cli.values import Real
 from coxless_model.testing.counterexamples import CounterexampleError
+from coxless_model.testing.drawn_jobs import jobs
+from coxless_model.testing.event_search import search_events
 from coxless_model.testing.rare_runs import follow_rare_runs
 from coxless_model.testing.reach import nothing_yet, report
 from coxless_model.testing.run import Failure
 from coxless_traces.cli import code_commands, training_scripts
 from coxless_traces.cli.random_runs import MODEL, RandomRuns, random_options
 
-_OF_A_MUTANT, _OF_A_CREW = 1000, 6
+_OF_A_MUTANT, _OF_A_CREW = 1000, 25
 _OTHER_SEEDS = 1 << 32
+_BEFORE_EVENTS = 0.75
+"""The share of a time limit after which `ProtocolMachine` begins."""
 
 
 @click.command()
@@ -27,7 +33,7 @@ _OTHER_SEEDS = 1 << 32
 @click.option(
     "--max-examples",
     type=click.IntRange(1),
-    help="How many examples Hypothesis tries. Each has several runs.  [default: up to 25; 1000 for a safety mutant]",
+    help="How many examples each state machine tries.  [default: up to 25; 1000 for a mutant]",
 )
 @click.option(
     "--code",
@@ -54,11 +60,13 @@ def hypothesis(context: click.Context, /, what: str, seconds: float | None, **op
 
     Every property is checked after each step. If --target names a store, the library takes each step as well, through
     `coxless.join` and its `Crew`, and has to do what the model does. A run that fails is shrunk, and saved as a trace.
+    The protocol gets two state machines: one takes random steps, and `ProtocolMachine` also finds a job that hangs.
 
     Unless you say otherwise, there are 3 ranks and 3 iterations, and each fault that the protocol tolerates may happen
-    once. With a store and no bounds of yours there are 5 iterations, and explicit examples come first: the steps of the
-    named traces, one long run, malformed inputs, and rare replies of the store. A mutant has its own bounds.
-    `savepoints`, `mirrors`, `failover` and their mutants have longer runs, with more faults.
+    once. With a store and no bounds of yours, Hypothesis draws the ranks, `min_ranks`, the iterations and the faults of
+    each run. Before that come the steps of the named traces, one long run, rare replies of the store, and drawn calls
+    of `vote` and `advance`. A mutant has its own bounds. `savepoints`, `mirrors`, `failover` and their mutants have
+    longer runs, with more faults.
 
     With --code there are 2 ranks, no crash and no restart unless you ask for them, and up to 1000 runs or 60 seconds.
     Code that cannot be simulated, or of which a property was never checked, gives exit code 2.
@@ -74,50 +82,62 @@ def hypothesis(context: click.Context, /, what: str, seconds: float | None, **op
         raise click.UsageError("--max-delay is for --code: a model has no clock")
     if what == "training" and options["kind"] != MODEL:
         context.exit(training_scripts.search(context))
-    runs = RandomRuns("hypothesis", what, options)
-    model, reach = runs.subject.model, nothing_yet(runs.system)
-    usual = model.lockstep_examples if runs.in_lockstep else model.examples
-    if runs.subject.guard and not runs.only_hangs:
-        usual = _OF_A_MUTANT
-    elif runs.is_usual_test_of_a_crew:
-        usual = _OF_A_CREW
-    profile = settings(hypothesis_machine.CI, max_examples=options["max_examples"] or usual)
-    screened = model.screened_examples if runs.in_lockstep and not options["max_examples"] else 0
+    context.exit(_search(RandomRuns("hypothesis", what, options), seconds, options))
+
+
+def _search(runs: RandomRuns, seconds: float | None, options: dict[str, Any]) -> int:
+    """Run the searches of a model one after the other, print the result, and return the exit code."""
+    model, folder, most = runs.subject.model, options["output"], options["max_examples"]
+    usual = _OF_A_CREW if runs.draws_jobs else model.lockstep_examples if runs.in_lockstep else model.examples
+    steps = most or (_OF_A_MUTANT if runs.subject.guard and not runs.only_hangs else usual)
+    events = (most or (_OF_A_MUTANT if runs.subject.guard else usual)) if runs.has_events else 0
+    screened = model.screened_examples if runs.in_lockstep and not most else 0
+    reach = nothing_yet(runs.system)
+
+    def profile(examples: int) -> settings:
+        return settings(hypothesis_machine.CI, max_examples=examples)
 
     def so_far(shrinking: Failure | None) -> str:
         if shrinking:
             return f"a run failed after {len(shrinking.trace.actions)} steps: looking for a shorter one"
-        return f"{reach.examples} of {profile.max_examples + screened} examples, {reach.runs} runs, {reach.steps} steps"
+        return f"{reach.examples} of {steps + events + screened} examples, {reach.runs} runs, {reach.steps} steps"
 
     code, verdict, explicit = 0, runs.nothing_found(), ""
     try:
         with runs.begun() as new_run, progress() as show:
             limit = math.inf if seconds is None else seconds
             watch = hypothesis_machine.Watch(limit, lambda shrinking: show(lambda: so_far(shrinking)))
-            if runs.is_usual_test_of_a_crew and runs.store is not None:
+            drawn = None
+            if runs.draws_jobs and runs.store is not None:
                 from coxless_traces.conformance.protocol.explicit_examples import follow_explicit_examples
+                from coxless_traces.conformance.protocol.run import LockstepRun
+                from coxless_traces.conformance.protocol.single_rank import compare_replies_and_calls
 
-                followed = follow_explicit_examples(runs.store, options["output"], watch)
-                explicit = f"explicit examples: {followed} runs, no difference\n"  # shown once the spinner is gone
+                drawn = st.builds(partial, st.just(LockstepRun), jobs(), st.just(runs.store))
+                if not most:
+                    followed = follow_explicit_examples(runs.store, folder, watch)
+                    explicit = f"explicit examples: {followed} runs, no difference\n"  # shown once the spinner is gone
+                    compare_replies_and_calls(runs.store, runs.seed, watch)
+            first = watch.part(_BEFORE_EVENTS) if events else watch
             hypothesis_machine.check(
-                runs.system, profile, options["output"], seed=runs.seed, new_run=new_run, reach=reach, watch=watch
+                runs.system,
+                profile(steps),
+                folder,
+                seed=runs.seed,
+                new_run=new_run if drawn is None else drawn,
+                reach=reach,
+                watch=first,
             )
-            if screened:
-                more = settings(profile, max_examples=screened)
-                follow_rare_runs(
-                    runs.system,
-                    more,
-                    options["output"],
-                    seed=runs.seed + _OTHER_SEEDS,
-                    new_run=new_run,
-                    reach=reach,
-                    watch=watch,
-                )
-            if watch.is_over():
+            cut_short = first.is_over()
+            for search, examples in ((search_events, events), (follow_rare_runs, screened)):
+                if examples:
+                    seed = runs.seed + _OTHER_SEEDS
+                    search(runs.system, profile(examples), folder, seed=seed, new_run=new_run, reach=reach, watch=watch)
+            if cut_short or watch.is_over():
                 verdict = f"came to the limit of {seconds:g} s; {verdict}"
     except CounterexampleError as error:
         code, verdict = 1, str(error)
     except KeyboardInterrupt:
         code, verdict = 130, "interrupted"
     click.echo(f"{explicit}\n{report(reach, verbose=options['verbose'])}\n\n{verdict}")
-    context.exit(code)
+    return code

@@ -14,14 +14,19 @@ from coxless_model.cli.next_commands import command_line
 from coxless_model.cli.scope import bounds_in_words
 from coxless_model.cli.trace_files import WrongInput, output_option
 from coxless_model.cli.values import Name
+from coxless_model.spec.environment import Hardened
+from coxless_model.spec.naive import Naive
+from coxless_model.testing.drawn_jobs import MOST_ITERATIONS, MOST_OF_A_KIND, MOST_RANKS
 from coxless_model.testing.run import Run
 from coxless_traces.cli.options import in_lockstep, opened
 from coxless_traces.conformance.drivers import DRIVERS, NewRun
 from coxless_traces.conformance.targets import NAMES, Target
 
 MODEL = "model"
-_ITERATIONS_OF_A_CREW = 5
-"""Enough for a rank to be left behind and to come back."""
+_DRAWN = (
+    f"bounds: drawn for each run: 1 to {MOST_RANKS} ranks, any min_ranks, 1 to {MOST_ITERATIONS} iterations",
+    f"faults: each kind once, or a few kinds up to {MOST_OF_A_KIND} times",
+)
 
 
 def random_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -53,13 +58,13 @@ class RandomRuns:
     """What the arguments of one of the two commands ask for. Raises a usage error."""
 
     def __init__(self, command: str, what: str, options: dict[str, Any]) -> None:
-        self.subject = subject_for(command, what)
+        self._command, self.subject = command, subject_for(command, what)
         given = bounds_given(self.subject.model, options)
         of_a_crew = command == "hypothesis" and options["kind"] != MODEL and self.subject.name == "hardened"
-        self.is_usual_test_of_a_crew = of_a_crew and not (given.sizes or given.faults or options["max_examples"])
-        """Whether `coxless hypothesis` runs the crew, and the user has not said how."""
-        if self.is_usual_test_of_a_crew:
-            options = {**options, "iterations": _ITERATIONS_OF_A_CREW}
+        self.draws_jobs = of_a_crew and not (given.sizes or given.faults)
+        """Whether `coxless hypothesis` runs the crew, and the user has left its bounds open."""
+        if self.draws_jobs:
+            options = {**options, "iterations": MOST_ITERATIONS}
         self.system = system_for(command, self.subject, options)
         self.store: Target | None = None
         """Open during `begun`, if the library runs."""
@@ -86,9 +91,8 @@ class RandomRuns:
                 if self.in_lockstep:
                     new_run = stack.enter_context(in_lockstep(self.system, partial(self._open, stack)))
                     beside = f", with {DRIVERS[self.subject.name].about.format(self._kind)}"
-                click.echo(
-                    "\n".join((f"{self.system.name}{beside}; seed {self.seed}", *bounds_in_words(self.system))), err=err
-                )
+                scope = _DRAWN if self.draws_jobs else bounds_in_words(self.system)
+                click.echo("\n".join((f"{self.system.name}{beside}; seed {self.seed}", *scope)), err=err)
                 yield new_run
             except StoreUnreachableError as error:
                 raise WrongInput(str(error)) from None
@@ -98,14 +102,19 @@ class RandomRuns:
         return self.store
 
     @property
+    def has_events(self) -> bool:
+        """Whether `ProtocolMachine` runs too, which finds hangs."""
+        return self._command == "hypothesis" and isinstance(self.system, Hardened | Naive)
+
+    @property
     def only_hangs(self) -> bool:
-        """Whether it is a mutant that breaks a liveness property, which no random run shows."""
+        """Whether it is a mutant that breaks a liveness property, which no random walk shows."""
         goals = {each.id for each in self.system.goals} - {each.id for each in self.system.invariants}
         return (mutant := self.subject.mutant) is not None and (mutant.liveness or mutant.killed_by in goals)
 
     def nothing_found(self) -> str:
         """The last line of a search in which no run has failed."""
         check, mutant = command_line(["check", self.subject.name]), self.subject.mutant
-        if mutant and self.only_hangs:
+        if mutant and self.only_hangs and not self.has_events:
             return f"no run failed: this mutant hangs ({mutant.killed_by}), which only `{check}` finds"
         return f"no run failed, which proves nothing: `{check}` searches all states within smaller bounds"

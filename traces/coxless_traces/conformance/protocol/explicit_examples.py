@@ -1,13 +1,12 @@
 """The explicit examples of `coxless hypothesis` in lockstep: runs that random steps seldom make.
 
 Each guard of the protocol has a shortest run that needs it, among the named traces. One more run is long enough for
-what a crew does only after dozens of iterations. What no run of the model shows is left to inputs.py and replies.py.
+what a crew does only after dozens of iterations.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
 from functools import partial
-from itertools import chain
 from typing import Any
 
 from coxless_model.hypothesis_machine import Watch
@@ -15,11 +14,9 @@ from coxless_model.registry.lookup import entry_of
 from coxless_model.runs import itf
 from coxless_model.runs.opening import named_traces
 from coxless_model.spec.environment import Hardened, hardened
-from coxless_model.testing.counterexamples import CounterexampleError, Folder, counterexample
+from coxless_model.testing.counterexamples import Folder, counterexample
 from coxless_model.testing.run import Option, Run
 from coxless_model.testing.shrink import shrunk
-from coxless_traces.conformance.protocol.inputs import differences_in_inputs
-from coxless_traces.conformance.protocol.replies import differences_in_replies
 from coxless_traces.conformance.protocol.run import LockstepRun
 from coxless_traces.conformance.targets import Target
 
@@ -32,7 +29,7 @@ _LEAVES_AT, _LONG = 16, 36
 def follow_explicit_examples(target: Target, folder: Folder, watch: Watch) -> int:
     """Replay a fixed set of rare runs on both model and library, and return how many were replayed.
 
-    `watch` holds the time limit. If time is left, malformed inputs and unusual store replies are tested too.
+    `watch` holds the time limit.
 
     Raises:
         CounterexampleError: The library differs from the model. The run is shrunk and saved in `folder`.
@@ -49,22 +46,7 @@ def follow_explicit_examples(target: Target, folder: Folder, watch: Watch) -> in
             watch.restart()
             shorter = shrunk(run.failure, partial(LockstepRun, system, target), partial(watch.is_over, run.failure))
             raise counterexample(system, shorter, folder, f"Found in {name}, and shrunk.")
-    if not watch.is_over():
-        compare_inputs_and_replies(target)
     return runs
-
-
-def compare_inputs_and_replies(target: Target) -> None:
-    """Test the library on malformed inputs and random store replies, against reference parsers and the model.
-
-    Raises CounterexampleError at the first difference.
-    """
-    first = next(chain(differences_in_inputs(target), differences_in_replies()), None)
-    if first is not None:
-        what, wanted, found = first
-        raise CounterexampleError(
-            f"the library differs from its reference:\n  {what}:\n    - expected  {wanted}\n    + found     {found}"
-        )
 
 
 def _examples() -> Iterator[tuple[str, Hardened, Callable[[Run], None]]]:

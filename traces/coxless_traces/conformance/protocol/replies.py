@@ -5,9 +5,10 @@ list that is gone, two votes of one member. The iterations also pass 9 and 999, 
 numbers.
 """
 
-from collections.abc import Iterator
 from random import Random
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
+
+from hypothesis import strategies as st
 
 from coxless.errors import CorruptStoreError
 from coxless.protocol import RankState
@@ -22,57 +23,72 @@ from coxless_traces import translation
 from coxless_traces.conformance.protocol.lockstep import Difference, Replica, compare_process, told
 from coxless_traces.conformance.targets import Memory
 
-_RANK, _WALKS, _STEPS = 1, 180, 40
+_STEPS = 40
 _FIRST_ITERATIONS = (0, 0, 1, 8, 8, 9, 998)
 _CORRUPT = Process("a CorruptStoreError", 0)
 
 
-def differences_in_replies() -> Iterator[Difference]:
-    """Give model and library the same random store replies, and yield the differences in how they react.
+class Walk(NamedTuple):
+    """The job of one process, and the source of its replies."""
 
-    Each of the random walks stops at its first step that differs. Their seeds are fixed.
-    """
-    for seed in range(_WALKS):
-        steps: list[Action] = []
-        try:
-            differences = _walk(Random(seed), steps)
-        except Exception as error:  # noqa: BLE001  (whatever the library raises, the model has not)
-            differences = [Difference("the error", None, repr(error))]
-        for each in differences:
-            yield each._replace(what="\n  ".join([*map(told, steps), each.what]))
+    rank: int
+    world_size: int
+    min_ranks: int
+    others: tuple[int, ...]
+    """The other ranks that the replies speak of."""
+    chance: Random
 
 
-def _walk(chance: Random, steps: list[Action]) -> list[Difference]:
+@st.composite
+def walks(draw: st.DrawFn) -> Walk:
+    size = draw(st.sampled_from((2, 3, 3, 4, 1, 11)))  # the text of rank 10 sorts before that of rank 2
+    rank, least = draw(st.integers(0, size - 1)), draw(st.integers(1, min(size, 4)))
+    others = [each for each in range(size) if each != rank and not draw(st.sampled_from((False, False, True)))]
+    return Walk(rank, size, least, tuple(others), Random(draw(st.binary(min_size=8, max_size=8))))
+
+
+def difference_in_replies(walk: Walk) -> Difference | None:
+    """Give model and library the same random store replies, and return the first difference in how they react."""
+    steps: list[Action] = []
+    try:
+        differences = _walk(walk, steps)
+    except Exception as error:  # noqa: BLE001  (whatever the library raises, the model has not)
+        differences = [Difference("the error", None, repr(error))]
+    job = f"world_size={walk.world_size}, min_ranks={walk.min_ranks}"
+    return next((each._replace(what="\n  ".join([job, *map(told, steps), each.what])) for each in differences), None)
+
+
+def _walk(walk: Walk, steps: list[Action]) -> list[Difference]:
     """Give one process of the model and one of the library the same random store replies, and return any differences.
 
     Each step is appended to `steps`. The walk ends at a difference, at the step limit, or when the process ends.
     """
-    size, least = chance.choice((2, 3)), chance.choice((1, 2))
+    rank, size, least, _, chance = walk
     setting, store, zero = Setting(size, least, 10_000), Memory(), translation.number_text(0)
-    p, replica = start(0), Replica(RankState(_RANK, size, least, nonce=zero, generation=zero), store)
+    p, replica = start(0), Replica(RankState(rank, size, least, nonce=zero, generation=zero), store)
     signed: list[Signature] = []
     replica.enter()
     while len(steps) < _STEPS and not replica.stopped:
-        possible = [each for each in moves(setting, _RANK, p) if each.name != "clean_up"]
+        possible = [each for each in moves(setting, rank, p) if each.name != "clean_up"]
         move = chance.choice(possible) if p.at == "arrive" else possible[0]
         if replica.generator is None:
             replica.advance("o" if move.name == "arrive" else move.op[2].flag)
         if replica.operation != (wanted := translation.operation(move.name, move.op)):
             return [Difference("the operation", wanted, replica.operation)]
         if move.op[0] not in REPLYLESS and chance.random() < 0.08:
-            steps.append(Action(_RANK, move.name, move.op, None, "connection lost"))
+            steps.append(Action(rank, move.name, move.op, None, "connection lost"))
             p = disconnected(setting, p, move, 0)
             replica.break_connection(store)
         else:
-            steps.append(Action(_RANK, move.name, move.op, _reply(chance, p, move, signed)))
-            replica.join_timeout, p = p.join_timeout, _after(setting, p, move, steps[-1].result)
+            steps.append(Action(rank, move.name, move.op, _reply(walk, p, move, signed)))
+            replica.join_timeout, p = p.join_timeout, _after(setting, rank, p, move, steps[-1].result)
             try:
                 replica.resume(_as_the_library_gets_it(steps[-1]))
             except CorruptStoreError:
                 if p is _CORRUPT:
                     break
                 raise
-        if differences := compare_process(_RANK, p, replica):
+        if differences := compare_process(rank, p, replica):
             return differences
         if p.at == "await_full" and chance.random() < 0.5:
             p = p._replace(join_timeout=True)
@@ -88,13 +104,13 @@ def _as_the_library_gets_it(step: Action) -> object:
     return translation.reply(step)
 
 
-def _after(setting: Setting, p: Process, move: Move, reply: Any) -> Process:
+def _after(setting: Setting, rank: int, p: Process, move: Move, reply: Any) -> Process:
     """Return the next state of the model's process `p`, after the store operation of `move` has returned `reply`.
 
     This extends the model to replies that its own store never gives, such as an iteration number that went back.
     """
     if move.op[0] == "barrier" and reply != THERE:
-        return next(moves(setting, _RANK, move.then(reply))).then(reply)  # the model takes two steps to time out
+        return next(moves(setting, rank, move.then(reply))).then(reply)  # the model takes two steps to time out
     after = move.then(reply)
     if p.record is None:
         return after
@@ -113,12 +129,12 @@ def _after(setting: Setting, p: Process, move: Move, reply: Any) -> Process:
     return after
 
 
-def _reply(chance: Random, p: Process, move: Move, signed: list[Signature]) -> Any:
+def _reply(walk: Walk, p: Process, move: Move, signed: list[Signature]) -> Any:
     """Return a random, well-formed reply to the store operation of `move`, the next step of the model's process `p`.
 
     `signed` holds the votes that the last read of a barrier returned. It is updated in place, mostly by appending.
     """
-    name, key, *arguments = move.op
+    chance, (name, key, *arguments) = walk.chance, move.op
     if name in REPLYLESS:
         return None
     match key[0]:
@@ -132,33 +148,35 @@ def _reply(chance: Random, p: Process, move: Move, signed: list[Signature]) -> A
             return key[1].members if chance.random() < 0.7 else PROBE
         case "arrived":
             signed[:] = signed if chance.random() < 0.6 else []
-            signers = [*_members(chance, p), *_members(chance, p), *names(p.members or ())[::2]]
+            signers = [*_members(walk, p), *_members(walk, p), *names(p.members or ())[::2]]
             signed += [Signature(each, chance.choice("ooofj")) for each in signers if chance.random() < 0.7]
             return tuple(signed)
-    other = _record(chance, p)
+    other = _record(walk, p)
     if p.record is None or arguments[:1] == [MISSING]:
         return chance.choice((other, other, arguments[1]))
     other = other.raised() if other.same(p.record) else other  # nobody lowers attention
     return chance.choice((other, other, p.record.raised(), *(arguments or (p.record, PROBE))))
 
 
-def _record(chance: Random, p: Process) -> Record:
+def _record(walk: Walk, p: Process) -> Record:
     """Return a random decision (iteration, members, outcome) for an iteration near that of the model's process `p`.
 
     Its member list is either one that the process knows, or a new one that starts at that iteration.
     """
+    chance = walk.chance
     k = chance.choice(_FIRST_ITERATIONS if p.record is None else [p.k + each for each in (-1, 0, 1, 1, 1, 2, 3)])
     if k <= 0:
         return genesis(0)
-    listed = tuple(Listed(each, chance.random() < 0.5) for each in _members(chance, p))
+    listed = tuple(Listed(each, chance.random() < 0.5) for each in _members(walk, p))
     known = [*(each.epoch for each in (p.record, p.pending) if each is not None), *p.wrote]
     epoch = chance.choice([Epoch(k, listed), *(each for each in known if 0 < each.since <= k)])
     return Record(0, k, epoch, chance.random() < 0.5, chance.random() < 0.3, chance.choice(epoch.members).member)
 
 
-def _members(chance: Random, p: Process) -> list[Member]:
-    """Return one to three random crew members of different ranks, which usually include the model's process `p`."""
+def _members(walk: Walk, p: Process) -> list[Member]:
+    """Return random crew members of different ranks, at least one, which usually include the model's process `p`."""
     assert p.me is not None
-    drawn = [Member(rank, chance.choice((1, 2, 2, 3)), 0) for rank in range(3)]
-    drawn[_RANK] = p.me if chance.random() < 0.9 else drawn[_RANK]
-    return sorted(chance.sample(drawn, chance.choice((1, 2, 3, 3))))
+    chance = walk.chance
+    drawn = [Member(rank, chance.choice((1, 2, 2, 3)), 0) for rank in (walk.rank, *walk.others)]
+    drawn[0] = p.me if chance.random() < 0.9 else drawn[0]
+    return sorted(chance.sample(drawn, min(chance.randint(1, len(drawn) + 1), len(drawn))))
