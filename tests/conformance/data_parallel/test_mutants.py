@@ -60,7 +60,6 @@ def test_the_intact_machine_is_not_killed_and_an_undetermined_search_kills_nothi
     assert not fails_the_search(Machine(), Limits(states=50))
 
 
-@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("violated", "text", "script"),
     [

@@ -122,7 +122,6 @@ def test_each_guard_of_the_model_has_a_mutant_in_the_library() -> None:
     assert set(KILLED) == {each.guard for each in mutants.MUTANTS}
 
 
-@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.guard)
 def test_a_mutant_is_caught_by_replay(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:

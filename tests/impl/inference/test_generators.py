@@ -52,7 +52,6 @@ def test_a_reader_encodes_a_state_once_and_sees_even_the_use_of_a_cached_number(
 
 
 @pytest.mark.slow
-@pytest.mark.long_after_first
 @pytest.mark.parametrize("draw", [random.random, np.random.rand, np.random.randn])
 def test_each_single_draw_shows_in_the_next_capture(draw):
     for _ in range(700):  # beyond the 624 words of a Mersenne Twister

@@ -43,7 +43,6 @@ KINDS = {
 }
 
 
-@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_timer_includes_the_pause_of_a_restart_and_not_that_between_launches(clocks, tmp_path, warned, kind):

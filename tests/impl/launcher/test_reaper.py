@@ -19,7 +19,6 @@ def as_pid_1(*arguments):
     return subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
 
 
-@pytest.mark.long_after_first
 @pytest.mark.parametrize(("end", "code"), [("kill -TERM 1; exec sleep 100", 143), ("exit 7", 7)])
 def test_orphans_are_reaped_and_signals_and_the_exit_code_pass_through(end, code):
     program = "import os, sys; from coxless.launcher.reaper import *; leave_pid_1_to_a_reaper()"

@@ -102,7 +102,6 @@ def test_a_bad_value_is_named_by_the_launcher_and_by_join(run, given, settings, 
     assert all(f"COXLESS_{name.upper()}={text!r}" in str(raised.value) for name, text in settings.items())
 
 
-@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "folder", "meant"),

@@ -68,7 +68,6 @@ def _begins(frame: FrameType) -> bool:
     return frame.f_lasti == first
 
 
-@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("generator", [False, True])
 @pytest.mark.parametrize("ok", [True, False])

@@ -55,7 +55,6 @@ def test_a_crew_trains_like_one_process(store: Any, size: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.long_after_first
 @pytest.mark.parametrize("bucket", [0, 1])
 def test_a_step_whose_collective_fails_is_tried_again(store: Any, bucket: int) -> None:
     harbour = Harbour(store, 4)

@@ -10,6 +10,7 @@ The marks of a test decide its tier:
 - The budgets are checked against durations.json, and not against the clock. A new test with `slow` or `processes` fails
   the gate until you run it with `--record-durations`. On 2 idle cores, `make test test-gate OPTIONS=--record-durations`
   records all anew.
+- `long_after_first` is for further cases that take seconds each or repeat a search. Keep cheap ones in the gate.
 - A test of `make test` uses only the packages of the dependency group `quick`. Otherwise mark it `slow`, or add its
   file to `NEED_FULL_INSTALL` in selection.py.
 - To skip a test for a missing program or package, say that it "is not installed". The gate and the campaigns fail on

@@ -144,7 +144,6 @@ class Countdown:
 
 
 @pytest.mark.slow
-@pytest.mark.long_after_first
 @pytest.mark.parametrize("place", ["epoch", "backward", "updated", "evaluation"])
 @pytest.mark.parametrize("no_sync", [False, True])
 def test_the_loss_of_a_rank_at_any_place_changes_no_update(store: Any, place: str, no_sync: bool) -> None:
@@ -178,7 +177,6 @@ def wait_for_the_next_life(place: str, epoch: int, script: Script) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.long_after_first
 @pytest.mark.parametrize("place", ["epoch", "backward", "updated", "evaluation"])
 def test_a_rank_that_comes_back_goes_on_in_the_middle_of_the_epoch(store: Any, place: str) -> None:
     harbour = Harbour(store, 2)
@@ -254,7 +252,6 @@ def test_uneven_batches_and_shards_are_accumulated_by_their_samples(
 
 
 @pytest.mark.slow
-@pytest.mark.long_after_first
 @pytest.mark.parametrize("start", [1, 2])
 @pytest.mark.parametrize("loaded", [{0, 1}, {1}])
 def test_a_script_that_has_loaded_its_checkpoint_makes_exactly_the_later_epochs(
@@ -361,7 +358,6 @@ def loaded_twice(place: str, epoch: int, script: Script) -> None:
         next(iter(script.loader))
 
 
-@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("mistake", "told"),
     [
@@ -403,7 +399,6 @@ def test_without_a_training_the_functions_say_what_is_missing() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("averages", "dies", "times", "small"),
     [

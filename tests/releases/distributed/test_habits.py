@@ -79,7 +79,6 @@ class Staged:
 
 
 @pytest.mark.slow
-@pytest.mark.long_after_first
 @pytest.mark.parametrize(("persistent", "expected"), [(False, [0, 1]), (True, [0, 0])])
 def test_a_change_of_the_dataset_reaches_the_workers_as_in_torch(store: Any, persistent: bool, expected: Any) -> None:
     dataset = Staged()
@@ -152,7 +151,6 @@ def skipping(who: set[int], skipped: int, rank: int, model: DistributedDataParal
 SKIPPED = pytest.mark.parametrize("skipped", [0, 3, SAMPLES // BATCH - 1])
 
 
-@pytest.mark.long_after_first
 @SKIPPED
 def test_all_ranks_may_skip_a_batch(store: Any, skipped: int) -> None:
     same_as(alone(skipped), run(store, partial(skipping, {0, 1}, skipped), 2))

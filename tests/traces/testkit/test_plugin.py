@@ -134,7 +134,6 @@ def lock() -> object:
     return threading.Lock()
 
 
-@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("what", "faults", "error", "message"),
     [

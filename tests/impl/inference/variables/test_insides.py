@@ -270,7 +270,6 @@ def weak_containers_and_variables_of_the_thread(entry):
     return weak, plain.count, own.count, made[1].count, number.get(), items.get()
 
 
-@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     "function",
     [

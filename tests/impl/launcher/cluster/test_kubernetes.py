@@ -24,7 +24,6 @@ def test_the_manifest_fits_the_schema() -> None:
     validate(MANIFEST)
 
 
-@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("field", ["completionMode", "backoffLimitPerIndex", "secretKeyRef", "medium"])
 def test_the_schema_rejects_a_misspelt_field(field: str) -> None:

@@ -41,7 +41,6 @@ def in_files(folder):
     return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
 
 
-@pytest.mark.long
 def test_a_job_refuses_a_wrong_token_resumes_from_its_mirror_and_leaves_the_token_nowhere(machines, tmp_path_factory):
     (file := tmp_path_factory.mktemp("secrets") / "token").write_text(f"{KEY}\n")
     flags = f"--nnodes 2 --savepoint-every 2 --checkpoint {machines.folder}/checkpoints"

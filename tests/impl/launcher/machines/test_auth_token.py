@@ -281,7 +281,6 @@ def endpoint(opened):
 
 
 @pytest.mark.slow
-@pytest.mark.long_after_first
 @mismatches
 def test_discovery_tells_no_secret_and_leads_only_the_right_token_to_the_job(endpoint, jobs, own, mismatch):
     member = endpoint.failover("member", jobs)
@@ -298,7 +297,6 @@ def test_discovery_tells_no_secret_and_leads_only_the_right_token_to_the_job(end
 
 
 @pytest.mark.slow
-@pytest.mark.long_after_first
 @mismatches
 def test_before_the_first_start_the_token_of_the_stores_host_counts(endpoint, jobs, own, mismatch):
     endpoint.server = endpoint.serve()

@@ -27,7 +27,6 @@ def job(project, monkeypatch):
     return project
 
 
-@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("code", "why"),
     [
@@ -135,7 +134,6 @@ def test_another_copy_of_a_package_on_the_search_path_is_imported(job):
     assert job.restart(0)["file"].endswith("1/heavy.py")
 
 
-@pytest.mark.long_after_first
 @pytest.mark.parametrize("words", [["-m", "work.train"], ["-mcoxless.integrations.bootstrap", "work/train.py"]])
 def test_a_generator_of_a_library_is_the_same_in_warm_ranks_only_if_it_is_seeded(job, words):
     job.library("heavy", "import random; free, seeded = random.Random(), random.Random(1)")
@@ -194,7 +192,6 @@ for step in coxless.track(model, optimizer).range(6):
 """
 
 
-@pytest.mark.long
 def test_with_default_flags_a_young_job_restarts_cold_and_an_older_one_warm_to_the_same_result(tmp_path):
     (tmp_path / "train.py").write_text(UNSEEDED)
     command = [sys.executable, "-m", "coxless", "run", "--ranks=1", "--savepoints", "--events=events", "train.py"]

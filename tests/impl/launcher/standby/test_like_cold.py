@@ -213,7 +213,6 @@ def test_an_import_that_draws_leaves_the_generator_as_in_a_cold_rank(project, so
     assert (warm["ahead"], warm["random"]) == (ahead, cold["random"])
 
 
-@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("value", "ahead"),
     [("'1'", ["heavy"]), ("os.environ['RANK']", []), ("os.environ['TORCHELASTIC_RESTART_COUNT']", [])],

@@ -218,7 +218,6 @@ def updates_with_a_fault_at(place, *arguments):
     return len(made)
 
 
-@pytest.mark.long_after_first
 @pytest.mark.parametrize("mode", ["explicit", "inferred"])
 def test_a_pass_behind_a_bar_resumes_in_mid_epoch(mode, monkeypatch, capsys):
     monkeypatch.setenv("COXLESS_STATE", mode)
@@ -267,7 +266,6 @@ def test_what_is_not_named_begins_anew_and_a_replaced_value_leaves_the_given_one
     assert disturbed(script) == (4, 1, 0)
 
 
-@pytest.mark.long_after_first
 @pytest.mark.parametrize(("then", "now"), [("inferred", "explicit"), ("explicit", "inferred")])
 def test_the_checkpoint_of_the_other_mode_is_refused_and_kept(then, now, monkeypatch, tmp_path):
     def script(track, fault):

@@ -149,7 +149,6 @@ def test_a_stream_that_cannot_load_its_state_is_named_and_read_from_the_start(ca
     assert "read again from the start: OSError('no range requests')" in caplog.text
 
 
-@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "workers"), [("plain", 0), ("shuffled", 0), ("twice", 1)])
 def test_the_state_of_a_stream_of_hugging_face_loses_nothing_and_cuts_no_later_pass(kind, workers):

@@ -135,7 +135,6 @@ def test_a_stop_file_that_has_ended_one_launch_does_not_end_the_next(tmp_path):
     assert [disturbed(script, checkpoint=tmp_path / "saved") for _ in range(2)] == [3, 5]
 
 
-@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("new_launch", [False, True])
 def test_a_rotation_runs_again_in_the_lost_steps_and_in_the_head_of_an_epoch(tmp_path, new_launch):

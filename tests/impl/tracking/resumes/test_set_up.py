@@ -102,7 +102,6 @@ SCHEDULES = {
 }
 
 
-@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", SCHEDULES)
 def test_a_schedule_that_has_ended_at_0_and_is_made_longer_goes_on_as_the_longer_one(tmp_path, kind):

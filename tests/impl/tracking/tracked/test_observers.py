@@ -38,7 +38,6 @@ def broken(*_, **__):
     raise OverflowError("too many elements")
 
 
-@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     "names",
     [OF_THE_CHECK + OTHERS, *([each] for each in OF_THE_CHECK + OTHERS)],

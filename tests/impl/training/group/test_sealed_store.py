@@ -86,7 +86,6 @@ MOMENTS = {
 }
 
 
-@pytest.mark.long_after_first
 @pytest.mark.parametrize("moment", MOMENTS)
 def test_a_store_that_comes_back_empty_costs_no_update(server: StoreServer, moment: str) -> None:
     now = restart(server)
@@ -136,7 +135,6 @@ def test_a_rank_that_has_not_learned_of_the_iteration_is_not_waited_for_in_its_c
     assert now.done
 
 
-@pytest.mark.long_after_first
 @pytest.mark.parametrize("epoch", [1, 2])
 @pytest.mark.parametrize("who", ["the first to come", "the last to come"])
 def test_a_store_that_is_lost_while_a_process_group_is_made_costs_no_update(

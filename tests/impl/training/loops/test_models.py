@@ -180,7 +180,6 @@ LOOPS = [
 ]
 
 
-@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("make", "loop"),
     [(make, one_pass) for make in MODELS.values()] + [(Repeated, loop) for loop in LOOPS],
@@ -220,7 +219,6 @@ def test_a_crew_trains_it_like_one_process_although_a_step_fails(store: Any, mak
     assert harbour.number == OVERHEAD + TOTAL + 1, "no other attempt failed"
 
 
-@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("in_place", [True, False])
 def test_a_compiled_model_trains_like_the_model_itself(store: Any, in_place: bool) -> None:

@@ -281,7 +281,6 @@ def drawing(seeds_by_rank):
 
 
 @pytest.mark.processes
-@pytest.mark.long_after_first
 @pytest.mark.parametrize("seeds_by_rank", [True, False])
 def test_an_optimizer_draws_alike_on_all_ranks_and_as_without_a_death(crew, seeds_by_rank):
     (alone,) = crew(1, partial(drawing, seeds_by_rank)).results

@@ -33,7 +33,6 @@ DIFFERENT: dict[str, tuple[Callable[[bool], Batches], str]] = {
 }
 
 
-@pytest.mark.long_after_first
 @pytest.mark.usefixtures("loopback")
 @pytest.mark.parametrize("what", DIFFERENT)
 def test_a_rank_that_loads_other_samples_is_refused_and_the_others_go_on(store: Any, what: str) -> None:

@@ -43,7 +43,6 @@ def test_what_is_written_is_listed_read_and_deleted(s3):
         (folder / "ab").read_bytes()
 
 
-@pytest.mark.long_after_first
 @pytest.mark.parametrize("size", [1, PART + 1])
 def test_a_write_that_fails_leaves_nothing(s3, size):
     def write():

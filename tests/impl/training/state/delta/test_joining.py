@@ -57,7 +57,6 @@ def test_a_frozen_weight_that_the_holders_have_written_through_data_travels(stor
 
 
 @pytest.mark.slow
-@pytest.mark.long_after_first
 @pytest.mark.parametrize("who", [0, 1, 2], ids=["the source", "the second holder", "the joiner"])
 def test_a_transfer_that_breaks_half_way_is_repeated_and_costs_no_holder_an_update(store, monkeypatch, who):
     start, calls = EpochGroup.start_all_to_all, Counter()

@@ -64,7 +64,6 @@ def test_a_holder_that_cannot_help_is_left_out(store, traffic, other):
 
 
 @pytest.mark.slow
-@pytest.mark.long_after_first
 @pytest.mark.parametrize("most_receivers", [8, 1], ids=["to each", "broadcast"])
 def test_any_dtype_and_layout_arrives_on_receivers_that_have_different_parts(store, monkeypatch, most_receivers):
     monkeypatch.setattr(schedule, "MOST_RECEIVERS", most_receivers)
