@@ -1,4 +1,4 @@
-"""`ProtocolMachine` beside the deep search of `coxless hypothesis`: `python -m bench.model.machines`.
+"""The two state machines of `coxless hypothesis`, each alone: `python -m bench.model.machines`.
 
 Each gets the same CPU time for each mutant, as in `bench.model.strength`. The machine runs as in a user's test, with
 100 examples, and again with the next seed until its time is up.
@@ -103,7 +103,7 @@ def _row(search: str, runs: list[dict[str, float | None]], seconds: float) -> st
 
 
 def measured(seeds: int, seconds: float, workers: int) -> Iterator[str]:
-    searches = {"`ProtocolMachine`": by_the_machine, "`coxless hypothesis`": by_the_deep_search}
+    searches = {"`ProtocolMachine`": by_the_machine, "random steps": by_the_deep_search}
     liveness = sum(each.liveness for each in MUTANTS)
     with ProcessPoolExecutor(workers, mp_context=multiprocessing.get_context("spawn")) as pool:
         flaws = {flaw: [pool.submit(until_shrunk, flaw, seed) for seed in range(3 * seeds)] for flaw in FLAWS}

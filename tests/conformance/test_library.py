@@ -173,7 +173,7 @@ def test_the_command_prints_what_it_has_reached_and_a_seed_repeats_it():
     first, again = (coxless("hypothesis", "--max-examples", 3, "--seed", 1) for _ in range(2))
     assert first.exit_code == 0 and first.output == again.output
     assert "bounds: 3 ranks, 3 iterations" in first.output
-    assert re.search(r"^examples: +3, with \d+ runs and \d+ steps\niterations: +1 in \d+ runs", first.output, re.M)
+    assert re.search(r"^examples: +6, with \d+ runs and \d+ steps\niterations: +1 in \d+ runs", first.output, re.M)
 
 
 def test_the_command_saves_the_counterexample_of_a_mutant(tmp_path):

@@ -37,7 +37,7 @@ class ProtocolMachine(MachineBase):
         failed_votes=2,
         lost_replies=2,
         store_losses=1,
-        hangs=2,
+        hangs=3,
         link_faults=1,
     )
 
@@ -94,6 +94,12 @@ class ProtocolMachine(MachineBase):
         """
         self._run.freeze(rank)
 
+    @precondition(allows("hangs"))
+    @rule(rank=RUNNING)
+    def hang(self, rank: int) -> None:
+        """Hang the rank's next training step while its heartbeats go on, so that the others have to evict it."""
+        self._run.schedule("hang", rank)
+
     @precondition(allows("failed_votes"))
     @rule(rank=RUNNING)
     def fail_step(self, rank: int) -> None:
@@ -118,7 +124,7 @@ class ProtocolMachine(MachineBase):
     @precondition(lambda self: self._run.rare_events)
     @rule(rank=RUNNING, event=RARE_EVENTS)
     def rare_event(self, rank: int, event: str) -> None:
-        """Inject a less common event that the model allows: say, the rank starts twice, hangs, or loses a link."""
+        """Inject a less common event that the model allows: say, the rank starts twice, wakes up, or loses a link."""
         self._run.schedule(event, rank)
 
     # --- Safety: in every state, also between the operations of one rule

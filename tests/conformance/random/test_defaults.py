@@ -8,9 +8,11 @@ from click.testing import CliRunner
 
 from coxless_model import hypothesis_machine
 from coxless_model.registry.lookup import MODELS
+from coxless_model.runs import claims
+from coxless_model.runs.opening import open_trace
 from coxless_model.savepoints.mirrors.state import Budgets
 from coxless_model.savepoints.mirrors.system import Mirrors
-from coxless_model.spec.mutants import EQUIVALENT
+from coxless_model.spec.mutants import EQUIVALENT, MUTANTS
 from coxless_model.testing.rare_runs import follow_rare_runs
 from coxless_model.testing.reach import nothing_yet
 from coxless_model.testing.run import Failure, Run
@@ -25,6 +27,7 @@ SAFETY_MUTANTS = [
     for guard, mutant in model.mutants().items()
     if mutant not in EQUIVALENT
     and not mutant.liveness
+    and guard != "clean_up_overruled"  # five faults in one order, which only `coxless check` has found
     and mutant.killed_by in {each.id for each in mutant.system.invariants}
 ]
 # The replay does not run the thread that asks whether a term needs a successor. A forced ballot seldom adopts a value.
@@ -59,6 +62,15 @@ def test_the_defaults_kill_each_safety_mutant(mutant, monkeypatch, tmp_path):
     # Shrinking takes longer than most of the searches.
     monkeypatch.setattr(hypothesis_machine.Watch, "is_over", lambda _, shrinking=None: shrinking is not None)
     assert "is violated" in search(tmp_path, mutant)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mutant", [each.guard for each in MUTANTS if each.liveness])
+def test_the_defaults_kill_each_liveness_mutant_with_a_fair_run_that_hangs(mutant, tmp_path):
+    assert "no more faults happen" in search(tmp_path, mutant)
+    (path,) = tmp_path.iterdir()
+    _, file, system, trace = open_trace(str(path))
+    assert claims.objection(system, trace, file.broken, file.loop) is None
 
 
 def test_the_library_follows_only_the_rare_runs_and_a_difference_in_one_is_reported(tmp_path):

@@ -123,3 +123,12 @@ def test_the_properties_look_at_nothing_but_their_views() -> None:
                         reads = (invariant.id, invariant.views.shared(state.shared), local)
                         assert answers.setdefault(reads, invariant.check(state)) == invariant.check(state)
     assert len(answers) > 1000
+
+
+def test_a_single_rank_has_the_room_of_two_for_its_local_parts(monkeypatch) -> None:
+    system = hardened(1, 2, crashes=1, restarts=1)
+    states = explore(system).states
+    monkeypatch.setattr("coxless_model.checker.interning.LOCAL_BITS", 4)
+    assert explore(system).states == states
+    monkeypatch.setattr("coxless_model.checker.interning.LOCAL_BITS", 2)
+    assert explore(system).reason == "more than 16 different local parts"

@@ -4,7 +4,8 @@ import statistics
 from random import Random
 
 import pytest
-from hypothesis import settings
+from hypothesis import Phase, settings
+from hypothesis.database import InMemoryExampleDatabase
 
 from coxless_model import CounterexampleError, Model, Scenario
 from coxless_model.checker.system import violations
@@ -102,20 +103,38 @@ def test_a_false_property_is_refuted_within_50_examples_with_any_seed(seeds, tmp
         assert shortest.value.steps <= found.value.steps <= 2 * shortest.value.steps
 
 
+@pytest.mark.parametrize(
+    "other",
+    [Model(3, 2), Model(2, 3, crashes=1), Model(2, 3, crashes=1, properties=[lambda job: True])],
+    ids=["other bounds", "no property", "another property"],
+)
+def test_the_database_keeps_the_failure_of_one_model_while_another_passes(other, tmp_path):
+    database = InMemoryExampleDatabase()
+    kept = settings(CI, database=database, derandomize=False, max_examples=300)
+
+    def failing():
+        return Model(2, 3, crashes=1, properties=[everybody_takes_part])._system
+
+    counterexample(failing(), tmp_path, kept)
+    check(other._system, settings(kept, max_examples=1), tmp_path)
+    counterexample(failing(), tmp_path, settings(kept, phases=[Phase.reuse]))
+
+
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_it_kills_61_of_the_64_safety_mutants_with_short_counterexamples(tmp_path):
+def test_it_kills_61_of_the_65_safety_mutants_with_short_counterexamples(tmp_path):
     """bench.model.strength measures the CPU time. The corpus has a shortest counterexample of each mutant."""
     mutants = [each for each in MUTANTS if not each.liveness]
     ratios = {}
-    for mutant in sorted(mutants, key=lambda each: each.guard in ("outnumber", "void_eviction", "clean_up_late")):
-        if len(ratios) == 61:  # the three that take longest come last, and run only if another has survived
+    rare = ("outnumber", "void_eviction", "clean_up_late", "clean_up_overruled")
+    for mutant in sorted(mutants, key=lambda each: each.guard in rare):
+        if len(ratios) == 61:  # the four that take longest come last, and run only if another has survived
             break
         try:
             check(mutant.system, settings(CI, max_examples=1000), tmp_path)
         except CounterexampleError as error:
             ratios[mutant.guard] = error.steps / len(open_trace(mutant.name).run.actions)
-    assert (len(mutants), len(ratios)) == (64, 61), {each.guard for each in mutants} - ratios.keys()
+    assert (len(mutants), len(ratios)) == (65, 61), {each.guard for each in mutants} - ratios.keys()
     assert statistics.median(ratios.values()) <= 2
 
 

@@ -7,8 +7,8 @@ import inspect
 import re
 
 import pytest
-from hypothesis import Phase, settings
-from hypothesis.stateful import invariant, run_state_machine_as_test
+from hypothesis import Phase, seed, settings
+from hypothesis.stateful import INVARIANT_MARKER, invariant, run_state_machine_as_test
 
 from coxless.protocol.operations import Append
 from coxless_model import CounterexampleError, JobModel, Model, ProtocolMachine
@@ -43,6 +43,41 @@ def test_each_property_of_both_protocols_has_an_invariant():
     asserted = set(re.findall(r'"([SL]\d+)"', inspect.getsource(ProtocolMachine)))
     models = Model(**EVERY_FAULT), Model(protocol="naive")
     assert asserted == {each.id for model in models for each in model._system.invariants}
+
+
+KILLS = {
+    "all_agree_on_one_decision": ("compare_set", "S1"),
+    "no_iteration_is_skipped_or_repeated": ("compare_set", "S2"),
+    "the_barrier_waits_for_every_live_rank": ("founding", "S3"),
+    "exactly_the_participants_train": ("membership", "S4"),
+    "no_rank_goes_back": ("restore_record", "S5"),
+    "one_process_speaks_for_a_rank": ("incarnation", "S6"),
+    "the_decision_knows_who_holds_the_model": ("tell_holders", "S7"),
+    "an_update_counts_only_if_every_step_worked": ("commit", "S8"),
+    "the_last_holder_of_the_model_is_not_evicted": ("holder_evicts", "S9"),
+    "no_arrival_is_overlooked": ("persist", "L2"),
+    "old_keys_do_not_pile_up": ("clean_up", "L3"),
+    "a_cut_link_fails_one_iteration_at_most": ("step_aside", "L4"),
+    "the_job_never_hangs": ("patience", "L1"),
+}
+"""For each invariant, a guard without which it fails, and the property that it then reports."""
+
+
+def test_each_invariant_has_a_mutant():
+    invariants = {name for name, each in vars(ProtocolMachine).items() if hasattr(each, INVARIANT_MARKER)}
+    assert invariants - KILLS.keys() == {"your_properties_hold", "the_library_does_what_the_model_does"}  # see below
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", KILLS)
+def test_within_the_default_bounds_each_invariant_alone_kills_its_mutant(name):
+    guard, violated = KILLS[name]
+    usual = ProtocolMachine.model._system
+    mutated = usual._replace(setting=usual.setting._replace(missing=(guard,)))
+    alone = machine(mutated, **dict.fromkeys(KILLS.keys() - {name}))
+    with pytest.raises(CounterexampleError) as caught:
+        run(seed(0)(alone), max_examples=300, phases=[Phase.generate])
+    assert caught.value.property == violated
 
 
 def test_each_fault_has_a_rule():
@@ -195,6 +230,12 @@ def test_a_store_that_forgets_a_signature_differs_from_the_model(monkeypatch):
         ({}, ("take_steps", 0, "3"), ValueError, "operations is '3'"),
         ({}, ("start_in", 3), ValueError, "iteration is 3: give an integer from 0 to 2"),
         ({}, ("crash", 0), ValueError, "give the Model crashes=1"),
+        (
+            {},
+            ("_assert_holds", "S10"),
+            ValueError,
+            "no property 'S10', so it could never fail: name one of L1",
+        ),
         ({}, ("rare_event", 0, "hnag"), ValueError, "hang"),
         ({"model": Model(protocol="naive")}, ("lose_store",), ValueError, "naive has no such fault"),
     ],
