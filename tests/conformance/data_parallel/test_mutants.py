@@ -60,6 +60,7 @@ def test_the_intact_machine_is_not_killed_and_an_undetermined_search_kills_nothi
     assert not fails_the_search(Machine(), Limits(states=50))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("violated", "text", "script"),
     [

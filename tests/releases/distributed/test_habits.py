@@ -151,6 +151,7 @@ def skipping(who: set[int], skipped: int, rank: int, model: DistributedDataParal
 SKIPPED = pytest.mark.parametrize("skipped", [0, 3, SAMPLES // BATCH - 1])
 
 
+@pytest.mark.slow
 @SKIPPED
 def test_all_ranks_may_skip_a_batch(store: Any, skipped: int) -> None:
     same_as(alone(skipped), run(store, partial(skipping, {0, 1}, skipped), 2))

@@ -270,6 +270,7 @@ def weak_containers_and_variables_of_the_thread(entry):
     return weak, plain.count, own.count, made[1].count, number.get(), items.get()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "function",
     [

@@ -266,6 +266,7 @@ def test_what_is_not_named_begins_anew_and_a_replaced_value_leaves_the_given_one
     assert disturbed(script) == (4, 1, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("then", "now"), [("inferred", "explicit"), ("explicit", "inferred")])
 def test_the_checkpoint_of_the_other_mode_is_refused_and_kept(then, now, monkeypatch, tmp_path):
     def script(track, fault):

@@ -82,6 +82,7 @@ KINDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sizes", [{0: 3, 2: 2, 8: 3}, {0: 3, 5: 1, 6: 2, 10: 3}, {0: 3, 1: 2}], ids=str)
 @pytest.mark.parametrize("kind", KINDS)
 def test_each_update_keeps_its_samples_and_the_loader_its_length(kind, sizes):

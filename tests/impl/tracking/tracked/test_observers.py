@@ -38,6 +38,7 @@ def broken(*_, **__):
     raise OverflowError("too many elements")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "names",
     [OF_THE_CHECK + OTHERS, *([each] for each in OF_THE_CHECK + OTHERS)],

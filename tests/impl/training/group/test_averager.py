@@ -69,6 +69,7 @@ def run(store, size, body):
     return results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("trouble", ["bucket", "buffers", "bucket, gradients zeroed in place", "bucket, rank 0 skips"])
 def test_a_failed_average_keeps_what_is_own_and_its_retry_has_the_bits_of_the_steady_state(store, size, trouble):

@@ -27,6 +27,7 @@ def on_ranks(store, size, script):
     return together([partial(rank, number) for number in range(size)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dies", [None, 0, 2])
 @pytest.mark.parametrize("where", ["top", "averaged", "after"])
 @pytest.mark.parametrize("batch_size", [4, 12])

@@ -180,6 +180,7 @@ LOOPS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "loop"),
     [(make, one_pass) for make in MODELS.values()] + [(Repeated, loop) for loop in LOOPS],

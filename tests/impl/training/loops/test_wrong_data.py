@@ -33,6 +33,7 @@ DIFFERENT: dict[str, tuple[Callable[[bool], Batches], str]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("loopback")
 @pytest.mark.parametrize("what", DIFFERENT)
 def test_a_rank_that_loads_other_samples_is_refused_and_the_others_go_on(store: Any, what: str) -> None:
