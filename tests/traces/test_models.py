@@ -82,9 +82,9 @@ def test_both_spellings_give_the_same_job(flags, command, code):
 def test_hypothesis_shows_its_progress_and_stops_at_its_limit(model, monkeypatch):
     for module in ("coxless_model.hypothesis_machine", "coxless_model.cli.progress"):
         monkeypatch.setattr(f"{module}.time", SimpleNamespace(monotonic=count().__next__))
-    output = coxless(f"hypothesis {model} --seconds 6 --max-examples 999 --seed 1")
+    output = coxless(f"hypothesis {model} --seconds 10 --max-examples 999 --seed 1")
     examples = 2 * 999 if model == "hardened" else 999  # it has two state machines
-    assert f"5 s: 0 of {examples} examples" in output and "came to the limit of 6 s" in output
+    assert f"5 s: 0 of {examples} examples" in output and "came to the limit of 10 s" in output
     assert ("rejoins:" in output) == (model in ("hardened", "mirrors"))
 
 

@@ -90,6 +90,7 @@ def test_a_missing_extra_is_named(module: str, extra: str) -> None:
 
 
 @pytest.mark.processes
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("line", "module", "extra"),
     [
@@ -109,6 +110,7 @@ def test_a_command_without_its_extra_gives_no_verdict(line: str, module: str, ex
     assert ended.stderr.endswith(f"pip install 'coxless[{extra}]'\n")
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"),

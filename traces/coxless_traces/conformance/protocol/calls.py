@@ -94,7 +94,7 @@ def difference_in_calls(target: Target, program: list[Call]) -> Difference | Non
     def made(crew: coxless.Crew) -> object:
         nonlocal loop
         try:
-            found = next(loop, None) if name == "next" else getattr(crew, name)(**arguments)
+            found: Any = next(loop, None) if name == "next" else getattr(crew, name)(**arguments)
         except ValueError:
             return "ValueError"
         if name == "iterations":
