@@ -75,7 +75,6 @@ def _advance(rank: Context) -> IterationLike:
             assert rank.update is not None
             if saver.takes_over(now.position, first=may_save(now)):  # the writer has died while this step was suspended
                 rank.copy_if_due()
-                saver.write()
             saver.keep_up(rank.state.position + rank.update.positions)
         if now.stopped and now.gap and hasattr(rank.crew, "expect_no_update"):
             rank.crew.expect_no_update()

@@ -263,8 +263,10 @@ class Saver:
         Args:
             reached: The position after the update that is about to be committed.
         """
-        writing = self._writing
-        if writing is None or self._given_up or not self._first or reached - self._whole <= self._every:
+        if self._given_up or not self._first or reached - self._whole <= self._every:
+            return
+        self.write()  # a copy may still wait for the ranks to compare their weights, which takes another update
+        if (writing := self._writing) is None:
             return
         for slices in range(1, math.ceil(self._patience / SLICE) + 1):
             writing.join(SLICE)

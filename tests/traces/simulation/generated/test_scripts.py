@@ -85,15 +85,15 @@ def test_frozen_weights_that_are_swapped_after_the_loop_are_not_saved_as_the_mod
     assert survives(loop, features=()).counts["states"] > 0
 
 
-@pytest.mark.parametrize("position", [3, 4])
-def test_at_most_every_updates_are_lost_although_the_writer_dies_in_a_suspended_step(position):
+@pytest.mark.parametrize("large", [False, True], ids=["in a suspended step", "with a large model"])
+def test_at_most_every_updates_are_lost_although_the_writer_dies(large):
     faults = (
         Injection("slow disk", 0, step=2, line=0, at="line", after=0, lasts=90.0),
-        Injection("kill", 0, step=position, line=0, at="line", after=0, lasts=0.1),
-        Injection("kill all", 1, step=position + 1, line=0, at="line", after=0, lasts=0.1),
+        Injection("kill", 0, step=3, line=0, at="line", after=0, lasts=0.1),
+        Injection("kill all", 1, step=4, line=0, at="line", after=0, lasts=0.1),
     )
-    loop = Loop(6, averages=True, after=statements("sum"), faults=faults)
-    assert survives(loop, features={"checkpoints"}).faults.total() == 3
+    loop = Loop(6, averages=True, after=() if large else statements("sum"), faults=faults)
+    assert survives(loop, features={"checkpoints"}, cluster=Cluster(3, large=large)).faults.total() == 3
 
 
 def test_a_step_that_fails_in_a_gather_leaves_nothing_in_memory():

@@ -154,9 +154,11 @@ def test_each_known_fault_still_fits_the_library():
 
 @pytest.mark.long
 @pytest.mark.parametrize("fault", KNOWN, ids=lambda fault: fault.wrong)
-def test_the_default_search_finds_a_known_fault(fault):
+def test_the_default_search_finds_a_known_fault(fault, tmp_path):
     failure, scripts = apart(with_fault, fault, first_failure, 0)
     assert failure is not None
+    (script := tmp_path / "script.py").write_text(failure.source)
+    assert apart(exit_code_of, script) == 0, "it fails without the fault too"
     print(f"script {scripts}: {failure.wrong.splitlines()[-1]}")
 
 

@@ -122,8 +122,8 @@ class Run:
         """Return whether the manual allows a rank to end with this error, and note one that ends the job."""
         if isinstance(error, InjectedError) or "gone on without this rank" in str(error):
             return True
-        if isinstance(error, CrewEndedError) and any(each.rank in self._gone for each in self.world.hosts[seat.host]):
-            return bool(self.cluster.hosts)
+        if isinstance(error, CrewEndedError) and "lacks its ranks" in str(error):
+            return any(each.lasts > PACE.join_timeout for each in self.injector.done)
         ends_the_job = CoxlessError if self._errors else IncompleteSumError | UnfinishedJobError
         if not self.mistake and not isinstance(error, ends_the_job):
             return False
