@@ -77,6 +77,7 @@ class Participants:
         self._digests: list[_Digests] = []
         self._averager: Averager | None = None
         self._pool = BucketPool()
+        self._is_agreed = True  # whether all are known to train the same parameters and buffers
         self._overlap = True  # whether gradients are sent during the backward pass
 
     @property
@@ -110,6 +111,7 @@ class Participants:
                 on_bucket=lambda number: observer("bucket", crew.iteration, {"bucket": number}),
                 overlap=self._overlap,
                 pool=self._pool,
+                is_agreed=self._is_agreed,
             )
         return self._averager
 
@@ -197,7 +199,10 @@ class Participants:
         rows, digests, source = self.rows, self._digests, self.index_of(plan.source.rank)
         holders = [index for index, row in enumerate(rows) if row.replica == Replica.CURRENT]
         is_in_body = any(row.suspended for row in rows)  # which may have changed buffers, also their shapes
-        reference, odd = odd_ones([each[: 1 if is_in_body else 2] for each in digests], holders or [source])
+        # A failed loop body may have frozen a layer on some ranks only. The next average compares that.
+        is_in_loop = is_in_body or not (plan.gap or plan.overwrite)
+        self._is_agreed = not is_in_body and len({digests[index].carried for index in holders}) <= 1
+        reference, odd = odd_ones([each[: 1 if is_in_loop else 2] for each in digests], holders or [source])
         lacking = [index for index in range(len(rows)) if index not in holders]
         odd += [index for index in lacking if digests[index].fixed != digests[reference].fixed]
         refuse_odd_ones(self.group, self._state, iteration, reference, odd, device=self.device)

@@ -383,7 +383,7 @@ class _Object:
         ]
 
     def _too_large(self, state: dict[str, Any]) -> list[Tensor]:
-        return _if_large(state, self.free)
+        return _needing_no_copy(_if_large(state, self.free))
 
     def _learn(self, written: list[WatchedTensor]) -> None:
         self.copies = self.copies or bool(written)
@@ -470,7 +470,14 @@ class _Values(_Object):
     independent = True
 
     def _too_large(self, state: dict[str, Any]) -> list[Tensor]:
-        return [tensor for value in state.values() for tensor in _if_large(value)]
+        return _needing_no_copy([tensor for value in state.values() for tensor in _if_large(value)])
+
+
+def _needing_no_copy(tensors: list[Tensor]) -> list[Tensor]:
+    """Leaves out CPU tensors that cannot get a copy-on-write clone, such as those that were read from a checkpoint."""
+    return [
+        each for each in tensors if not each.is_cpu or not can_be_watched(each) or each.untyped_storage().resizable()
+    ]
 
 
 def _if_large(state: object, free: int = 0) -> list[Tensor]:

@@ -68,6 +68,7 @@ class Averager:
         on_bucket: Callable[[int], None] = lambda number: None,
         overlap: bool = True,
         pool: BucketPool | None = None,
+        is_agreed: bool = True,
     ) -> None:
         """Begin with participants that train and hold the same.
 
@@ -80,7 +81,9 @@ class Averager:
             on_bucket: Called with a number before each bucket is sent.
             overlap: Whether gradients are sent during the backward pass.
             pool: The memory of earlier buckets.
+            is_agreed: False if they may train different parameters until the first `average`, which then checks that.
         """
+        self._is_agreed = is_agreed
         self._group, self._state, self._device = group, state, device
         self._options = Options(device, bucket_bytes, reduce_dtype, on_bucket, overlap, pool or BucketPool())
         self._step: Step | None = None
@@ -222,6 +225,12 @@ class Averager:
         self, iteration: IterationLike, row: Row, report: Sequence[float], before: Snapshot | None, *, same: bool
     ) -> tuple[list[Row], list[Sequence[float]], list[bool]]:
         """Returns all rows, all reports, and for each parameter and each buffer whether anybody has something new."""
+        if not self._is_agreed:  # the number of flags may differ too, so the rows go alone first
+            table, _ = exchange_rows(self._group, row, device=self._device)
+            self._consistency.check_structure(iteration, list(map(Row._make, table)))
+            self._reducer.close()
+            self._agree()
+            self._is_agreed = same = True
         # As many flags as all had in common, whatever has changed here: whether it has on all is known only afterwards.
         reducer, moved = self._reducer, self._buffers.moved(before if same else None)
         room = self._options.report_width if reducer.steady else max(self._options.report_width, _FIRST_REPORTS * WIDTH)

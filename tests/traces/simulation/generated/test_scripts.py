@@ -99,3 +99,24 @@ def test_at_most_every_updates_are_lost_although_the_writer_dies(large):
 def test_a_step_that_fails_in_a_gather_leaves_nothing_in_memory():
     kill = Injection("kill", 0, step=1, line=2, at="line", after=0, lasts=0.1)
     assert survives(Loop(3, "gather", with_step=True, faults=(kill,)), features=()).counts["failed attempts"]
+
+
+def test_a_body_fails_on_one_rank_before_it_freezes_a_layer():
+    error = Injection("error", 1, step=2, line=0, at="line", after=0, lasts=0.1)
+    loop = Loop(4, before=statements("freeze a layer"), with_step=True, faults=(error,))
+    assert survives(loop, features=()).counts["processes"] == 3
+
+
+def test_a_rank_joins_a_suspended_step_that_then_freezes_a_layer():
+    loop = Loop(4, before=statements("once", "freeze a layer"), averages=True, after=statements("sum"))
+    faults = (Injection("lose machine", 0, step=2, line=0, at="line", after=0, lasts=0.7),)
+    assert survives(loop._replace(faults=faults), features=()).counts["transfers"] == 1
+
+
+def test_a_large_kept_tensor_from_a_checkpoint_is_rolled_back():
+    faults = (
+        Injection("kill all", 0, step=3, line=0, at="line", after=0, lasts=0.1),
+        Injection("error", 0, step=5, line=-3, at="line", after=0, lasts=0.1),
+    )
+    loop = Loop(6, before=(Statement("keep", "step.position == 5"),), with_step=True, faults=faults)
+    assert survives(loop, features={"checkpoints"}, cluster=Cluster(2, large=True)).faults.total() == 2

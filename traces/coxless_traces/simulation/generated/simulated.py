@@ -18,14 +18,14 @@ from unittest.mock import patch
 import torch
 
 from coxless._internal.trees import digests
-from coxless.errors import CoxlessError, CrewEndedError, IncompleteSumError, UnfinishedJobError
+from coxless.errors import CoxlessError, CrewEndedError, IncompleteSumError, StateLostError, UnfinishedJobError
 from coxless.runtime.config import REJOIN_TIMEOUT, RESCUE
 from coxless.training import Batches, DataParallel, batch_at
 from coxless.training.group import pending_work
 from coxless.training.state import rollback
 from coxless_traces.simulation import rank
 from coxless_traces.simulation.coverage import noting
-from coxless_traces.simulation.faults import Fault, kinds_in
+from coxless_traces.simulation.faults import GRAY, Fault, kinds_in
 from coxless_traces.simulation.generated.history import OUTSIDE, Attempt, History, Place, Saved, Site, flat
 from coxless_traces.simulation.generated.injector import MOMENTS, Injector
 from coxless_traces.simulation.generated.program import ERROR, NEVER, Cluster
@@ -122,9 +122,11 @@ class Run:
         """Return whether the manual allows a rank to end with this error, and note one that ends the job."""
         if isinstance(error, InjectedError) or "gone on without this rank" in str(error):
             return True
-        if isinstance(error, CrewEndedError) and "lacks its ranks" in str(error):
+        if isinstance(error, CrewEndedError) and not self.mistake and "lacks its ranks" in str(error):
             return any(each.lasts > PACE.join_timeout for each in self.injector.done)
         ends_the_job = CoxlessError if self._errors else IncompleteSumError | UnfinishedJobError
+        if isinstance(error, StateLostError) and self._finished:  # a late rank cannot tell which loop was the last
+            ends_the_job = StateLostError
         if not self.mistake and not isinstance(error, ends_the_job):
             return False
         self._errors.append(error.with_traceback(None))
@@ -165,6 +167,11 @@ class Run:
 
     def judge(self) -> Iterator[str]:
         """Yield what is wrong with a run that has ended."""
+        yield from (
+            line
+            for line in self.verdict.log
+            if "raised an error on" in line and "InjectedError" not in line and not self.mistake
+        )
         if self.mistake:
             yield from self._judge_mistake(*self.mistake)
             return
@@ -175,7 +182,7 @@ class Run:
         end = 1 + max((each.position for each in history.updates), default=-1)
         is_saved = any(each.position == end for each in history.saved)
         disk_failed = any(each.kind.endswith(" disk") for each in done)
-        is_away = any(each.lasts > REJOINS / 4 for each in done)
+        is_away = any(each.lasts > REJOINS / 4 or each.kind in GRAY for each in done)
         if error is None and not self._finished:
             yield "no rank has come to the end of the script"
         elif error is None and self.has_checkpoints and not is_saved and not disk_failed and self.cluster.launcher:

@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Callable
+from functools import partial
 from queue import SimpleQueue
 from types import SimpleNamespace
 from typing import Any
@@ -15,40 +16,41 @@ def on_a_real_thread(scheduler: Scheduler, function: Callable[[], object]) -> No
     No greenlet may switch inside of torch (see `called_by_torch`). Only one of the two threads runs at any time, so the
     seed still decides the run.
     """
-    hub, own = scheduler._hub, scheduler.thread
-    asked: SimpleQueue[list[BaseException] | None] = SimpleQueue()  # None: block. A list: the call has ended.
-    answers: SimpleQueue[bool | None] = SimpleQueue()  # whether it was woken. None: the world has ended.
+    hub, own, start = scheduler._hub, scheduler.thread, scheduler.start
+    requests: SimpleQueue[Callable[[], object] | None] = SimpleQueue()  # None: the call has ended
+    replies: SimpleQueue[Any] = SimpleQueue()
+    errors: list[BaseException] = []
 
-    def block() -> bool:
-        asked.put(None)
-        if (woken := answers.get()) is None:
-            raise Killed
-        return woken
+    def ask(action: Callable[..., object], *arguments: object) -> Any:
+        """Have the simulated thread do what needs a greenlet, which belongs to one real thread."""
+        requests.put(partial(action, *arguments))
+        if isinstance(reply := replies.get(), Killed):
+            raise reply
+        return reply
 
     def run() -> None:
-        answers.get()
+        replies.get()
         try:
             function()
         except BaseException as error:  # noqa: BLE001  (raised below, in the simulated thread)
-            asked.put([error])
-        else:
-            asked.put([])
+            errors.append(error)
+        requests.put(None)
 
     thread = threading.Thread(target=run, daemon=True)
     thread.start()
-    answer: bool | None = True
+    standins = {"_hub": SimpleNamespace(switch=partial(ask, hub.switch)), "start": partial(ask, start)}
+    reply: object = None
     while True:
-        standin: Any = SimpleNamespace(switch=block)
-        scheduler._hub, scheduler.thread = standin, thread.ident or 0
-        answers.put(answer)
-        errors = asked.get()
-        scheduler._hub, scheduler.thread = hub, own
-        if errors is not None:
+        vars(scheduler).update(standins, thread=thread.ident)
+        replies.put(reply)
+        request = requests.get()
+        vars(scheduler).update(_hub=hub, thread=own, start=start)
+        if request is None:
             break
         try:
-            answer = hub.switch()
-        except Killed:
-            answer = None
+            reply = request()
+        except Killed as error:
+            reply = error
     thread.join()
     if errors:
         raise errors.pop()
