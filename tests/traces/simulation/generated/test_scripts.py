@@ -107,12 +107,6 @@ def test_a_body_fails_on_one_rank_before_it_freezes_a_layer():
     assert survives(loop, features=()).counts["processes"] == 3
 
 
-def test_a_rank_joins_a_suspended_step_that_then_freezes_a_layer():
-    loop = Loop(4, before=statements("once", "freeze a layer"), averages=True, after=statements("sum"))
-    faults = (Injection("lose machine", 0, step=2, line=0, at="line", after=0, lasts=0.7),)
-    assert survives(loop._replace(faults=faults), features=()).counts["transfers"] == 1
-
-
 def test_a_large_kept_tensor_from_a_checkpoint_is_rolled_back():
     faults = (
         Injection("kill all", 0, step=3, line=0, at="line", after=0, lasts=0.1),

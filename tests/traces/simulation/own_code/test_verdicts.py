@@ -110,7 +110,8 @@ def test_the_verdict_names_each_bound_and_counts_the_runs():
     assert verdict.splitlines() == [
         "None of 25 runs failed, which is no proof.",
         "Bounds: ranks 3, crashes 0, restarts 0, delays of 7 s in all, and a store that never fails.",
-        "Faults struck in the first 2 iterations, in 3 runs up to iteration 12. 24 runs had a delay, and 0 a crash.",
+        "Faults struck before store calls, in the first 2 iterations, in 3 runs up to iteration 12. "
+        "24 runs had a delay, and 0 a crash.",
         "0 runs were excused.",
     ]
 

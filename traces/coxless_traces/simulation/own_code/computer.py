@@ -27,7 +27,7 @@ class Host(Protocol):
     """What the computer needs of its run."""
 
     def guarded(self, target: Callable[[], object]) -> None:
-        """Run the body of a thread."""
+        """Call a thread's function, and turn an exception of it into the run's verdict."""
 
     def refuse(self, what: str) -> NoReturn:
         """End the search, because the code does something that cannot be simulated."""
@@ -121,7 +121,7 @@ class Computer(Scheduler):
         super().wake(task)
 
     def expire(self, task: Task, turn: int) -> None:
-        """End the `idle` that the thread has begun in this turn, as if its time was over."""
+        """Wake a blocked thread as if its timeout had passed. Does nothing if it has run since its `turn`."""
         self._resume(task, turn, False)
 
     def idle(self, seconds: float | None = None) -> bool:

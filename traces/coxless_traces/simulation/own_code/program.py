@@ -126,7 +126,7 @@ class Program:
 
 
 def _places(top: str) -> list[Path]:
-    """Return the file or the folders of a top-level module; nothing for one that can never be the user's."""
+    """Return the file or the folders of a top-level module; none for coxless and the modules of `_NEVER_OWN`."""
     if top.startswith("coxless") or top in _NEVER_OWN:
         return []
     try:

@@ -282,7 +282,7 @@ class Run:
         return where
 
     def times_out(self) -> bool:
-        """Return whether the timeout of the current thread's wait expires, now that its time is over."""
+        """Count a store wait whose time is over. Return False if this trial makes it endless, to test for a deadlock."""
         rank = self._current()
         rank.timeouts, rank.timed_out = rank.timeouts + 1, self.computer.now
         return (rank.number, rank.timeouts) not in self._trial.endless
@@ -421,7 +421,7 @@ class Run:
             rank.goal, rank.since = max(rank.goal, rank.entered + AFTERWARDS), (self._calm, self.computer.turns)
 
     def _time_to_catch_up(self) -> float:
-        """How long (s) the others may feel a fault after its end: at the next barrier, and after their next sleep."""
+        """Return for how long (s) after its end a fault can still delay others: one iteration and one sleep."""
         return (self._baseline.longest if self._baseline else 0.0) + min(self.computer.longest_sleep, 60.0)
 
     def _lateness(self, rank: Rank) -> str:

@@ -142,12 +142,11 @@ def check_code(
     A run fails if it violates one of these built-in properties:
 
     - Agreement: all ranks yield the same participants for an iteration. No rank enters n+1 before each live participant
-      has entered n. Without a list, all ranks are participants.
+      has entered n. Without a list, all ranks are participants. A rank yields only iterations that it takes part in.
     - No iteration is skipped: a rank enters n+1 only if some rank has entered n.
     - No rank repeats or goes back. After a restart, it may enter its last iteration again.
     - Progress: after the last fault, no live rank times out, or enters no iteration for 15 minutes or 50,000 thread
-      switches for each rank.
-      Nor does it return early, in place of an exception.
+      switches for each rank. Nor does it return early, in place of an exception.
     - No exception.
 
     After delays of 0.1 s in all, a timeout may excuse a rank that runs ahead or gives up. The run is then repeated with
@@ -161,7 +160,8 @@ def check_code(
             enters: the number, or the number and the participants.
         ranks: How many ranks run it.
         crashes: The most crashes in a run.
-        restarts: How many of the crashes are followed by a restart. After any other, the survivors have to go on.
+        restarts: How many of the crashes are followed by a restart. After any other, the survivors have to go on. A
+            crashed rank is down for up to 60 s, whatever `max_delay` is.
         iterations: Faults are injected during this many iterations from the start. Some runs have them around
             iteration 10 instead, or at the end of code that returns within 20 more (200 with `store_in_rank_0`).
         max_delay: The most seconds by which the ranks of a run are held up, in all.

@@ -45,7 +45,7 @@ class Tally:
         lines = [
             f"Bounds: ranks {job.ranks}, crashes {self._crashes}, restarts {job.restarts}, delays of "
             f"{self._max_delay:g} s in all, and a store {store}.",
-            f"Faults struck in the first {job.iterations} iterations{later}. "
+            f"Faults struck before store calls, in the first {job.iterations} iterations{later}. "
             f"{struck['delay']} runs had a delay, and {struck['crash']} a crash.",
             f"{self._excused} runs were excused{':' if self._excused else '.'}",
             *(f"  {runs}, because {why}. In one, {self._examples[why]}." for why, runs in self._excuses.most_common()),

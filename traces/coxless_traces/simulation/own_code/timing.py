@@ -8,16 +8,27 @@ counts its polls. The run without faults tells them apart: work is what a line h
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from coxless_traces.simulation.machine.scheduler import Process, Task
-
-if TYPE_CHECKING:
-    from coxless_traces.simulation.own_code.computer import Computer
 
 _WITH_VALUES = ("get", "multi_get", "compare_set", "list_keys")
 _SPIN = 2e-4
 """How long (s) a reading takes in a loop that only reads the clock."""
+
+
+class Threads(Protocol):
+    """What the time needs of the run's scheduler."""
+
+    now: float
+    current: Task | None
+    wakes: Counter[Task]
+
+    def idle(self, seconds: float | None = None) -> bool:
+        """Let others run until this thread is woken or the true time is over. Returns whether it was woken."""
+
+    def expire(self, task: Task, turn: int) -> None:
+        """Wake a blocked thread as if its timeout had passed."""
 
 
 class TrueTime:
@@ -26,7 +37,7 @@ class TrueTime:
     stopped = False
     """Whether the clocks stand still."""
 
-    def __init__(self, computer: "Computer", where: Callable[[], str]) -> None:
+    def __init__(self, computer: Threads, where: Callable[[], str]) -> None:
         """where: returns the line of the user's code that the current thread is in."""
         self._computer, self._where = computer, where
 
@@ -43,7 +54,7 @@ class TrueTime:
         return self._computer.idle(seconds)
 
     def called(self, name: str, keys: Collection[str], *, advances: bool) -> None:
-        """The current thread has called this method of the store. advances: it has changed it, and not in a loop."""
+        """Note a store call of the current thread. advances: it has changed the store, and is no repeated poll."""
 
     def entered(self, process: Process) -> None:
         """The process has entered an iteration."""
@@ -52,13 +63,13 @@ class TrueTime:
         """A fault begins."""
 
     def resume(self) -> None:
-        """The ranks have had time to catch up after the last fault."""
+        """Let the clocks run again, since the ranks have had time to recover from the last fault."""
 
 
 class CountedTime(TrueTime):
     """True time, which counts the sleeps and the expired timeouts of each line."""
 
-    def __init__(self, computer: "Computer", where: Callable[[], str]) -> None:
+    def __init__(self, computer: Threads, where: Callable[[], str]) -> None:
         super().__init__(computer, where)
         self.most: Counter[str] = Counter()
         """The highest count of each line, in one iteration of one thread."""
@@ -104,7 +115,7 @@ class _Thread:
 class HiddenTime(CountedTime):
     """The time of a control run. usual: `CountedTime.most` of the run without faults."""
 
-    def __init__(self, computer: "Computer", where: Callable[[], str], usual: Mapping[str, int]) -> None:
+    def __init__(self, computer: Threads, where: Callable[[], str], usual: Mapping[str, int]) -> None:
         super().__init__(computer, where)
         self._usual = usual
         self._hidden = self._stopped_at = 0.0
