@@ -138,7 +138,8 @@ class Peer:
         self.notice()
         parts = [peer.pending[number] for peer in self.ring if number in peer.pending and not peer.closed]
         if len(parts) == len(self.ring) and not self.is_forgotten:
-            forms = {(each.source, each.tensor.dtype, source == "each" or each.tensor.numel()) for each in parts}
+            sizes = [each.tensor.shape[1:] if source == "each" else each.tensor.numel() for each in parts]
+            forms = {(each.source, each.tensor.dtype, size) for each, size in zip(parts, sizes, strict=True)}
             assert len(forms) == 1, f"the participants started different collectives: {forms}"
             results = _results(parts, source)
             sent = max(self.network.scheduler.now, *(self.network.cut_off.get(peer.owner, 0.0) for peer in self.ring))

@@ -282,7 +282,7 @@ class Run:
         return where
 
     def times_out(self) -> bool:
-        """Count a store wait whose time is over. Return False if this trial makes it endless, to test for a deadlock."""
+        """Count a store wait whose time is over. Return False if this trial lets it go on, to find a deadlock."""
         rank = self._current()
         rank.timeouts, rank.timed_out = rank.timeouts + 1, self.computer.now
         return (rank.number, rank.timeouts) not in self._trial.endless
