@@ -24,6 +24,7 @@ class Scaler:
         """
         ready = [o for o in optimizers if any(p.grad is not None for group in o.param_groups for p in group["params"])]
         if not ready:
+            self.skip()
             return
         # A rank without samples has not scaled anything, and the scaler insists on it.
         self.scaler.scale(torch.zeros((), device=ready[0].param_groups[0]["params"][0].device))
@@ -38,5 +39,9 @@ class Scaler:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Takes the state over. What `unscale_` has noted of a step is forgotten."""
         self.scaler.load_state_dict(state)
+        self.skip()
+
+    def skip(self) -> None:
+        """Ends a step without an update: forgets what `unscale_` has noted, or the next step would rely on that."""
         with suppress(AssertionError):  # nothing was scaled yet, and so nothing noted
             self.scaler.update(new_scale=self.scaler.get_scale())

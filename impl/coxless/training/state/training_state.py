@@ -128,6 +128,8 @@ class TrainingState:
                 for optimizer in optimizers:
                     optimizer.step()
             step_schedulers(self.scheduler, metric)
+        elif self.scaler is not None:
+            self.scaler.skip()
         self.position += positions
 
     # -- as numbers

@@ -153,6 +153,10 @@ FAULTS: tuple[Fault, ...] = (
         "each.untyped_storage().resizable()", "True",
         "after a resume, the first write into a large kept tensor is not rolled back",
         (f"{GENERATED}test_a_large_kept_tensor_from_a_checkpoint_is_rolled_back",)),
+    Fault("training.state.training_state:TrainingState.apply",
+        "self.scaler.skip()", "pass",
+        "after a skipped batch, the scaler takes the next gradients for unscaled",
+        (f"{GENERATED}test_a_scaler_forgets_the_unscaling_of_a_skipped_batch",)),
     # --- gathers
     Fault("training.driver.gather:Gathers._own_gradient",
         "total[rows] / weight", "gradient[rows]",

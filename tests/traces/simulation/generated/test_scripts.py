@@ -114,3 +114,7 @@ def test_a_large_kept_tensor_from_a_checkpoint_is_rolled_back():
     )
     loop = Loop(6, before=(Statement("keep", "step.position == 5"),), with_step=True, faults=faults)
     assert survives(loop, features={"checkpoints"}, cluster=Cluster(2, large=True)).faults.total() == 2
+
+
+def test_a_scaler_forgets_the_unscaling_of_a_skipped_batch():
+    survives(Loop(4, "skipped batch", averages=True, after=statements("clip")), features={"scaler"})
