@@ -52,6 +52,7 @@ WORK = {
     "fuzz": ["coxless_traces.cli.fuzz_command.Search", "coxless_traces.cli.options.target"],
     "hypothesis": [
         "coxless_traces.simulation.own_code.search.Program",
+        "coxless_traces.simulation.generated.search.Search",
         "coxless_model.hypothesis_machine.check",
         "coxless_traces.cli.options.target",
     ],

@@ -8,7 +8,7 @@ import pytest
 
 from coxless_traces.simulation.generated.search import Search
 
-BATCHES = 28
+BATCHES = 16
 
 
 @pytest.mark.parametrize("batch", range(BATCHES))

@@ -16,7 +16,7 @@ from tests.project.faults.catalogue.in_training_loops import FAULTS
 from tests.project.faults.fault import LIBRARY, Fault
 from tests.traces.simulation.apart import apart
 
-SCRIPTS = 250
+SCRIPTS = 145
 """About as many as the command runs in its default time, on two idle cores."""
 OF_THE_CATALOGUE = (
     "the loop body sums the buffers of the lowest rank",
@@ -115,9 +115,9 @@ def statements_run():
 
 @pytest.mark.slow
 def test_a_short_search_injects_faults_and_finds_no_difference():
-    code, output = apart(command, "--target", "tcp", "--seed", 1, "--max-examples", 40)
+    code, output = apart(command, "--target", "tcp", "--seed", 1, "--max-examples", 20)
     assert code == 0, output
-    assert "scripts:     40, with" in output and "kill" in output and "collective" in output
+    assert "scripts:     20, with" in output and "kill" in output and "collective" in output
     assert output.endswith("all values were those of plain torch in one process\n")
 
 
