@@ -2,7 +2,7 @@
 
 import ast
 import runpy
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
 from importlib import import_module
 from pathlib import Path
 from types import CodeType
@@ -85,7 +85,7 @@ def with_fault(fault, function, *arguments):
 
 
 def exit_code_of(script):
-    with pytest.raises(SystemExit) as ending:
+    with pytest.raises(SystemExit) as ending, redirect_stdout(None):
         runpy.run_path(str(script), run_name="__main__")
     return ending.value.code
 

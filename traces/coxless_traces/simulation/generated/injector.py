@@ -42,7 +42,8 @@ class Injector:
 
     def strike(self, fault: Fault, at: str) -> bool:
         """Do the fault now, and return whether that was allowed."""
-        is_done = self._director.strike(fault._replace(at=self._world.scheduler.now), self._process_of(fault))
+        fault = fault._replace(at=self._world.scheduler.now)
+        is_done = self._director.strike(fault, self._process_of(fault))
         if is_done:
             self.done.append(fault)
             self.moments[at] += 1

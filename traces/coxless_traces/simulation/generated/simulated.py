@@ -44,8 +44,9 @@ REJOINS = 20
 """How long (s) the ranks wait for one that their launcher restarts."""
 _STANDS_STILL = 300.0
 """A job that does nothing for so many seconds has hung. The longest fault takes 90, and a collective 68."""
-_GOES_ON_WITHIN = 8.0
-"""The longest pause (s) that a death may cause in a loop that waits for nobody. It can take the heartbeat timeout."""
+_DEATHS = ("kill", "die", "lose machine", "terminate", "interrupt", "leave", "kill supervisor")
+_GOES_ON_WITHIN = 16.0
+"""The longest pause (s) that deaths may cause in a loop without sums. Each can take the heartbeat timeout."""
 _FALSE_ALARMS = re.compile(
     "changed gradients|have set other hyperparameters|a failed attempt had changed|too much to be put back|"
     "weights its pieces by their rows|state is lost|cannot be sent|the script has changed|what the set-up gives|"
@@ -265,7 +266,6 @@ class SimulatedJob(Job):
             run.scheduler.sleep(1e-3)
         elif (self.is_in_loop() and self._step._work.unwinds) or run.injector.strike(fault._replace(kind="leave"), at):
             run.verdict.faults[ERROR] += 1
-            run.waits = True  # the step is repeated
             raise InjectedError("an injected error")
 
     def mistake(self, error: str, *, saying: str) -> None:
@@ -291,10 +291,10 @@ class SimulatedJob(Job):
         (firsts := run.firsts[self._step.iteration.number]).append(first)
         if sum(firsts) > 1 or (len(firsts) == len(self._step.iteration.participants) and not any(firsts)):
             run.history.wrong.append(f"trainer.first is true on {sum(firsts)} ranks after position {place.position}")
-        only_deaths = all(each.kind in ("kill", "die") for each in run.injector.done) and not run.cluster.hosts
-        pause = now - self._applied[1] if self._applied and self._applied[0].call == place.call else 0.0
-        if only_deaths and not run.waits and pause > _GOES_ON_WITHIN * len(run.injector.done) + 4 * PACE.step:
-            run.history.wrong.append(f"{self._who} waits for {pause:.0f} s at position {place.position}")
+        since = self._applied[1] if self._applied and self._applied[0].call == place.call else now
+        others = [each for each in run.injector.done if each.kind not in _DEATHS and each.at + each.lasts > since - 30]
+        if now - since > _GOES_ON_WITHIN and not (others or run.waits or run.cluster.hosts):
+            run.history.wrong.append(f"{self._who} waits for {now - since:.0f} s at position {place.position}")
         self._applied, run.last_update = (place, now), now
 
     def waits_for_all(self) -> None:

@@ -75,7 +75,7 @@ class Job(ABC):
         """Have `trainer.state_dict()` compared as a checkpoint is."""
 
     def waits_for_all(self) -> None:  # noqa: B027
-        """Note that the script makes a call that may wait for a dead rank."""
+        """Note that the script makes a call in a loop that may wait for a dead rank."""
 
     @abstractmethod
     def make_trainer(self, crew: Any, *arguments: Any, **options: Any) -> Any:
@@ -193,7 +193,8 @@ class WatchedTrainer:
         if not in_loop:
             self.next_call()
         self._ordinal += 1
-        self._job.waits_for_all()
+        if in_loop and not seeds:  # a sum
+            self._job.waits_for_all()
         result = call()
         if result is not None:
             # After an average that has failed, a rank evaluates with its own buffers.
