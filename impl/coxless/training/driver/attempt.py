@@ -218,6 +218,8 @@ class Attempt:
         self._log.append((name, result))
         if name == AVERAGE:  # the others have compared their weights there
             self._digest = self._begun = None
+            if result is not None and Update(*result[0]).total == 0:  # as the others have, for a skipped batch
+                self._host.snapshot.buffers.roll_back()
         if result is None:
             self.failure = CollectiveError(Elsewhere(f"{name} has failed on another rank"))
         elif name == AVERAGE and all(later != AVERAGE for later, _ in self._parcel["log"][len(self._log) :]):

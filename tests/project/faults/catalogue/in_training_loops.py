@@ -157,6 +157,10 @@ FAULTS: tuple[Fault, ...] = (
         "self.scaler.skip()", "pass",
         "after a skipped batch, the scaler takes the next gradients for unscaled",
         (f"{GENERATED}test_a_scaler_forgets_the_unscaling_of_a_skipped_batch",)),
+    Fault("training.driver.attempt:Attempt._replayed",
+        "self._host.snapshot.buffers.roll_back()", "pass",
+        "a rank that joins a skipped batch after its average keeps the statistics of that batch",
+        (f"{GENERATED}test_a_rank_that_joins_a_skipped_batch_rolls_its_buffers_back_too",)),
     # --- gathers
     Fault("training.driver.gather:Gathers._own_gradient",
         "total[rows] / weight", "gradient[rows]",

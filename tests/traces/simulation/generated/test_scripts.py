@@ -118,3 +118,9 @@ def test_a_large_kept_tensor_from_a_checkpoint_is_rolled_back():
 
 def test_a_scaler_forgets_the_unscaling_of_a_skipped_batch():
     survives(Loop(4, "skipped batch", averages=True, after=statements("clip")), features={"scaler"})
+
+
+def test_a_rank_that_joins_a_skipped_batch_rolls_its_buffers_back_too():
+    before_the_sum = Injection("kill", 0, step=2, line=-4, at="line", after=0, lasts=0.1)
+    loop = Loop(4, "skipped batch", averages=True, after=statements("sum"), faults=(before_the_sum,))
+    assert survives(loop).counts["transfers"] == 1
