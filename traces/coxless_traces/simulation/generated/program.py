@@ -21,6 +21,8 @@ _OF_CHECKPOINTS = ("kill all", "kill all", "kill all", "preempt", "preempt", "sl
 _USUAL = (False, False, True)
 _CHANCES = {"checkpoints": (False, True), "buckets": (False, True), "nccl": (False, False, False, False, True)}
 """Of the features: each script has a feature if one of these, drawn at random, is true."""
+_LONGEST = {"tcp": 90.0, "etcd": 25.0}
+"""The seconds of a long fault. In etcd a run without ranks expires, and the observer follows only one run."""
 _ENDINGS = ("kill", "die", ERROR, "terminate", "interrupt", "lose machine")
 
 
@@ -97,12 +99,13 @@ def _statements(names: Iterable[str]) -> st.SearchStrategy[tuple[Statement, ...]
 
 
 @st.composite
-def _injections(draw: Any, kinds: list[str], ranks: int) -> tuple[Injection, ...]:
+def _injections(draw: Any, kinds: list[str], cluster: Cluster) -> tuple[Injection, ...]:
+    ranks, longest = cluster.ranks, _LONGEST[cluster.store]
     kind, rank = draw(st.sampled_from(kinds)), draw(st.sampled_from(range(ranks)))
     step, line = draw(st.sampled_from(range(6))), draw(st.sampled_from(range(24)))
     at = draw(st.sampled_from(("line", "line", "collective", "collective", "transfer", "store", "save")))
     after = draw(st.sampled_from(range(6)))
-    lasts = draw(st.sampled_from((0.1, 0.1, 0.7, 2.0, NEVER) if kind in _ENDINGS else (0.1, 2.0, 8.0, 8.0, 90.0)))
+    lasts = draw(st.sampled_from((0.1, 0.1, 0.7, 2.0, NEVER) if kind in _ENDINGS else (0.1, 2.0, 8.0, 8.0, longest)))
     fault = Injection(kind, rank, step, line, "line" if kind == ERROR else at, after, lasts)
     if fault.at != "transfer" or not draw(st.sampled_from((False, True, True, True))):
         return (fault,)
@@ -123,7 +126,7 @@ def _loops(draw: Any, cluster: Cluster, features: frozenset[str]) -> Loop:
         with_step=draw(st.booleans()),
         stop=draw(st.sampled_from(("", "", "", "position", "report", "sum"))),
         then=tuple(draw(st.lists(st.sampled_from(list(words.BETWEEN)), max_size=2))),
-        faults=sum(draw(st.lists(_injections(kinds, cluster.ranks), max_size=4)), ()),
+        faults=sum(draw(st.lists(_injections(kinds, cluster), max_size=4)), ()),
     )
     loop = loop._replace(after=draw(_statements(after)) if loop.averages else ())
     waits = loop.stop == "sum" or any(each.name in words.WAITING for each in loop.after)

@@ -158,8 +158,7 @@ class Thread:
         self._task: Task | None = None
 
     def start(self) -> None:
-        assert self._scheduler.current is not None
-        process = self._scheduler.current.process
+        process = self._scheduler.running()  # after the world's end it raises, or a finalizer would wait for ever
         self._task = self._scheduler.start(process, self._run, self.name)
 
     def _run(self) -> None:
