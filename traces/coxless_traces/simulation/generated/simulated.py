@@ -181,6 +181,8 @@ class Run:
         yield from history.differences(reference, is_complete=error is None)
         yield from (f"a false alarm: {line.strip()}" for line in self.verdict.log if _FALSE_ALARMS.search(line))
         end = 1 + max((each.position for each in history.updates), default=-1)
+        if isinstance(error, IncompleteSumError):  # a rank that was away may have trained on alone since
+            end = int(re.findall(r"position (\d+)", str(error))[0])
         is_saved = any(each.position == end for each in history.saved)
         disk_failed = any(each.kind.endswith(" disk") for each in done)
         is_away = any(each.lasts > REJOINS / 4 or each.kind in GRAY for each in done)
