@@ -186,7 +186,7 @@ FAULTS: tuple[Fault, ...] = (
         "metric is not None", "metric",
         "a metric of 0 is ignored",
         (f"{TRAINING_STATE}test_a_metric_of_0_counts_and_none_does_not",)),
-    Fault("_internal.state.scaler:Scaler.load_state_dict",
+    Fault("_internal.state.scaler:Scaler.skip",
         "self.scaler.update(new_scale=self.scaler.get_scale())", "pass",
         "after a failed step, `unscale_` raises an error",
         (f"{LOOPS}test_an_attempt_that_fails_after_unscaling_can_be_made_again",)),
