@@ -104,7 +104,7 @@ CHECKS = {
     "sees an evaluation": Mutant(Evaluation.total, "group.all_reduce(flat)", "pass", job),
     "sees kept values": Mutant(Values.__setattr__, "pack(value)", "(value := min(value, 1))", job),
     "sees a draw": Mutant(step_effects.begin, "rank.seed()", "pass", job),
-    "falls back": Mutant(Saver.keep_up, "writing is None", "True", behind_a_slow_disk),
+    "falls back": Mutant(Saver.keep_up, "(writing := self._writing) is None", "True", behind_a_slow_disk),
     "without the final save": Mutant(DataParallel.once, "driver.machine.first", "False", job),
 }
 """What a check says -> a mistake that it has to notice."""
