@@ -27,11 +27,11 @@ from coxless.launcher.drivers.cluster import striping
 from coxless.launcher.drivers.cluster.transfer import Transfers
 from coxless.launcher.drivers.memory import Memory
 from coxless.launcher.wire import Wire
-from coxless.savepoints.checkpoints import files
+from coxless.savepoints.checkpoints import stored_slots
 from coxless.savepoints.images import Held
 from coxless.savepoints.records import Machine
-from coxless.stores import transfers
-from coxless.stores.objects import locate
+from coxless.storage import files, transfers
+from coxless.storage.objects import locate
 
 COLUMNS = "transfer", "MiB", "limit, MiB/s", "one stream, s", "coxless, s", "times as fast (range)"
 BURST = 0.01
@@ -96,7 +96,7 @@ def methods(stack: ExitStack, mib: int, rate: float) -> dict[str, Callable[[], N
             checksums.update(output.sync())
 
     def download() -> None:
-        os.close(files.open_verified(folder / "slot", checksums["slot"], memory.detached, lambda: None))
+        os.close(stored_slots.open_verified(folder / "slot", checksums["slot"], memory.detached, lambda: None))
 
     return {"mirror": mirror, "upload": upload, "download": download}
 

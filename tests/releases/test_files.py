@@ -21,7 +21,8 @@ from coxless.launcher.failover.access import is_store_of
 from coxless.launcher.failover.witness import Witness
 from coxless.protocol import keys, values
 from coxless.savepoints import identity
-from coxless.savepoints.checkpoints import Folder, listing, ownership
+from coxless.savepoints.checkpoints import Folder, listing
+from coxless.storage import ownership
 from coxless.training import DataParallel
 from coxless_model.checker.system import violations
 from coxless_model.runs import code_trace, itf

@@ -13,7 +13,7 @@ from coxless.protocol.text import printable
 from coxless.stores.blocking_calls import Attempt
 
 if TYPE_CHECKING:
-    from coxless.stores.objects import Url
+    from coxless.storage.objects import Url
 
 _LIMIT = 1.0
 """Seconds for the look: a mount that hangs must not delay the start."""
@@ -25,7 +25,7 @@ def refuse_unfit(folder: "Path | Url", *, allow_delayed_writes: bool) -> None:
 
     A folder that fails or answers slowly passes here, and is left to the job's own checks.
     """
-    from coxless.savepoints.checkpoints import mounts, requirements
+    from coxless.storage import mounts, requirements
 
     def check() -> None:
         mounts.check(folder, allow_delayed_writes=allow_delayed_writes)  # the job logs the warning

@@ -17,8 +17,9 @@ def checkpoints(folder: str, quick: bool) -> None:
     The command only reads, so a job may be using the folder. To roll back to a checkpoint, give its step or its name to
     `coxless run --resume-from`.
     """
-    from coxless.savepoints.checkpoints import files, listing
-    from coxless.stores.objects import locate
+    from coxless.savepoints.checkpoints import listing
+    from coxless.storage import files
+    from coxless.storage.objects import locate
 
     try:
         place = locate(folder)

@@ -379,7 +379,7 @@ def run(
 def _variables(settings: dict[str, str | None], world_size: int, log: Log) -> dict[str, str]:
     """The variables for these flags. They are checked with the inherited ones: one error, not one from each rank."""
     from coxless.runtime import config
-    from coxless.stores.objects import Url
+    from coxless.storage.objects import Url
 
     flags = {f"COXLESS_{name.upper()}": text for name, text in settings.items() if text is not None}
     together = config.Settings({**os.environ, **flags}, flags=flags)

@@ -10,11 +10,11 @@ import threading
 from contextlib import suppress
 from typing import NamedTuple
 
+from coxless._internal.codec import typed
 from coxless.errors import CoxlessError
 from coxless.launcher import peers
 from coxless.launcher.auth_token import AuthToken, NotAdmittedError, TokenMismatchError
 from coxless.launcher.wire import Wire, greet
-from coxless.savepoints.codec import typed
 from coxless.stores.connection import Connection
 
 KEY = "launcher_contacts"

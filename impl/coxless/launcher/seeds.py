@@ -6,9 +6,9 @@ from functools import partial
 
 from coxless.launcher.standby.keeper import check_command
 from coxless.protocol.variables import variable
-from coxless.savepoints.checkpoints.files import Place
 from coxless.savepoints.checkpoints.listing import stored_entropy
 from coxless.savepoints.entropy import Entropy, hash_seed
+from coxless.storage.files import Place
 from coxless.stores.blocking_calls import Attempt
 
 _LOOK = 2.0

@@ -8,12 +8,12 @@ from typing import Any
 import xxhash
 from torch import Tensor
 
+from coxless._internal.codec import encode
 from coxless.errors import CoxlessError
 from coxless.reentry.options import Options
 from coxless.reentry.unwinding import Reenter
 from coxless.savepoints import messages, trees
 from coxless.savepoints.calls import Ask, Call, Park, R, Unparked, Written, decode
-from coxless.savepoints.codec import encode
 from coxless.savepoints.messages import ABORTED
 from coxless.savepoints.slots import tensor_of
 from coxless.tracking.client.client import Client, NotProtectedError, connected, parts_of

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from coxless.runtime.config import COLLECTIVE_TIMEOUT, duration_from_env
 from coxless.savepoints.messages import Elastic
-from coxless.stores.objects import Url, locate
+from coxless.storage.objects import Url, locate
 
 
 @dataclass(frozen=True)

@@ -33,7 +33,7 @@ from coxless.protocol import variables
 from coxless.protocol.values import MOST_RANKS
 
 if TYPE_CHECKING:
-    from coxless.stores.objects import Url
+    from coxless.storage.objects import Url
 
 logger = logging.getLogger(__name__)
 
@@ -355,7 +355,7 @@ class Settings:
 
     def checkpoint(self) -> "Path | Url | None":
         """Return the absolute path or URL of the checkpoint folder (it need not exist), or None if none is set."""
-        from coxless.stores.objects import Url, locate  # ranks with savepoints read only the other settings
+        from coxless.storage.objects import Url, locate  # ranks with savepoints read only the other settings
 
         text = self._text(CHECKPOINT, variables.path_variable)
         if text is None:

@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
+from coxless._internal.refusal import RefusalError
 from coxless._internal.stacks import print_stacks_on_request
 from coxless.errors import (
     CollectiveError,
@@ -37,10 +38,6 @@ OWN, OTHERS, REPLACED, REFUSED = "own", "others", "replaced", "refused"
 `RefusalError`."""
 _CAUSED_BY_OTHERS = (IterationTimeoutError, StoreUnreachableError, IncompleteSumError, CollectiveError)
 _LONGEST_CHAIN = 10
-
-
-class RefusalError(Exception):
-    """The base class of errors that a restart would only repeat. `coxless run` does not restart a rank after one."""
 
 
 class Ending(NamedTuple):

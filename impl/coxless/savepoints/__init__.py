@@ -27,7 +27,7 @@ slots.py        the format of a slot, and images.py a slot in several files or o
 trees.py        a tree of values and tensors, as the index and the tensors of a slot
 shards.py       where the shards of a DTensor lie in the whole tensor
 messages.py     the socket and the shared page between a rank and its launcher
-calls.py        what a rank asks there, and codec.py the JSON of all typed messages
+calls.py        what a rank asks there
 frozen.py       chooses the frozen weights, which are copied only once
 records.py      the reports and plans that go through the store
 identity.py     checks that a new launcher has the same command and settings as the job

@@ -2,7 +2,7 @@
 
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from coxless.savepoints.codec import Decoder, message
+from coxless._internal.codec import Decoder, message
 from coxless.savepoints.faults import Raised
 from coxless.savepoints.machine import Saved
 from coxless.savepoints.messages import Elastic, Result

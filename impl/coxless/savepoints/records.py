@@ -4,8 +4,8 @@ import json
 from enum import StrEnum, auto
 from typing import NamedTuple, TypeVar
 
+from coxless._internal.codec import typed
 from coxless.errors import CorruptStoreError
-from coxless.savepoints.codec import typed
 from coxless.savepoints.entropy import Entropy
 from coxless.savepoints.identity import Identity, Line
 from coxless.savepoints.interval import FaultHistory

@@ -11,7 +11,7 @@ Each word has one meaning here:
 
 Start with `connection.py`, which is what the protocol runs on, then `kinds.py`. `connect.py` gets a store from an
 address, `torch_stores.py` holds what can be asked of any store. `tcp_store.py`, `local_stores.py` and `etcd/` are the
-kinds. `objects.py`, `buckets.py`, `transfers.py` and `activity.py` are apart: object storage, for checkpoints.
+kinds.
 
 `kinds.py` states the contract that every store keeps. The two stores with a server differ as follows. The tests are in
 tests/impl/stores.

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from coxless.errors import CheckpointError, StateMismatchError
-from coxless.stores.objects import Url, locate
+from coxless.storage.objects import Url, locate
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless_deprecated.checkpoints import shards
 

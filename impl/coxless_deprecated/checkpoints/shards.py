@@ -17,7 +17,7 @@ import torch
 
 from coxless._internal.trees.packing import unpack
 from coxless.errors import CheckpointError
-from coxless.stores.objects import Url
+from coxless.storage.objects import Url
 from coxless.training.restart.places import names_in, no_damage
 from coxless.training.state.transfer import digest_of
 

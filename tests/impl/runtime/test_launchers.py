@@ -5,9 +5,10 @@ import sys
 
 import pytest
 
+from coxless._internal.refusal import RefusalError
 from coxless.errors import IterationTimeoutError, SupersededError
 from coxless.runtime import launchers
-from coxless.runtime.launchers import END_FILE, MEMBER_FILE, Ending, RefusalError, cause_of, read_ending, tell_ending
+from coxless.runtime.launchers import END_FILE, MEMBER_FILE, Ending, cause_of, read_ending, tell_ending
 
 
 @pytest.fixture

@@ -42,7 +42,7 @@ WORK = {
     "doctor": ["coxless.cli.doctor.examination.Examination", MEET],
     "serve": ["coxless.stores.server.serve"],
     "status": [f"coxless.cli.crew_status.command.{each}" for each in ("status", "print_keys")],
-    "checkpoints": ["coxless.stores.objects.locate"],
+    "checkpoints": ["coxless.storage.objects.locate"],
     "check": ["coxless_model.cli.commands.explore", "coxless_model.cli.commands.simulate"],
     "mutants": ["coxless_model.cli.commands.check_mutant"],
     "trace": ["coxless_model.runs.corpus.entries", "coxless_model.cli.commands.named_traces"],

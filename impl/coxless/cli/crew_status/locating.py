@@ -13,11 +13,11 @@ from coxless.launcher.failover import board
 from coxless.launcher.failover.discovery import ask_member
 from coxless.launcher.failover.terms import Term
 from coxless.launcher.failover.witness import Witness
-from coxless.savepoints.checkpoints.files import Place
-from coxless.savepoints.checkpoints.ownership import read_leases, read_owner
+from coxless.storage.files import Place
+from coxless.storage.objects import locate
+from coxless.storage.ownership import read_leases, read_owner
 from coxless.stores.address import TcpAddress, is_local, parse
 from coxless.stores.blocking_calls import Attempt
-from coxless.stores.objects import locate
 
 T = TypeVar("T")
 

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from coxless._internal.codec import typed
 from coxless._internal.words import listed, span
 from coxless.cli.crew_status.causes import causes_of
 from coxless.cli.crew_status.look import SAVEPOINTS, Look
@@ -12,7 +13,6 @@ from coxless.cli.crew_status.observation import Observation
 from coxless.cli.crew_status.report import Cause, Process, Report, Savepoints, Slowest, State, Waiting, processes_of
 from coxless.launcher.drivers.health.board import ADVICE, stack_lines
 from coxless.protocol.values import LONGEST_PUBLISHED, Member
-from coxless.savepoints.codec import typed
 from coxless.savepoints.vitals import Finding, Kind
 
 STILL = 2.0

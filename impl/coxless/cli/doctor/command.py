@@ -19,7 +19,7 @@ from coxless.launcher.signals import handling
 from coxless.protocol.text import printable
 from coxless.protocol.variables import path_variable
 from coxless.runtime.config import CHECKPOINT
-from coxless.stores.objects import locate
+from coxless.storage.objects import locate
 
 if TYPE_CHECKING:
     from coxless.launcher.placement import Placement

@@ -11,10 +11,10 @@ from typing import TypeVar
 from coxless.cli.doctor.findings import Finding, Host, Level
 from coxless.errors import CheckpointError
 from coxless.runtime.config import Settings
-from coxless.savepoints.checkpoints import mounts, requirements
+from coxless.storage import mounts, requirements
+from coxless.storage.disks import CACHED
+from coxless.storage.objects import Url, locate
 from coxless.stores.blocking_calls import Attempt
-from coxless.stores.disks import CACHED
-from coxless.stores.objects import Url, locate
 from coxless.training.restart.folder_check import check_folder
 from coxless.training.restart.mount import suspect_of
 

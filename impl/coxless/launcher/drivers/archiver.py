@@ -20,14 +20,14 @@ from coxless.launcher.lifecycle.rounds import fault_history
 from coxless.launcher.wire import Wire
 from coxless.protocol.text import printable
 from coxless.savepoints.checkpoints import Folder
-from coxless.savepoints.checkpoints.files import Place
-from coxless.savepoints.checkpoints.ownership import FolderTakenError, JobEndedError
 from coxless.savepoints.images import File, Held, Image, Remote
 from coxless.savepoints.machine import Saved
 from coxless.savepoints.records import Part, Past
 from coxless.savepoints.slots import Base, Reader
-from coxless.stores import activity
-from coxless.stores.objects import Url
+from coxless.storage import activity
+from coxless.storage.files import Place
+from coxless.storage.objects import Url
+from coxless.storage.ownership import FolderTakenError, JobEndedError
 
 logger = logging.getLogger(__name__)
 

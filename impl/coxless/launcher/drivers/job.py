@@ -14,10 +14,10 @@ from coxless.launcher.failover.service import Failover
 from coxless.launcher.lifecycle.events import Config
 from coxless.launcher.lifecycle.planning import Limits
 from coxless.runtime.config import REJOIN_TIMEOUT, SETUP_TIMEOUT, STALL_TIMEOUT, Settings, Timing
-from coxless.savepoints.checkpoints.files import Place
 from coxless.savepoints.entropy import Entropy
 from coxless.savepoints.identity import Line
 from coxless.savepoints.messages import Elastic
+from coxless.storage.files import Place
 
 _TIMING = {
     "heartbeat_interval": timedelta(seconds=1),

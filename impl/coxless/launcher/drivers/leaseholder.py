@@ -10,8 +10,9 @@ from contextlib import suppress
 from coxless._internal.processes import ProcessId
 from coxless.launcher.drivers.driver import Driver
 from coxless.launcher.failover import witness
-from coxless.savepoints.checkpoints import Folder, files, ownership, renewal
-from coxless.savepoints.checkpoints.ownership import Lease, Owner, Stage
+from coxless.savepoints.checkpoints import Folder
+from coxless.storage import files, ownership, renewal
+from coxless.storage.ownership import Lease, Owner, Stage
 from coxless.stores.address import redacted
 
 

@@ -13,7 +13,7 @@ from coxless.protocol.text import printable
 from coxless.savepoints.images import Bases, File
 from coxless.savepoints.messages import memory_file
 from coxless.savepoints.slots import Base
-from coxless.stores.disks import mount_of
+from coxless.storage.disks import mount_of
 
 logger = logging.getLogger(__name__)
 

@@ -10,9 +10,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Self
 
+from coxless._internal.codec import encode
 from coxless._internal.threads import ThreadFailure
 from coxless.savepoints import calls, messages
-from coxless.savepoints.codec import encode
 from coxless.savepoints.exit_codes import ExitCode
 from coxless.savepoints.faults import Raised
 

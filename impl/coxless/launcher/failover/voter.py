@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
+from coxless._internal.codec import Json, typed
 from coxless._internal.processes import ProcessId
 from coxless.errors import CheckpointError, CoxlessError
 from coxless.launcher.failover import paxos
@@ -21,9 +22,8 @@ from coxless.launcher.failover.witness import Witness
 from coxless.launcher.peers import within
 from coxless.launcher.wire import Answer, OtherReleaseError, Wire
 from coxless.protocol.text import printable
-from coxless.savepoints.checkpoints.files import Place
-from coxless.savepoints.codec import Json, typed
 from coxless.savepoints.identity import Identity
+from coxless.storage.files import Place
 
 logger = logging.getLogger(__name__)
 

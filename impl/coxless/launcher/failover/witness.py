@@ -9,13 +9,13 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from coxless._internal.codec import typed
 from coxless.launcher.failover import paxos
 from coxless.launcher.failover.paxos import Acceptor, Request
 from coxless.launcher.failover.terms import Peer, Term
-from coxless.savepoints.checkpoints import files
-from coxless.savepoints.checkpoints.files import Place
-from coxless.savepoints.checkpoints.ownership import Lease, read_leases, read_owner
-from coxless.savepoints.codec import typed
+from coxless.storage import files
+from coxless.storage.files import Place
+from coxless.storage.ownership import Lease, read_leases, read_owner
 
 FOLDER = ".terms"
 _NAME = re.compile(r"(\w+)-(\d{1,24})-(\d{1,9})-\d+-\w*-(?:prepare|accept)\.json")

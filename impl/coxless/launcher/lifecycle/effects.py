@@ -3,8 +3,8 @@
 from enum import StrEnum, auto
 from typing import NamedTuple
 
+from coxless._internal.codec import message
 from coxless.launcher.lifecycle.notices import Notice
-from coxless.savepoints.codec import message
 from coxless.savepoints.machine import Saved
 from coxless.savepoints.records import Ending, Machine, Part, Past, Plan, Report
 

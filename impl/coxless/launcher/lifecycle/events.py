@@ -3,9 +3,9 @@
 from enum import Enum, auto
 from typing import NamedTuple
 
+from coxless._internal.codec import message
 from coxless.launcher.lifecycle.notices import Notice, Obstacle, Status
 from coxless.launcher.lifecycle.planning import Fallback, Limits
-from coxless.savepoints.codec import message
 from coxless.savepoints.entropy import Entropy
 from coxless.savepoints.faults import Raised
 from coxless.savepoints.identity import Line

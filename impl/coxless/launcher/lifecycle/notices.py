@@ -3,7 +3,7 @@
 from enum import StrEnum, auto
 from typing import NamedTuple, get_args
 
-from coxless.savepoints.codec import Decoder, message
+from coxless._internal.codec import Decoder, message
 from coxless.savepoints.faults import Raised
 from coxless.savepoints.machine import Saved
 

@@ -3,7 +3,7 @@
 import math
 
 from coxless.launcher.lifecycle.state import Launcher
-from coxless.savepoints.checkpoints import backoff
+from coxless.storage import backoff
 
 
 def failed(state: Launcher) -> Launcher:

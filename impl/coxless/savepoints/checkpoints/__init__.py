@@ -2,18 +2,14 @@
 
 folder.py       which checkpoint is resumed, and when one is committed. Start here
 retention.py    which checkpoints are kept
-backoff.py      when a failed final checkpoint is retried
 pruning.py      deletes those that are not kept
-requirements.py tests that the storage supports what checkpoints need
-mounts.py       which mounts are refused, and which get a warning
-ownership.py    which job may write, and the leases that keep another one out
 rollbacks.py    which checkpoints a rollback has set aside
 parts.py        writing a part, and the weights and the manifest that commit a checkpoint
 bases.py        the frozen weights, which the checkpoints share
 listing.py      what `coxless checkpoints` shows
 catalogue.py    the names of the files, and what a listing says about each checkpoint
 manifest.py     the files, written last, that mark a part and a checkpoint as complete
-files.py        writing and verifying files in pieces, with checksums
+stored_slots.py reads and verifies slots in pieces
 weights.py      the weights for users, as `torch.load` or `torch.distributed.checkpoint` reads them
 legacy.py       the checkpoints of DataParallel and of earlier releases, which may lie in the folder
 """

@@ -24,14 +24,16 @@ from typing import NamedTuple
 
 import xxhash
 
+from coxless._internal.codec import typed
 from coxless._internal.pytorch import streamed_save
-from coxless.savepoints.checkpoints import files
-from coxless.savepoints.checkpoints.files import Checksum, Files, Place, StoredSlot
-from coxless.savepoints.codec import typed
+from coxless.savepoints.checkpoints import stored_slots
+from coxless.savepoints.checkpoints.stored_slots import StoredSlot
 from coxless.savepoints.frozen import write_at
 from coxless.savepoints.images import File
 from coxless.savepoints.progress import count, expect
 from coxless.savepoints.slots import BASE, Base, Reader
+from coxless.storage import files
+from coxless.storage.files import Checksum, Files, Place
 
 logger = logging.getLogger(__name__)
 
@@ -121,7 +123,7 @@ class StoredBases:
             for name, stored in slot.index.tensors.items():
                 if stored.offset is not None and stored.in_base:
                     begin = data.size
-                    (raw,) = streamed_save.save(files.streamed(slot, name), data.write)
+                    (raw,) = streamed_save.save(stored_slots.streamed(slot, name), data.write)
                     placed.append(Placed(stored.offset - BASE, stored.nbytes, begin + raw, (begin, data.size - begin)))
                     count(stored.nbytes)
             slot.verify()  # else the index may be another savepoint's
@@ -210,7 +212,7 @@ class SlotWithBase(StoredSlot):
         if self.base is None or offset < BASE:
             return super().pieces(offset, length)
         start = self._raw[offset - BASE]
-        return files.read_range(self._bases.root / data_of(self.base.key), start, start + length)
+        return stored_slots.read_range(self._bases.root / data_of(self.base.key), start, start + length)
 
     @cached_property
     def _raw(self) -> dict[int, int]:

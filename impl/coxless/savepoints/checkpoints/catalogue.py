@@ -38,15 +38,15 @@ from typing import Self
 
 from coxless.errors import CheckpointError
 from coxless.savepoints.checkpoints import bases
-from coxless.savepoints.checkpoints.files import Place, read_metadata, remove, size_of, sizes_in
-from coxless.savepoints.checkpoints.manifest import MANIFEST, Manifest, Saved
+from coxless.savepoints.checkpoints.manifest import Manifest, Saved
+from coxless.storage.files import Place, read_metadata, remove, size_of, sizes_in
+from coxless.storage.recognition import MANIFEST, folder_of_step
 
 RECORD = "part.json"
 CLAIM = "/uses-"
 """Between a part and the key of a base: a file that keeps the base from being pruned."""
 PERMANENT = "keep"
 """A file that exempts its step from pruning."""
-STEP = re.compile(r"savepoint-(\d{9,})")
 FINGERPRINTS = re.compile(r"fingerprints\.ranks(\d{1,9})-\d+\.json")
 _WEIGHTS = re.compile(r"(?:\d+-[0-9a-f]{13}/)?model(?:-rank\d+)?(?:\.pt|/\.metadata)")
 _PART = re.compile(r"((\d+)-([0-9a-f]{13}))/ranks(\d+)-(\d+)of(\d+)\.[0-9a-f]{8}")
@@ -54,7 +54,7 @@ _PART = re.compile(r"((\d+)-([0-9a-f]{13}))/ranks(\d+)-(\d+)of(\d+)\.[0-9a-f]{8}
 
 def folder_of(saved: Saved) -> str:
     """The folder of a savepoint's step. All other names are relative to it."""
-    return f"savepoint-{saved.step:09d}"
+    return folder_of_step(saved.step)
 
 
 def step_of(folder: str) -> int:

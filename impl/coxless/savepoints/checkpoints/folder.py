@@ -23,12 +23,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from coxless.errors import CheckpointError, CorruptStateError
-from coxless.savepoints.checkpoints import catalogue, files, legacy, mounts, requirements, rollbacks
+from coxless.savepoints.checkpoints import catalogue, legacy, rollbacks, stored_slots
 from coxless.savepoints.checkpoints.bases import FROZEN, StoredBases
-from coxless.savepoints.checkpoints.catalogue import STEP, Found, Step, folder_of, ranks_of, slots_of, step_of
-from coxless.savepoints.checkpoints.files import Place
-from coxless.savepoints.checkpoints.manifest import MANIFEST, Manifest, Saved
-from coxless.savepoints.checkpoints.ownership import OWNER, Owner, read_owner, write_owner
+from coxless.savepoints.checkpoints.catalogue import Found, Step, folder_of, ranks_of, slots_of, step_of
+from coxless.savepoints.checkpoints.manifest import Manifest, Saved
 from coxless.savepoints.checkpoints.parts import PartWriter
 from coxless.savepoints.checkpoints.pruning import Pruner
 from coxless.savepoints.checkpoints.retention import KEEP, Retention
@@ -37,7 +35,10 @@ from coxless.savepoints.images import File
 from coxless.savepoints.interval import FaultHistory
 from coxless.savepoints.progress import expect
 from coxless.savepoints.slots import Base, Reader
-from coxless.stores import disks
+from coxless.storage import disks, files, mounts, requirements
+from coxless.storage.files import Place
+from coxless.storage.ownership import OWNER, Owner, read_owner, write_owner
+from coxless.storage.recognition import MANIFEST, STEP
 
 logger = logging.getLogger(__name__)
 
@@ -264,7 +265,7 @@ class Folder:
             with ExitStack() as opened:
                 for slot in (slots[rank] for rank in ranks):
                     descriptors.append(
-                        files.open_verified(step.path / slot, found.manifest.files[slot], allocate, progress)
+                        stored_slots.open_verified(step.path / slot, found.manifest.files[slot], allocate, progress)
                     )
                     opened.callback(os.close, descriptors[-1])
                 opened.pop_all()

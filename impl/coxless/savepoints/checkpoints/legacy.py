@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from coxless.errors import CheckpointError
-from coxless.savepoints.checkpoints.files import Place, names_in
+from coxless.storage.files import Place, names_in
 
 _FILE = re.compile(r"position-\d{9,}\.pt")
 _SHARDED = re.compile(r"position-\d{9,}-[0-9a-f]{15}")

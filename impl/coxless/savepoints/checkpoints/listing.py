@@ -10,13 +10,14 @@ from typing import NamedTuple
 import xxhash
 
 from coxless.errors import CheckpointError
-from coxless.savepoints.checkpoints import files, rollbacks
+from coxless.savepoints.checkpoints import rollbacks
 from coxless.savepoints.checkpoints.bases import FROZEN, StoredBases
-from coxless.savepoints.checkpoints.catalogue import STEP, Found, Step, cover, key_of
-from coxless.savepoints.checkpoints.files import Place
-from coxless.savepoints.checkpoints.manifest import MANIFEST
-from coxless.savepoints.checkpoints.ownership import read_owner
+from coxless.savepoints.checkpoints.catalogue import Found, Step, cover, key_of
 from coxless.savepoints.entropy import Entropy
+from coxless.storage import files
+from coxless.storage.files import Place
+from coxless.storage.ownership import read_owner
+from coxless.storage.recognition import MANIFEST, STEP
 
 
 class Entry(NamedTuple):

@@ -24,23 +24,21 @@ Format:
 
 import json
 from collections.abc import Mapping
-from typing import Any, NamedTuple, Self
+from typing import NamedTuple, Self
 
-import xxhash
-
+from coxless._internal.codec import typed
 from coxless.errors import CheckpointError
-from coxless.savepoints.checkpoints.files import Checksum
-from coxless.savepoints.codec import typed
 from coxless.savepoints.entropy import Entropy
 from coxless.savepoints.interval import FaultHistory
 from coxless.savepoints.machine import Saved as Saved
+from coxless.storage.files import Checksum
+from coxless.storage.recognition import manifest_hash
 
 FORMAT = 2
 """Increase it when earlier versions of this library could misread a checkpoint. One without bases has 1.
 
 A format that hashes differently needs another key than `xxh3_64`, or these versions take it for damaged.
 """
-MANIFEST = "manifest.json"
 
 
 class NonFinite(NamedTuple):
@@ -98,7 +96,7 @@ class Manifest(NamedTuple):
             "bases": self.bases,
             "faults": [self.faults.failures, round(self.faults.seconds)],
         }
-        return json.dumps({**content, "xxh3_64": _hash_of(content)}, indent=1).encode() + b"\n"
+        return json.dumps({**content, "xxh3_64": manifest_hash(content)}, indent=1).encode() + b"\n"
 
     @classmethod
     def decoded(cls, data: bytes) -> Self:
@@ -106,7 +104,7 @@ class Manifest(NamedTuple):
         try:
             content = json.loads(data)
             is_newer = content["format"] > FORMAT
-            if ("xxh3_64" in content or not is_newer) and content.pop("xxh3_64") != _hash_of(content):
+            if ("xxh3_64" in content or not is_newer) and content.pop("xxh3_64") != manifest_hash(content):
                 raise ValueError("it does not match its checksum")
             if is_newer:
                 raise CheckpointError(f"it has format {content['format']}, and this coxless reads up to {FORMAT}")
@@ -127,7 +125,3 @@ class Manifest(NamedTuple):
             raise ValueError("it is nested too deeply") from None
         except (TypeError, LookupError, AttributeError) as error:
             raise ValueError(f"a field is missing or wrong: {error}") from None
-
-
-def _hash_of(content: dict[str, Any]) -> str:
-    return xxhash.xxh3_64_hexdigest(json.dumps(content, sort_keys=True, separators=(",", ":")).encode())

@@ -6,16 +6,18 @@ from contextlib import ExitStack, suppress
 import xxhash
 
 from coxless.errors import CorruptStateError
-from coxless.savepoints.checkpoints import files, rollbacks
+from coxless.savepoints.checkpoints import rollbacks, stored_slots
 from coxless.savepoints.checkpoints.bases import SlotWithBase, StoredBases
 from coxless.savepoints.checkpoints.catalogue import CLAIM, RECORD, Found, cover, folder_of, key_of, ranks_of, slots_of
-from coxless.savepoints.checkpoints.files import Files
-from coxless.savepoints.checkpoints.manifest import MANIFEST, Manifest, Saved, Surveyed
+from coxless.savepoints.checkpoints.manifest import Manifest, Saved, Surveyed
 from coxless.savepoints.checkpoints.weights import Weights, non_finite, survey
 from coxless.savepoints.entropy import Entropy
 from coxless.savepoints.interval import FaultHistory
 from coxless.savepoints.progress import count, expect
 from coxless.savepoints.slots import Base, Reader
+from coxless.storage import files
+from coxless.storage.files import Files
+from coxless.storage.recognition import MANIFEST
 
 
 class PartWriter:
@@ -47,7 +49,7 @@ class PartWriter:
                 output = stack.enter_context(Files(self._path / folder_of(saved), progress))
                 for rank, name in slots_of([part]).items():
                     file = output.create(name)
-                    for piece in files.pieces(slots[rank], 0, slots[rank].size):
+                    for piece in stored_slots.pieces(slots[rank], 0, slots[rank].size):
                         count(file.write(piece))
                 tensors = survey(slots, output, part.replace("/", "."), self._scanned)
                 indexes = _indexes(slots, progress)

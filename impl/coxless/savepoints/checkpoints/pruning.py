@@ -12,11 +12,12 @@ from functools import partial
 from pathlib import Path
 
 from coxless.errors import CheckpointError
-from coxless.savepoints.checkpoints import files
 from coxless.savepoints.checkpoints.bases import FROZEN, StoredBases
-from coxless.savepoints.checkpoints.catalogue import PERMANENT, STEP, Found, Step
+from coxless.savepoints.checkpoints.catalogue import PERMANENT, Found, Step
 from coxless.savepoints.checkpoints.manifest import Saved
 from coxless.savepoints.checkpoints.retention import Retention, least_diverged
+from coxless.storage import files
+from coxless.storage.recognition import STEP
 
 
 class Pruner:

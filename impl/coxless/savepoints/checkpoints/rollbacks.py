@@ -5,11 +5,11 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from coxless._internal.codec import typed
 from coxless.errors import CheckpointError
-from coxless.savepoints.checkpoints import files
 from coxless.savepoints.checkpoints.catalogue import Found, folder_of
-from coxless.savepoints.checkpoints.files import Place
-from coxless.savepoints.codec import typed
+from coxless.storage import files
+from coxless.storage.files import Place
 
 ROLLBACKS = "rollbacks.json"
 

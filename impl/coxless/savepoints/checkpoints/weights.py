@@ -38,11 +38,12 @@ from coxless._internal.pytorch import streamed_save
 from coxless._internal.pytorch.dtensors import storage_info
 from coxless._internal.pytorch.streamed_save import Streamed
 from coxless.savepoints.checkpoints.bases import StoredBases, data_of
-from coxless.savepoints.checkpoints.files import Files, pieces, streamed
 from coxless.savepoints.checkpoints.manifest import NonFinite, Surveyed
+from coxless.savepoints.checkpoints.stored_slots import pieces, streamed
 from coxless.savepoints.shards import Block, blocks_of, is_first_replica, is_flat
 from coxless.savepoints.slots import BASE, Base, Reader
 from coxless.savepoints.trainings import Record
+from coxless.storage.files import Files
 
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 """The buffers of normalisation layers. They differ between data-parallel ranks, which still train one model."""

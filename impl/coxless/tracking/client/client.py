@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from coxless._internal.codec import encode
 from coxless._internal.garbage import no_garbage_collection
 from coxless._internal.observers import observing
 from coxless._internal.pytorch.dtensors import local
@@ -22,7 +23,6 @@ from coxless.errors import CoxlessError
 from coxless.protocol.variables import variable
 from coxless.runtime.config import Settings
 from coxless.savepoints import calls, messages, seeding, trainings, trees
-from coxless.savepoints.codec import encode
 from coxless.savepoints.frozen import Frozen, without_gradient, write_base
 from coxless.savepoints.messages import (
     BOUNDARY,

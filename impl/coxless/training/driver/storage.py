@@ -24,9 +24,9 @@ from coxless.protocol.text import printable
 from coxless.protocol.variables import path_variable
 from coxless.runtime.config import RESCUE, Settings, Timing
 from coxless.runtime.crew import Crew, driver_of
-from coxless.savepoints.checkpoints.ownership import Stage
+from coxless.storage.objects import Url
+from coxless.storage.ownership import Stage
 from coxless.stores.address import is_local
-from coxless.stores.objects import Url
 from coxless.stores.torch_stores import address, base_of
 from coxless.training.driver.unsaved import UnsavedMarks
 from coxless.training.group.crew_interface import CrewLike

@@ -33,12 +33,11 @@ from coxless._internal.pytorch.private import tree_leaves
 from coxless.errors import CheckpointError, StateMismatchError
 from coxless.protocol.text import printable
 from coxless.runtime.config import Settings
-from coxless.savepoints.checkpoints import files, mounts, requirements
-from coxless.savepoints.checkpoints.catalogue import STEP
-from coxless.savepoints.checkpoints.flushing import flush
-from coxless.savepoints.checkpoints.ownership import Owner
-from coxless.stores import disks
-from coxless.stores.objects import Url, locate
+from coxless.storage import disks, files, mounts, requirements
+from coxless.storage.flushing import flush
+from coxless.storage.objects import Url, locate
+from coxless.storage.ownership import Owner
+from coxless.storage.recognition import STEP
 from coxless.training.restart.lease import FolderLease, Job
 from coxless.training.restart.mount import COMPUTING, SLOW, Errand, InPieces, doing
 from coxless.training.restart.places import OutageError, fresh_names_in, names_in, no_damage

@@ -6,7 +6,7 @@ import os
 
 from coxless.errors import CheckpointError
 from coxless.protocol.text import printable
-from coxless.stores.objects import Url, locate
+from coxless.storage.objects import Url, locate
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.mount import Errand, suspect_of
 

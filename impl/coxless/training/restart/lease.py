@@ -1,4 +1,4 @@
-"""A rank's lease on the checkpoint folder, which keeps other jobs out. See `savepoints.checkpoints.ownership`.
+"""A rank's lease on the checkpoint folder, which keeps other jobs out. See `storage.ownership`.
 
 The folder's owner is a job. One rank acquires it for the job: the first participant at the start, or else whichever
 writes a checkpoint. That rank and the lowest participants then renew a lease each, so the job keeps the folder while
@@ -20,10 +20,9 @@ from typing import NamedTuple
 from coxless._internal.processes import ProcessId
 from coxless.errors import CheckpointError
 from coxless.protocol.text import printable
-from coxless.savepoints.checkpoints import ownership, renewal
-from coxless.savepoints.checkpoints.files import Place
-from coxless.savepoints.checkpoints.ownership import OWNER, FolderTakenError, Lease, Owner, Stage
-from coxless.stores import disks
+from coxless.storage import disks, ownership, renewal
+from coxless.storage.files import Place
+from coxless.storage.ownership import OWNER, FolderTakenError, Lease, Owner, Stage
 from coxless.training.restart.mount import SLOW, doing
 
 logger = logging.getLogger(__name__)

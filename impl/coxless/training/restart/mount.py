@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, BinaryIO, Generic, NamedTuple, TypeVar
 
 from coxless.protocol.text import printable
-from coxless.stores import activity
-from coxless.stores.objects import Url
+from coxless.storage import activity
+from coxless.storage.objects import Url
 
 logger = logging.getLogger(__name__)
 

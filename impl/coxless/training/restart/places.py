@@ -8,8 +8,8 @@ from errno import EINVAL, EISDIR, ENOENT, ENOTDIR, EROFS
 from pathlib import Path
 
 from coxless.errors import CheckpointError
-from coxless.savepoints.checkpoints import files
-from coxless.stores.objects import Url
+from coxless.storage import files
+from coxless.storage.objects import Url
 from coxless.training.restart.mount import SLOW, doing
 
 _DAMAGE = (None, ENOENT, ENOTDIR, EISDIR, EINVAL)

@@ -17,8 +17,8 @@ from torch import Tensor
 from coxless.errors import CheckpointError
 from coxless.events import happened
 from coxless.protocol.text import printable
-from coxless.savepoints.checkpoints.backoff import pause_after
-from coxless.stores.objects import NoBucketError, Url
+from coxless.storage.backoff import pause_after
+from coxless.storage.objects import NoBucketError, Url
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.host_copy import copy_to_host
 from coxless.training.restart.lease import Job

@@ -13,7 +13,7 @@ from coxless.launcher.drivers.cluster import alone, mandate, membership, messeng
 from coxless.launcher.drivers.health import board, comparison, monitor
 from coxless.launcher.drivers.job import Job
 from coxless.runtime.config import Settings
-from coxless.savepoints.checkpoints import ownership, renewal
+from coxless.storage import ownership, renewal
 from tests.impl.launcher.states import training
 
 

@@ -17,7 +17,6 @@ from coxless.launcher.lifecycle.planning import Fallback
 from coxless.launcher.lifecycle.state import Write
 from coxless.metrics.catalogue import HANGS
 from coxless.savepoints.checkpoints import Checkpoint
-from coxless.savepoints.checkpoints.ownership import FolderTakenError
 from coxless.savepoints.faults import Fault
 from coxless.savepoints.identity import Identity
 from coxless.savepoints.machine import NEVER
@@ -27,7 +26,8 @@ from coxless.savepoints.records import (
     Past,
     Pause,
 )
-from coxless.stores import activity
+from coxless.storage import activity
+from coxless.storage.ownership import FolderTakenError
 from tests.impl.launcher.states import (
     NEXT,
     OLD,

@@ -7,8 +7,10 @@ import pytest
 from coxless._internal.processes import ProcessId
 from coxless.launcher.drivers.leaseholder import Leaseholder
 from coxless.launcher.lifecycle import events as on
-from coxless.savepoints.checkpoints import Folder, ownership
-from coxless.savepoints.checkpoints.ownership import (
+from coxless.savepoints.checkpoints import Folder
+from coxless.savepoints.records import Ending, Outcome
+from coxless.storage import ownership
+from coxless.storage.ownership import (
     FolderTakenError,
     Lease,
     LeaseStatus,
@@ -21,7 +23,6 @@ from coxless.savepoints.checkpoints.ownership import (
     write_lease,
     write_owner,
 )
-from coxless.savepoints.records import Ending, Outcome
 from tests.impl.launcher.states import MACHINES, training, with_stop
 
 OTHER = Lease("job6", "crew6", "run6", "host6", ProcessId(), "folder5", "", 3.0, Stage.RUNNING)

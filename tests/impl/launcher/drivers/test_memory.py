@@ -10,7 +10,7 @@ import pytest
 
 from coxless.launcher.drivers import memory
 from coxless.savepoints.slots import Base
-from coxless.stores.disks import Mount
+from coxless.storage.disks import Mount
 
 MIB = 1 << 20
 PADDED = 4 * MIB + 65536 + 262144

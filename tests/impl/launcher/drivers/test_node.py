@@ -8,6 +8,7 @@ from unittest.mock import ANY, Mock
 
 import pytest
 
+from coxless._internal.codec import encode
 from coxless.errors import (
     CheckpointError,
     CoxlessError,
@@ -24,13 +25,12 @@ from coxless.launcher.lifecycle import events as on
 from coxless.launcher.lifecycle import notices
 from coxless.launcher.lifecycle.notices import Obstacle, Refused, Status
 from coxless.launcher.lifecycle.state import Phase
-from coxless.savepoints.checkpoints.ownership import JobEndedError, Owner, write_owner
-from coxless.savepoints.codec import encode
 from coxless.savepoints.records import (
     Part,
     Past,
     Report,
 )
+from coxless.storage.ownership import JobEndedError, Owner, write_owner
 from tests.impl.launcher.states import (
     MACHINES,
     NEXT,

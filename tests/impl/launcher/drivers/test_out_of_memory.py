@@ -12,7 +12,7 @@ from coxless.launcher.lifecycle import events as on
 from coxless.launcher.lifecycle.state import GroupPhase
 from coxless.savepoints.faults import Fault
 from coxless.savepoints.records import Copy
-from coxless.stores.disks import Mount
+from coxless.storage.disks import Mount
 from tests.impl.launcher.states import PARTS, SAVED
 from tests.impl.savepoints.handmade_slots import fill
 

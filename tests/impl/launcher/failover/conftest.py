@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from coxless.savepoints.checkpoints.ownership import Owner, write_owner
+from coxless.storage.ownership import Owner, write_owner
 from tests.impl.launcher.failover.site import Site
 
 

@@ -16,7 +16,7 @@ from coxless.launcher.failover.election import GiveUp, Propose, Role, Survey, Wa
 from coxless.launcher.failover.finder import Finder
 from coxless.launcher.failover.paxos import Ballot, Request
 from coxless.launcher.failover.terms import WITNESS, Replacement
-from coxless.savepoints.checkpoints.ownership import FolderTakenError, Owner, write_owner
+from coxless.storage.ownership import FolderTakenError, Owner, write_owner
 from tests.impl.launcher.failover.site import ENDPOINT, FIRST_STORE, PEERS, copied, term_of
 
 TERM, WANTED = term_of(), term_of(number=6, host="m1")

@@ -6,7 +6,7 @@ from coxless.launcher.failover import board, paxos
 from coxless.launcher.failover.election import Role
 from coxless.launcher.failover.paxos import Acceptor, Ballot, Request
 from coxless.launcher.failover.terms import WITNESS
-from coxless.savepoints.checkpoints.ownership import JobEndedError, Owner, write_owner
+from coxless.storage.ownership import JobEndedError, Owner, write_owner
 from tests.impl.launcher.failover.site import FIRST_STORE, PEERS, term_of
 
 TERM = term_of(2)

@@ -8,8 +8,8 @@ import pytest
 
 from coxless.launcher.failover.paxos import Acceptor, Ballot, Request
 from coxless.launcher.failover.witness import LeaseWatch, Witness
-from coxless.savepoints.checkpoints import files
-from coxless.savepoints.checkpoints.ownership import FolderTakenError, Lease, Owner, Stage, write_lease, write_owner
+from coxless.storage import files
+from coxless.storage.ownership import FolderTakenError, Lease, Owner, Stage, write_lease, write_owner
 from tests.impl.launcher.failover.site import PEERS, term_of
 
 TERM = term_of(2, "owner")

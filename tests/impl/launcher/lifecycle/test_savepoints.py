@@ -5,6 +5,7 @@ from itertools import pairwise
 
 import pytest
 
+from coxless._internal.codec import encode
 from coxless.launcher.lifecycle import commits, control, notices
 from coxless.launcher.lifecycle import effects as do
 from coxless.launcher.lifecycle import events as on
@@ -12,7 +13,6 @@ from coxless.launcher.lifecycle.effects import Target
 from coxless.launcher.lifecycle.notices import Fence, Request
 from coxless.launcher.lifecycle.rounds import chosen_interval
 from coxless.launcher.lifecycle.transition import is_idle, transition
-from coxless.savepoints.codec import encode
 from coxless.savepoints.interval import FaultHistory
 from coxless.savepoints.records import Outcome
 from tests.impl.launcher.lifecycle.world import STALLS, Job

@@ -9,9 +9,9 @@ import pytest
 from click.testing import CliRunner
 
 from coxless.cli.store_commands import status
-from coxless.savepoints.checkpoints.files import names_in
-from coxless.savepoints.checkpoints.ownership import Owner, write_owner
-from coxless.stores.objects import locate
+from coxless.storage.files import names_in
+from coxless.storage.objects import locate
+from coxless.storage.ownership import Owner, write_owner
 from tests.impl.savepoints.jobs import real_jobs, unmodified
 
 pytestmark = real_jobs

@@ -11,11 +11,11 @@ import pytest
 import torch
 from xxhash import xxh3_128_hexdigest
 
+from coxless._internal.codec import encode
 from coxless.launcher import contacts, peers, wire
 from coxless.launcher.auth_token import AuthToken
 from coxless.launcher.drivers.cluster import striping
 from coxless.launcher.drivers.cluster.transfer import Describe, Transfers
-from coxless.savepoints.codec import encode
 from coxless.savepoints.images import Held, Image
 from coxless.savepoints.messages import memory_file
 from coxless.savepoints.records import (

@@ -9,9 +9,8 @@ from coxless.launcher.failover import witness
 from coxless.launcher.failover.paxos import Ballot, Request
 from coxless.launcher.failover.terms import Peer, Roster, Term
 from coxless.launcher.failover.voter import Standing, Voter
-from coxless.savepoints.checkpoints import files
-from coxless.savepoints.checkpoints.ownership import Owner, write_owner
-from coxless.stores import disks
+from coxless.storage import disks, files
+from coxless.storage.ownership import Owner, write_owner
 
 BOTH = Term("job", "", "", "a", (Peer("a"), Peer("b")), roster=Roster(owner="owner"))
 

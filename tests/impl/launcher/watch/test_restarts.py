@@ -13,7 +13,7 @@ from coxless.launcher.supervisor import Kind, backoff
 from coxless.launcher.watch.restarts import MOST_SERIES, SERIES, Restarts
 from coxless.runtime import launchers as told
 from coxless.runtime.launchers import OTHERS, OWN, REFUSED, REPLACED, Ending, cause_of, read_ending
-from coxless.savepoints.checkpoints.ownership import FolderTakenError
+from coxless.storage.ownership import FolderTakenError
 from tests.impl.launcher.watch.launchers import Launchers
 
 EXCUSED, CRASH = Ending(OTHERS), Ending()

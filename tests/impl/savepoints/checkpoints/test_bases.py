@@ -7,9 +7,10 @@ import pytest
 import torch
 
 from coxless.errors import CheckpointError
-from coxless.savepoints.checkpoints import Folder, Saved, files
+from coxless.savepoints.checkpoints import Folder, Saved
 from coxless.savepoints.checkpoints.listing import entries
 from coxless.savepoints.images import Held, Image
+from coxless.storage import files
 from tests.impl.savepoints.checkpoints.common import (
     FIRST,
     SECOND,

@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from coxless.errors import CheckpointError
-from coxless.savepoints.checkpoints import Folder, files
+from coxless.savepoints.checkpoints import Folder
 from coxless.savepoints.checkpoints.listing import entries
-from coxless.stores import disks
+from coxless.storage import disks, files
 from tests.impl.savepoints.checkpoints.common import BOTH, FIRST, edit, named, names, opened, resumed, slot_file
 
 MANIFESTS = {

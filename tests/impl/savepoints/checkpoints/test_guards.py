@@ -14,11 +14,12 @@ import torch
 from coxless.errors import (
     CheckpointError,
 )
-from coxless.savepoints.checkpoints import Folder, bases, files, flushing, listing, requirements, rollbacks
+from coxless.savepoints.checkpoints import Folder, bases, listing, rollbacks, stored_slots
 from coxless.savepoints.checkpoints.manifest import Manifest
-from coxless.savepoints.checkpoints.ownership import Owner, read_owner, write_owner
 from coxless.savepoints.checkpoints.retention import Retention
 from coxless.savepoints.machine import Saved
+from coxless.storage import files, flushing, requirements
+from coxless.storage.ownership import Owner, read_owner, write_owner
 from tests.impl.savepoints.checkpoints.common import (
     BOTH,
     FIRST,
@@ -181,11 +182,11 @@ def test_a_short_read_is_an_outage_and_any_other_checksum_is_damage(tmp_path):
     (tmp_path / "slot").write_bytes(b"12345")
     for size, digest, error in ((6, "0", OSError), (5, "0", ValueError), (4, "z", ValueError)):
         with pytest.raises(error):
-            files.open_verified(tmp_path / "slot", files.Checksum(size, digest), allocate, nothing)
+            stored_slots.open_verified(tmp_path / "slot", files.Checksum(size, digest), allocate, nothing)
 
 
 def test_reads_and_flushes_have_bounded_sizes(slot, tmp_path, monkeypatch):
-    assert list(files.pieces(Mock(read=lambda *span: span), 7, 2**23 + 5)) == [
+    assert list(stored_slots.pieces(Mock(read=lambda *span: span), 7, 2**23 + 5)) == [
         (7, 2**22),
         (7 + 2**22, 2**22),
         (7 + 2**23, 5),
@@ -197,7 +198,7 @@ def test_reads_and_flushes_have_bounded_sizes(slot, tmp_path, monkeypatch):
     sealed = slot(1, 0, {})
     size = (tmp_path / "slot").write_bytes(sealed.read(0, sealed.size))
     with pytest.raises(ValueError, match="beyond its end"):
-        files.StoredSlot(tmp_path / "slot", size, 1).read(size - 6, 7)
+        stored_slots.StoredSlot(tmp_path / "slot", size, 1).read(size - 6, 7)
 
 
 def test_a_base_loads_whole_wherever_its_pieces_end(folder, monkeypatch):

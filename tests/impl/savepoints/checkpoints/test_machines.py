@@ -23,7 +23,7 @@ from coxless.errors import CheckpointError
 from coxless.savepoints.checkpoints import Folder, Saved
 from coxless.savepoints.images import Image
 from coxless.savepoints.slots import Reader
-from coxless.stores.objects import PART, locate
+from coxless.storage.objects import PART, locate
 from tests.impl.savepoints.checkpoints.common import (
     BOTH,
     FIRST,
@@ -196,7 +196,7 @@ def test_taking_the_folder_again_does_not_disturb_a_write(folder, save):
 
 
 def test_a_machine_with_a_disk_of_its_own_is_told_the_way_out(folder, tmp_path, monkeypatch):
-    monkeypatch.setattr("coxless.stores.disks.CACHED", 0)
+    monkeypatch.setattr("coxless.storage.disks.CACHED", 0)
     for path in (tmp_path / "absent", opened(tmp_path / "of an earlier job").path):
         with pytest.raises(CheckpointError, match=r"not the same folder on all machines.*s3://"):
             peer(folder, path).check_shared()

@@ -9,8 +9,8 @@ from click.testing import CliRunner
 
 from coxless._internal.processes import ProcessId
 from coxless.cli.store_commands import status
-from coxless.savepoints.checkpoints import ownership
-from coxless.savepoints.checkpoints.ownership import FolderTakenError, Lease, Owner, Stage
+from coxless.storage import ownership
+from coxless.storage.ownership import FolderTakenError, Lease, Owner, Stage
 
 OWN = Lease("m", "crew", "new", "here", ProcessId(), "ckpt", "", 10.0, Stage.ACQUIRING)
 OTHER = Lease("a", "other crew", "old", "there", ProcessId(7), "ckpt", "", 10.0, Stage.RUNNING)

@@ -15,9 +15,10 @@ import torch
 
 from coxless._internal.pytorch.streamed_save import Streamed, save
 from coxless.savepoints import slots
-from coxless.savepoints.checkpoints import Folder, Saved, files
+from coxless.savepoints.checkpoints import Folder, Saved, stored_slots
 from coxless.savepoints.images import Image, MappedImage
 from coxless.savepoints.messages import memory_file
+from coxless.storage import files
 from tests.impl.savepoints.checkpoints.common import allocate, assert_same, export, newest, nothing, peer
 from tests.impl.savepoints.with_base import slot_with_base
 
@@ -82,17 +83,17 @@ def test_a_write_and_a_resume_map_no_file_and_hold_only_pieces(kind, slot, folde
 
 
 def test_a_failed_read_of_the_folder_fails_the_write_and_a_later_one_commits(slot, folder, monkeypatch):
-    weights, read_range = {"w": torch.rand(5000)}, files.read_range
+    weights, read_range = {"w": torch.rand(5000)}, stored_slots.read_range
 
     def failing(path, start, end):
         if start == slots.DATA:
             raise OSError(errno.EIO, "Input/output error")
         return read_range(path, start, end)
 
-    monkeypatch.setattr(files, "read_range", failing)
+    monkeypatch.setattr(stored_slots, "read_range", failing)
     with pytest.raises(OSError, match="Input/output"):
         export(folder, [slot(1, 0, weights)])
-    monkeypatch.setattr(files, "read_range", read_range)
+    monkeypatch.setattr(stored_slots, "read_range", read_range)
     location = peer(folder).committed(Saved(1, 1, 1, 1))
     assert_same(torch.load(Path(location, "model.pt"), weights_only=True), weights)
 
@@ -100,7 +101,7 @@ def test_a_failed_read_of_the_folder_fails_the_write_and_a_later_one_commits(slo
 def test_a_file_that_shrinks_under_a_launcher_is_an_error(slot, tmp_path):
     image = slot(1, 0, {"w": torch.rand(5000)})
     (tmp_path / "slot").write_bytes(image.read(0, image.size))
-    stored = files.StoredSlot(tmp_path / "slot", image.size, 1)
+    stored = stored_slots.StoredSlot(tmp_path / "slot", image.size, 1)
     assert image.tensor("/w").equal(stored.tensor("/w"))
     os.ftruncate(image.extents[0].file.descriptor, slots.DATA)  # a mapping would answer with SIGBUS
     os.truncate(tmp_path / "slot", slots.DATA)

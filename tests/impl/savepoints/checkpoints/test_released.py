@@ -13,7 +13,7 @@ import torch
 
 from coxless.errors import CheckpointError
 from coxless.savepoints.checkpoints import Folder
-from coxless.stores.objects import locate
+from coxless.storage.objects import locate
 from coxless.training.state.transfer import digest_of
 from coxless_deprecated.checkpoints import open_released
 from tests.impl.savepoints.checkpoints.common import flip, newest, opened, peer, resumed, slot_file

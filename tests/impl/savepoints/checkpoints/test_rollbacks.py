@@ -10,7 +10,7 @@ from coxless.cli import main
 from coxless.errors import CheckpointError
 from coxless.runtime.config import Settings
 from coxless.savepoints.checkpoints import Folder
-from coxless.stores.objects import locate
+from coxless.storage.objects import locate
 from tests.impl.savepoints.checkpoints.common import flip, opened, peer, resumed, slot_file
 
 

@@ -9,10 +9,10 @@ import time
 import pytest
 import xxhash
 
-from coxless.savepoints.checkpoints import files, flushing
+from coxless.savepoints.checkpoints import stored_slots
 from coxless.savepoints.messages import memory_file
-from coxless.stores import activity, transfers
-from coxless.stores.objects import locate
+from coxless.storage import activity, files, flushing, transfers
+from coxless.storage.objects import locate
 from tests.project.tiers.polling import until
 
 PART = 1000
@@ -35,7 +35,7 @@ def upload(folder, contents, progress=lambda: None):
 
 
 def download(path, checksum):
-    with open(files.open_verified(path, checksum, lambda _: memory_file("test"), lambda: None), "rb") as file:
+    with open(stored_slots.open_verified(path, checksum, lambda _: memory_file("test"), lambda: None), "rb") as file:
         return file.read()
 
 

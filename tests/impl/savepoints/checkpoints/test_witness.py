@@ -12,8 +12,8 @@ from coxless.launcher.failover.paxos import Ballot, Request
 from coxless.launcher.failover.terms import WITNESS
 from coxless.launcher.failover.voter import Standing, Voter
 from coxless.launcher.failover.witness import Witness
-from coxless.savepoints.checkpoints import files
-from coxless.savepoints.checkpoints.ownership import FolderTakenError, JobEndedError, Owner, write_owner
+from coxless.storage import files
+from coxless.storage.ownership import FolderTakenError, JobEndedError, Owner, write_owner
 from tests.impl.launcher.machines.test_elections import crew, peers, survey, term
 from tests.project.tiers.polling import until
 

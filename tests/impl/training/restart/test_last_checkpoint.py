@@ -11,7 +11,7 @@ import torch
 
 from coxless.errors import CheckpointError, UnfinishedJobError
 from coxless.launcher.run_folder import lacks_last_checkpoint
-from coxless.savepoints.checkpoints.ownership import FolderTakenError, read_leases
+from coxless.storage.ownership import FolderTakenError, read_leases
 from coxless.training import DataParallel
 from coxless.training.restart import saver
 from coxless.training.restart.checkpoints import Checkpoints

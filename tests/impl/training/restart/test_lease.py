@@ -9,9 +9,8 @@ import pytest
 import coxless
 from coxless._internal.processes import ProcessId
 from coxless.errors import CheckpointError
-from coxless.savepoints.checkpoints import ownership, renewal
-from coxless.savepoints.checkpoints.ownership import FolderTakenError, Lease, Stage, read_leases, read_owner
-from coxless.stores import disks
+from coxless.storage import disks, ownership, renewal
+from coxless.storage.ownership import FolderTakenError, Lease, Stage, read_leases, read_owner
 from coxless.stores.listening import bind, listen
 from coxless.training import DataParallel
 from coxless.training.restart.checkpoints import Checkpoints

@@ -15,7 +15,7 @@ from click.testing import CliRunner
 
 from coxless.cli import main
 from coxless.errors import CheckpointError, StateMismatchError
-from coxless.stores.objects import PART, NoBucketError, Url, locate
+from coxless.storage.objects import PART, NoBucketError, Url, locate
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.lease import Job
 from coxless.training.restart.saver import Saver
@@ -116,7 +116,7 @@ def test_a_missing_package_is_named(monkeypatch):
 
 
 def test_a_request_without_an_answer_ends(s3, monkeypatch):
-    monkeypatch.setattr("coxless.stores.objects.DEADLINE", 0.1)
+    monkeypatch.setattr("coxless.storage.objects.DEADLINE", 0.1)
     with s3.hold("") as met:
         with pytest.raises(OSError, match="no answer"):
             locate(s3.url).names()
@@ -125,7 +125,7 @@ def test_a_request_without_an_answer_ends(s3, monkeypatch):
 
 FORKS_AND_ENDS = """
 import gc, os, sys, threading
-from coxless.stores.objects import locate
+from coxless.storage.objects import locate
 folder = locate(sys.argv[1])
 folder.names()
 with (folder / "parent").writing() as file:

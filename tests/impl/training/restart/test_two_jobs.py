@@ -8,8 +8,8 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from coxless.savepoints.checkpoints.ownership import read_leases
-from coxless.stores.objects import locate
+from coxless.storage.objects import locate
+from coxless.storage.ownership import read_leases
 from coxless.training.restart.checkpoints import Checkpoints
 from tests.project.tiers.polling import until
 

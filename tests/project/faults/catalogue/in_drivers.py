@@ -99,7 +99,7 @@ FAULTS: tuple[Fault, ...] = (
         "self._refuse_ended(folder)", "pass",
         "a machine trains on in an emptied store after the end of its job",
         (f"{NODE}test_after_a_loss_of_the_store_the_folder_tells_whether_the_job_still_runs",)),
-    Fault("savepoints.checkpoints.renewal:LeaseFile.renew",
+    Fault("storage.renewal:LeaseFile.renew",
         "self._renewals + 1", "0",
         "the lease of a running job seems to expire",
         (f"{LEASE}test_the_first_three_members_renew_four_times_in_each_timeout",)),

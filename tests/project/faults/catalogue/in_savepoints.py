@@ -123,7 +123,7 @@ FAULTS: tuple[Fault, ...] = (
         "a full disk loses its only whole checkpoint",
         (f"{PARTS_ON_DISK}test_a_full_disk_keeps_the_newest_checkpoints_and_always_a_whole_finite_one",)),
     Fault("savepoints.checkpoints.manifest:Manifest.decoded",
-        'content.pop("xxh3_64") != _hash_of(content)', "False",
+        'content.pop("xxh3_64") != manifest_hash(content)', "False",
         "a damaged manifest is believed",
         (f"{FOLDER}test_a_damaged_manifest_is_written_anew_from_whole_parts",)),
     Fault("launcher.lifecycle.blame:judge",

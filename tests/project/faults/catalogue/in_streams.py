@@ -9,15 +9,15 @@ READ_AGAIN = f"{STREAMS}test_a_stream_with_more_state_than_its_position_says_so_
 
 # fmt: off
 FAULTS = (
-    Fault("stores.transfers:Window.send",
+    Fault("storage.transfers:Window.send",
         "self._wait(STREAMS - 1)", "pass",
         "an upload holds its whole file in memory, and goes on after an error",
         (f"{STORAGE}test_an_upload_that_breaks_off_sends_no_more_and_leaves_nothing",)),
-    Fault("stores.objects:Url.pieces",
+    Fault("storage.objects:Url.pieces",
         "len(piece) != last - first", "False",
         "a short answer shifts the rest of a download",
         (f"{STORAGE}test_a_download_that_ends_early_is_an_outage_and_wrong_bytes_are_damage",)),
-    Fault("savepoints.checkpoints.flushing:_write_back",
+    Fault("storage.flushing:_write_back",
         "raise OSError(code, os.strerror(code))", "pass",
         "a checkpoint counts although the disk has refused a part of it",
         (f"{STORAGE}test_the_error_of_a_range_is_raised_although_the_last_flush_would_succeed",)),

@@ -21,6 +21,7 @@ _LAUNCHER = Area(
         *(f"launcher/{package}/**/*.py" for package in ("lifecycle", "failover", "drivers")),
         *(f"launcher/{module}.py" for module in ("wire", "peers", "auth_token", "contacts", "rendezvous")),
         "savepoints/checkpoints/**/*.py",
+        *(f"storage/{module}.py" for module in ("files", "flushing", "mounts", "requirements", "ownership", "renewal")),
     ),
     (
         "impl/launcher/lifecycle",

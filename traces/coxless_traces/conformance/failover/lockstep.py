@@ -17,7 +17,7 @@ from coxless.launcher.failover.paxos import Acceptor, Ballot, Phase, Proposal, R
 from coxless.launcher.failover.terms import WITNESS, Peer, Replacement, Roster, Term, with_spare
 from coxless.launcher.failover.voter import Standing, Voter
 from coxless.launcher.failover.witness import FOLDER, Witness
-from coxless.savepoints.checkpoints.ownership import Owner, write_owner
+from coxless.storage.ownership import Owner, write_owner
 from coxless_model.checker.system import Action, State
 from coxless_model.narration.values import contrast
 from coxless_model.savepoints.failover import elections

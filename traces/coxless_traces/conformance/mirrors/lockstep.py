@@ -21,11 +21,11 @@ from coxless.launcher.lifecycle import events as on
 from coxless.launcher.lifecycle.notices import Refused
 from coxless.launcher.lifecycle.planning import Fallback
 from coxless.launcher.lifecycle.state import GroupPhase, Phase, Stage
-from coxless.savepoints.checkpoints import Saved, files
+from coxless.savepoints.checkpoints import Saved
 from coxless.savepoints.checkpoints.catalogue import Step, slots_of
-from coxless.savepoints.checkpoints.files import StoredSlot
+from coxless.savepoints.checkpoints.stored_slots import StoredSlot
 from coxless.savepoints.records import Failure, Outcome, Report
-from coxless.stores import disks
+from coxless.storage import disks, files
 from coxless_model.checker.system import Action, State
 from coxless_model.savepoints.mirrors import evidence, rescue
 from coxless_model.savepoints.mirrors import state as model

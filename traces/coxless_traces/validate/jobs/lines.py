@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import Any
 
-from coxless.savepoints.codec import typed
+from coxless._internal.codec import typed
 from coxless.savepoints.machine import Saved
 from coxless.savepoints.records import Part
 from coxless_traces.recordings.files import RecordedLines

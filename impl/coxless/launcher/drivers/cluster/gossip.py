@@ -4,9 +4,9 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple, Protocol
 
+from coxless._internal.codec import Json, typed
 from coxless.launcher import peers
 from coxless.launcher.wire import Check
-from coxless.savepoints.codec import Json, typed
 from coxless.savepoints.records import Machine
 
 KEY = "file notes"

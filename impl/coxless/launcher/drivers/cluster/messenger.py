@@ -3,6 +3,7 @@
 import time
 from contextlib import suppress
 
+from coxless._internal.codec import Decoder, Json, encode, message
 from coxless._internal.observers import observing
 from coxless.launcher import peers
 from coxless.launcher.drivers.cluster import gossip
@@ -15,7 +16,6 @@ from coxless.launcher.lifecycle import events as on
 from coxless.launcher.lifecycle.notices import Expect, Notice, Refused, Status
 from coxless.launcher.lifecycle.state import Phase
 from coxless.launcher.wire import Answer, Check, Wire
-from coxless.savepoints.codec import Decoder, Json, encode, message
 from coxless.savepoints.records import Machine, Part
 
 POLL = 0.1

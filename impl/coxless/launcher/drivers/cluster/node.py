@@ -34,9 +34,9 @@ from coxless.protocol.text import printable
 from coxless.runtime.peers.links import Listener
 from coxless.savepoints.checkpoints import Folder
 from coxless.savepoints.checkpoints.folder import unreadable
-from coxless.savepoints.checkpoints.ownership import JobEndedError, read_owner
 from coxless.savepoints.interval import mirror_cost
 from coxless.savepoints.records import Ending, Machine, Pause, Plan, Report
+from coxless.storage.ownership import JobEndedError, read_owner
 from coxless.stores.blocking_calls import Attempt
 from coxless.stores.listening import bind, listen
 

@@ -11,10 +11,10 @@ from typing import NamedTuple
 import numpy as np
 import xxhash
 
+from coxless._internal.codec import Decoder, Json, encode, message
 from coxless.errors import CorruptStateError
 from coxless.launcher.drivers.cluster import striping
 from coxless.launcher.wire import Answer, Check, Sink, Wire
-from coxless.savepoints.codec import Decoder, Json, encode, message
 from coxless.savepoints.images import Bases, Extent, File, Held, Image
 from coxless.savepoints.progress import count, expect
 from coxless.savepoints.records import Machine

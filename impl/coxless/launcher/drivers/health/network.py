@@ -3,10 +3,10 @@
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+from coxless._internal.codec import Decoder, Json, encode, message
 from coxless.launcher import peers
 from coxless.launcher.drivers.driver import Driver
 from coxless.launcher.lifecycle.state import Launcher
-from coxless.savepoints.codec import Decoder, Json, encode, message
 from coxless.savepoints.records import Machine
 from coxless.savepoints.vitals import Finding, HostOf, Kind, Replica, Vitals
 

@@ -5,10 +5,10 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from coxless._internal.codec import typed
 from coxless._internal.stacks import SAMPLE_SIGNAL
 from coxless.launcher.drivers.health.stalls import settling_time
 from coxless.savepoints import messages
-from coxless.savepoints.codec import typed
 from coxless.savepoints.images import File
 from coxless.savepoints.messages import IN_LOOP, INSPECTED, RUNS_AHEAD, SAMPLES, STEP, TICK, WAITED
 from coxless.savepoints.vitals import UNMEASURED, Activity, Snapshot, Vitals

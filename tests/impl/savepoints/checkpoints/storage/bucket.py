@@ -8,8 +8,8 @@ from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from typing import ClassVar
 
-from coxless.stores import transfers
-from coxless.stores.objects import locate
+from coxless.storage import transfers
+from coxless.storage.objects import locate
 
 _PART = 10_000
 _REFUSALS = {

@@ -1,6 +1,6 @@
 import pytest
 
-from coxless.stores import disks
+from coxless.storage import disks
 
 
 @pytest.fixture(autouse=True)

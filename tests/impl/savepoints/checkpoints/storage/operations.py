@@ -9,9 +9,10 @@ import torch
 import xxhash
 
 from coxless._internal.processes import ProcessId
-from coxless.savepoints.checkpoints import Folder, Saved, ownership
-from coxless.savepoints.checkpoints.ownership import FolderTakenError, Lease, Stage
+from coxless.savepoints.checkpoints import Folder, Saved
 from coxless.savepoints.images import Image
+from coxless.storage import ownership
+from coxless.storage.ownership import FolderTakenError, Lease, Stage
 from coxless.training.restart.checkpoints import Checkpoints
 from tests.impl.savepoints.checkpoints.common import BOTH, FIRST, SECOND, allocate, nothing, opened, peer
 from tests.impl.savepoints.checkpoints.storage.strikes import files_in

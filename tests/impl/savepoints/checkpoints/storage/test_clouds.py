@@ -19,8 +19,8 @@ from fsspec.registry import _registry as registry
 from coxless.cli import main
 from coxless.errors import CheckpointError
 from coxless.savepoints.checkpoints import Folder
-from coxless.savepoints.checkpoints.ownership import read_owner
-from coxless.stores.objects import PART, NoBucketError, locate
+from coxless.storage.objects import PART, NoBucketError, locate
+from coxless.storage.ownership import read_owner
 from tests.impl.savepoints.checkpoints.common import named, names, opened, resumed
 from tests.project.tiers.polling import until
 

@@ -18,8 +18,8 @@ from coxless.cli.doctor.findings import Level
 from coxless.errors import CheckpointError
 from coxless.launcher.drivers.archiver import Archiver
 from coxless.runtime.config import Settings
-from coxless.savepoints.checkpoints import Folder, mounts
-from coxless.stores import disks
+from coxless.savepoints.checkpoints import Folder
+from coxless.storage import disks, mounts
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.lease import Job
 from tests.impl.savepoints.checkpoints.common import peer

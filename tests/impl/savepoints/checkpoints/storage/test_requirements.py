@@ -13,9 +13,9 @@ from coxless.cli import main
 from coxless.cli.doctor import folder as doctor
 from coxless.cli.doctor.findings import Level
 from coxless.errors import CheckpointError
-from coxless.savepoints.checkpoints import Folder, ownership, requirements
-from coxless.stores import disks
-from coxless.stores.objects import locate
+from coxless.savepoints.checkpoints import Folder
+from coxless.storage import disks, ownership, requirements
+from coxless.storage.objects import locate
 from tests.impl.savepoints.checkpoints.common import opened, peer
 from tests.impl.savepoints.checkpoints.storage.mounts import Mountpoint, Nfs
 from tests.impl.savepoints.checkpoints.storage.operations import Renew

@@ -8,7 +8,8 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple, Self
 from unittest.mock import patch
 
-from coxless.savepoints.checkpoints import files
+from coxless.savepoints.checkpoints import stored_slots
+from coxless.storage import files
 from coxless_traces.simulation.machine.scheduler import Scheduler
 
 EVERY = 25
@@ -56,7 +57,7 @@ class Size(NamedTuple):
 @contextmanager
 def slow_storage(size: Size, ranks: int, scheduler: Scheduler) -> Iterator[None]:
     """Within the block, checkpoints take the time of that size. ranks: of a machine."""
-    writing, open_verified = files._writing, files.open_verified
+    writing, open_verified = files._writing, stored_slots.open_verified
 
     @contextmanager
     def write_slowly(path: Path, atomic: bool) -> Iterator[Any]:
@@ -78,5 +79,8 @@ def slow_storage(size: Size, ranks: int, scheduler: Scheduler) -> Iterator[None]
 
         return open_verified(path, expected, allocate, wait)
 
-    with patch.multiple(files, PIECE_BYTES=PIECE, _writing=write_slowly, open_verified=read_slowly):
+    with (
+        patch.multiple(files, PIECE_BYTES=PIECE, _writing=write_slowly),
+        patch.object(stored_slots, "open_verified", read_slowly),
+    ):
         yield

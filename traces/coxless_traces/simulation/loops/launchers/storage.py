@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
-from coxless.savepoints.checkpoints import files
+from coxless.storage import files
 from coxless_traces.simulation.loops.launchers.lan import Lan, Machine
 
 SHARED = "shared"

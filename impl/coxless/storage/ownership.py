@@ -19,15 +19,15 @@ from contextlib import suppress
 from enum import Enum, StrEnum, auto
 from typing import NamedTuple
 
+from coxless._internal.codec import typed
 from coxless._internal.processes import ProcessId
+from coxless._internal.refusal import RefusalError
 from coxless.errors import CheckpointError
 from coxless.protocol.text import printable
-from coxless.runtime.launchers import RefusalError
-from coxless.savepoints.checkpoints import files
-from coxless.savepoints.checkpoints.files import Place
-from coxless.savepoints.codec import typed
+from coxless.storage import files
+from coxless.storage.files import Place
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("coxless.savepoints.checkpoints.ownership")
 
 OWNER = ".owner"
 _LEASE = ".lease-"

@@ -24,10 +24,10 @@ from urllib.parse import parse_qsl, quote, unquote
 
 from coxless.protocol.text import printable
 from coxless.protocol.variables import variable
-from coxless.stores import activity
-from coxless.stores.buckets import Client, client_of, is_forbidden
-from coxless.stores.buckets import NoBucketError as NoBucketError
-from coxless.stores.transfers import (
+from coxless.storage import activity
+from coxless.storage.buckets import Client, client_of, is_forbidden
+from coxless.storage.buckets import NoBucketError as NoBucketError
+from coxless.storage.transfers import (
     PART,
     STREAMS,
     Body,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from coxless.stores.disks import Mount, mount_in
+from coxless.storage.disks import Mount, mount_in
 
 TABLE = """\
 20 1 8:1 / / rw - ext4 root rw
@@ -20,7 +20,7 @@ TABLE = """\
 COMPARE = r"""
 import os, subprocess
 from pathlib import Path
-from coxless.stores.disks import mount_of
+from coxless.storage.disks import mount_of
 
 def mount(source, point):
     os.makedirs(point, exist_ok=True)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from coxless.stores import activity
+from coxless.storage import activity
 
 T = TypeVar("T")
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from typing import Any
 
-from coxless.stores import activity
+from coxless.storage import activity
 
 STREAMS = 8
 """Requests in flight. Each holds at most one part in memory."""

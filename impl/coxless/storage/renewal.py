@@ -3,9 +3,9 @@
 import math
 import time
 
-from coxless.savepoints.checkpoints import files, ownership
-from coxless.savepoints.checkpoints.files import Place
-from coxless.savepoints.checkpoints.ownership import Lease
+from coxless.storage import files, ownership
+from coxless.storage.files import Place
+from coxless.storage.ownership import Lease
 
 HOLDERS = 3
 """How many of a crew's lowest members hold a lease."""

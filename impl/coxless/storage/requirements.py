@@ -13,12 +13,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from coxless.errors import CheckpointError
-from coxless.savepoints.checkpoints import files
-from coxless.savepoints.checkpoints.catalogue import STEP, folder_of
-from coxless.savepoints.checkpoints.files import Place
-from coxless.savepoints.checkpoints.manifest import MANIFEST, Manifest
-from coxless.stores import disks
-from coxless.stores.buckets import NoBucketError
+from coxless.storage import disks, files
+from coxless.storage.buckets import NoBucketError
+from coxless.storage.files import Place
+from coxless.storage.recognition import MANIFEST, STEP, folder_of_step, step_in_manifest
 
 _IN_A_CHECKPOINT = re.compile(r"(.*)/savepoint-(\d{1,15})(?:/.*)?")
 
@@ -97,12 +95,12 @@ def refuse_single_checkpoint(folder: Place) -> None:
         if not (names or isinstance(folder, Path)) and folder.size():
             raise CheckpointError(f"{folder} is a file: give --checkpoint the folder that holds the checkpoints")
     if MANIFEST in names:
-        with suppress(ValueError):  # a file of the user
-            saved = Manifest.decoded(files.read_metadata(folder / MANIFEST)).saved
-            raise CheckpointError(
-                f"{folder} is one checkpoint, and --checkpoint takes the folder of all. To go on from it, move it to "
-                f"FOLDER/{folder_of(saved)}, and give --checkpoint FOLDER --resume-from {saved.step}"
-            )
+        with suppress(ValueError):  # a huge file of the user
+            if (step := step_in_manifest(files.read_metadata(folder / MANIFEST))) is not None:
+                raise CheckpointError(
+                    f"{folder} is one checkpoint, and --checkpoint takes the folder of all. To go on from it, move it "
+                    f"to FOLDER/{folder_of_step(step)}, and give --checkpoint FOLDER --resume-from {step}"
+                )
 
 
 def _is_known_to_have_steps(folder: Place) -> bool:

@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from coxless.errors import CheckpointError
 from coxless.protocol.text import printable
-from coxless.savepoints.checkpoints.files import Place
-from coxless.stores import disks
+from coxless.storage import disks
+from coxless.storage.files import Place
 
 _DELAYING = {"rclone": "rclone", "s3ql": "S3QL", "davfs": "davfs2", "drive": "Google Drive"}
 """Display names, by FUSE subtype, of the clients that upload only after `fsync` and `close` have returned.

@@ -4,7 +4,7 @@ import ctypes
 import errno
 import os
 
-from coxless.stores import activity
+from coxless.storage import activity
 
 RANGE = 256 << 20
 """Bytes."""
