@@ -23,8 +23,8 @@ from typing import Any
 from coxless.launcher.rank_process import with_parent_death_signal
 from coxless.launcher.source_snapshot.process import source_snapshot
 from coxless.launcher.standby import ROLE
+from coxless.launcher.standby.seeding import take_seed
 from coxless.savepoints.messages import ADDRESS
-from coxless.savepoints.seeding import take_seed
 from coxless_traces.testkit.fork_server import ForkServer, Wanted, serve
 
 _PR_SET_CHILD_SUBREAPER = 36
@@ -35,6 +35,7 @@ _IMPORTS = ("coxless.stores.server", "coxless.training")
 _FOR_EXAMPLES = (
     *("sklearn.datasets", "torch._dynamo"),  # the first optimizer would import the latter, on each rank
     *("coxless.inference.plugin", "coxless.launcher.supervisor", "coxless.tracking.engine"),
+    "coxless.savepoints.launcher.extension",
 )
 _server = ForkServer()
 _server._path = _PATH

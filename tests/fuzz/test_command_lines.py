@@ -15,7 +15,8 @@ from coxless import cli
 from coxless.cli import main
 from coxless.cli.crew_status import command as status
 from coxless.errors import StoreUnreachableError
-from coxless.launcher import rendezvous, supervisor
+from coxless.launcher import supervisor
+from coxless.launcher.node import Node
 from coxless.launcher.placement import torchrun_flags
 from coxless.launcher.placement.translation import place
 from coxless.stores import server
@@ -68,7 +69,7 @@ def nothing_lasts(monkeypatch: pytest.MonkeyPatch, tmp_path: Any) -> None:
     (tmp_path / "x").touch()
     monkeypatch.setattr(server, "serve", _serve)
     monkeypatch.setattr(supervisor.Supervisor, "run", lambda *_, **__: 0)
-    monkeypatch.setattr(rendezvous._Node, "arrive", lambda _: 0)
+    monkeypatch.setattr(Node, "arrive", lambda _: 0)
     for name in ("explore", "simulate", "check_liveness"):
         monkeypatch.setattr(model_commands, name, _interrupted)
     monkeypatch.setattr("coxless_model.runs.random_faults.fault_scenarios", lambda *_, **__: iter(()))

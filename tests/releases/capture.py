@@ -19,8 +19,8 @@ from pathlib import Path
 
 from torch.distributed import TCPStore
 
-from coxless.launcher.drivers.cluster.bulletin import IDENTITY
 from coxless.launcher.failover.board import BEAT
+from coxless.launcher.records import IDENTITY
 from coxless.stores.server import start_server
 from tests.project.tiers.polling import until
 from tests.releases import unpack

@@ -14,13 +14,13 @@ import coxless
 from coxless._internal.processes import ProcessId
 from coxless.cli import main
 from coxless.events import EVENTS
+from coxless.launcher import identity
 from coxless.launcher.command_line import script_of
-from coxless.launcher.drivers.cluster.bulletin import IDENTITY, Announcement
 from coxless.launcher.failover import board
 from coxless.launcher.failover.access import is_store_of
 from coxless.launcher.failover.witness import Witness
+from coxless.launcher.records import IDENTITY, Announcement
 from coxless.protocol import keys, values
-from coxless.savepoints import identity
 from coxless.savepoints.checkpoints import Folder, listing
 from coxless.storage import ownership
 from coxless.training import DataParallel

@@ -19,10 +19,10 @@ from torch import Tensor
 from coxless.launcher.drivers.cluster.transfer import Transfers
 from coxless.launcher.drivers.memory import Memory
 from coxless.launcher.rank_process import with_parent_death_signal
+from coxless.launcher.records import Machine
 from coxless.launcher.wire import Wire
 from coxless.savepoints.checkpoints import Saved
 from coxless.savepoints.images import Held, Image
-from coxless.savepoints.records import Machine
 from coxless.savepoints.trees import Flattened
 from coxless.tracking.client.writer import Layout, Mapped
 

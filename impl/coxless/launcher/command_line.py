@@ -5,8 +5,8 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
+from coxless.launcher import identity
 from coxless.runtime.config import Settings
-from coxless.savepoints import identity
 
 
 def _script_at(command: Sequence[str]) -> int:

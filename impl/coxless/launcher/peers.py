@@ -8,10 +8,10 @@ from contextlib import suppress
 from typing import TypeVar
 
 from coxless.launcher.auth_token import AuthToken, TokenMismatchError
+from coxless.launcher.records import Machine
 from coxless.launcher.wire import Check, greet
 from coxless.protocol.variables import AUTH_TOKEN
 from coxless.runtime.peers.links import Address, address_of_interface, is_scoped, own_host, unreachable
-from coxless.savepoints.records import Machine
 from coxless.stores.address import TcpAddress, host_and_port, is_loopback, parse
 
 T = TypeVar("T")

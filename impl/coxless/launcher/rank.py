@@ -9,13 +9,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+from coxless._internal.pytorch.error_texts import watchdog_error
 from coxless._internal.stacks import STACK_SIGNAL
 from coxless.launcher.dead_marks import DeadMarker
 from coxless.launcher.events import NEVER_JOINED, Kind, RestartPolicy
 from coxless.launcher.rank_process import RankProcess
 from coxless.launcher.watch.restarts import Restarts
 from coxless.runtime.launchers import REFUSED, REPLACED, Ending, read_ending
-from coxless.savepoints.faults import Raised, of_the_watchdog
 
 _AFTER_A_PROMPT = 10.0
 """Seconds until the heartbeats of a rank show that its loop has woken."""
@@ -74,8 +74,8 @@ class Rank:
         """Of its last process that has ended."""
         self.last_lines: deque[str] = deque(maxlen=100)
         """Of the stderr of its latest process."""
-        self.watchdog: Raised | None = None
-        """What NCCL's watchdog has said there."""
+        self.watchdog_line = ""
+        """The first line there in which NCCL's watchdog reports an error."""
         self._reaped: RankProcess | None = None
         """Its last process, until its group is known to be empty."""
         self._pid: int | None = None
@@ -99,7 +99,7 @@ class Rank:
             self._end_file.unlink()
         self._signals, self._regroups, self._why_ended = None, False, self._why_ended and ""
         self.last_lines.clear()
-        self.watchdog = None
+        self.watchdog_line = ""
         self.process = start(self._end_file)
         if self.restarts.count:
             self._report(Kind.RESTARTED, self.number, pid=self.process.pid, detail=self.process.origin)
@@ -109,7 +109,8 @@ class Rank:
     def printed(self, line: str) -> None:
         """Take note of a line of its stderr. Any thread may call this."""
         self.last_lines.append(line)
-        self.watchdog = self.watchdog or of_the_watchdog(line)
+        if not self.watchdog_line and watchdog_error(line):
+            self.watchdog_line = line
 
     def at_prompt(self) -> None:
         """Note that its process waits for the user, and so does not hang."""

@@ -1,10 +1,9 @@
-"""Where a launcher gets entropy before the job's first plan, and which processes it can give that to."""
+"""Where a launcher gets entropy before the job's first plan and the hash seed of its ranks."""
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import partial
 
-from coxless.launcher.standby.keeper import check_command
 from coxless.protocol.variables import variable
 from coxless.savepoints.checkpoints.listing import stored_entropy
 from coxless.savepoints.entropy import Entropy, hash_seed
@@ -25,12 +24,3 @@ def first_entropy(folder: Place | None) -> Entropy:
 def hash_variable(entropy: Entropy, rank: int, environment: Mapping[str, str]) -> dict[str, str]:
     """A rank's PYTHONHASHSEED, unless the user has set it."""
     return {} if variable("PYTHONHASHSEED", environment) else {"PYTHONHASHSEED": str(hash_seed(entropy, rank))}
-
-
-def is_own_python(command: Sequence[str]) -> bool:
-    """Whether the command is this Python. A shell script may run several programs, which must not draw the same."""
-    try:
-        check_command(command)
-    except ValueError:
-        return False
-    return True

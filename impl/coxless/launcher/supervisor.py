@@ -1,17 +1,15 @@
 """Runs the ranks of a machine, restarts those that fail or hang, and tells the crew at once which are dead.
 
-The supervisor takes part in the protocol only to commit savepoints. If it is killed itself (SIGKILL), its ranks and its
-store server end too (Linux only). Processes that the ranks had started go on, and the run's temporary folder stays.
+It knows savepoints only as an `Extension`. If the supervisor is killed itself (SIGKILL), its ranks and its store server
+end too (Linux only). Processes that the ranks had started go on, and the run's temporary folder stays.
 """
 
 import contextlib
 import logging
-import math
 import os
 import signal
 import sys
 import tempfile
-import threading
 import time
 import uuid
 from collections import deque
@@ -21,41 +19,33 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from coxless.errors import CoxlessError
-from coxless.events import happened
 from coxless.launcher.auth_token import AuthToken, read_token
-from coxless.launcher.command_line import arguments_of, line_of, project_of, script_of, wrappers_of
+from coxless.launcher.command_line import line_of, script_of, wrappers_of
 from coxless.launcher.contacts import Listing
 from coxless.launcher.dead_marks import DeadMarker, expect_ranks, mark_dead
-from coxless.launcher.drivers.cluster.tenancy import Tenancy
-from coxless.launcher.drivers.job import Job
-from coxless.launcher.drivers.keeper import Keeper as SavepointKeeper
-from coxless.launcher.events import COLD, Event, Exited, Kind, RestartPolicy, backoff
+from coxless.launcher.event_log import EventLog
+from coxless.launcher.events import Event, Exited, Kind, RestartPolicy, backoff
+from coxless.launcher.extension import USES_SAVEPOINTS, Extension, Launch, extension_for
 from coxless.launcher.failover.service import Failover
-from coxless.launcher.lifecycle.events import Fatal
+from coxless.launcher.identity import Line
 from coxless.launcher.output import OnLine, OutputForwarder, print_line, without_colors
 from coxless.launcher.rank import Rank
-from coxless.launcher.rank_process import RankProcess, rank_environment, whole_environment
+from coxless.launcher.rank_process import rank_environment
+from coxless.launcher.rank_starter import RankStarter
 from coxless.launcher.run_folder import LEDGER_FILE, RESCUE_FOLDER, STANDBY_FOLDER, clean_up, lacks_last_checkpoint
-from coxless.launcher.seeds import first_entropy, hash_variable, is_own_python
+from coxless.launcher.shutdown import Shutdown
 from coxless.launcher.signals import STOPPING, handling, suspend
 from coxless.launcher.source_snapshot.keeper import LedgerKeeper
-from coxless.launcher.source_snapshot.manifest import LedgerManifest
 from coxless.launcher.standby.keeper import Keeper, check_command
 from coxless.launcher.standby.keeper import Standby as Standby  # public, but `import *` binds what it always has
+from coxless.launcher.tenancy import Tenancy
 from coxless.launcher.terminal.console import Console
-from coxless.launcher.watch.rank_group import ANY_LATER_STORE, RankGroup
 from coxless.launcher.watch.store_server import SupervisedServer
 from coxless.launcher.watch.watcher import Watcher
 from coxless.protocol.text import printable
-from coxless.protocol.variables import variable
-from coxless.runtime.config import JOIN_TIMEOUT, RESCUE, Settings
-from coxless.runtime.launchers import END_FILE, MEMBER_FILE
-from coxless.runtime.recording import Recorder, recorder_from_env
+from coxless.runtime.config import JOIN_TIMEOUT, Settings
+from coxless.runtime.recording import recorder_from_env
 from coxless.runtime.run_identity import prefix_of, wanted_run, without_run
-from coxless.savepoints import messages
-from coxless.savepoints.entropy import rank_seed
-from coxless.savepoints.seeding import SEED
 from coxless.stores.address import normalized, parse
 from coxless.stores.server import StoreServer
 from coxless_deprecated.signatures import with_max_restarts
@@ -73,13 +63,6 @@ KILLED = 137
 _TICK = 0.01
 _CALM_TICK = 0.1
 """While all ranks train: with cold caches a poll takes 0.3 ms of their cores. A fault ends the wait at once."""
-_PER_PROCESS = ("TORCHELASTIC_RESTART_COUNT", MEMBER_FILE, END_FILE, messages.ADDRESS)
-_PER_PLAN = ("MASTER_ADDR", *(f"{of}{name}" for of in ("", "ROLE_", "GROUP_") for name in ("RANK", "WORLD_SIZE")))
-_USES_SAVEPOINTS = "COXLESS_USES_SAVEPOINTS"
-_NO_STANDBY = f"{COLD}, the job has no standby"
-_NO_DEFAULT_STANDBY = f"{COLD}, a job without savepoints has a standby only with --standby"
-_TO_DIE = 10.0
-"""Seconds for which a stop waits after its SIGKILL."""
 _JOIN_TIMEOUT = timedelta(minutes=5)  # as that of `join`
 
 
@@ -164,7 +147,7 @@ class Supervisor:
         """After a run that did not end with 0: the folder (COXLESS_RESCUE) in which its ranks have saved their state,
         if they have. It is not deleted."""
         self._restart = restart or backoff()
-        self._on_event = on_event
+        self._events = EventLog(on_event)
         self._on_line = on_line
         self._environment = dict(environment or {})
         self._grace = grace
@@ -181,11 +164,8 @@ class Supervisor:
         self._spawned_server: StoreServer | None = None
         """`coxless run` sets it, since it starts that process before its own imports."""
         self._standby = standby
-        self._keeper: Keeper | None = None
-        self._snapshot: LedgerKeeper | None = None
-        self._savepoints: SavepointKeeper | None = None
-        self._group: RankGroup | None = None
-        """From when the script is known to keep savepoints."""
+        self._starter: RankStarter | None = None
+        self._extension = Extension()
         self._failover: Failover | None = None
         self._auth_token: AuthToken | None = None
         self._console: Console | None = None
@@ -194,14 +174,14 @@ class Supervisor:
         self._marker: DeadMarker | None = None
         self._watcher: Watcher | None = None
         self._forwarder: OutputForwarder | None = None
-        self._recorder: Recorder | None = None
+        self._snapshot: LedgerKeeper | None = None
+        self._shutdown: Shutdown | None = None
         self._stop_code: int | None = None
-        self._had_to_kill = self._lacks_checkpoint = False
+        self._lacks_checkpoint = False
         self._signals_to_forward: deque[int] = deque()
         self._failure: Exception | None = None
         """The death of a thread that the ranks depend on. It ends the run."""
         self._closed = False
-        self._reporting = threading.RLock()  # reentrant: `on_event` may call a method that reports an event
 
     # --- The run
 
@@ -217,7 +197,7 @@ class Supervisor:
         try:
             token = self._auth_token or read_token({**os.environ, **self._environment})
             # Recorded like the operations of the ranks: only the supervisor sees when a process has ended.
-            self._recorder = recorder_from_env("supervisor", {**os.environ, **self._environment})
+            self._events.recorder = recorder_from_env("supervisor", {**os.environ, **self._environment})
             if self._given_store is None:
                 self._server = SupervisedServer(*self._serve_at, self._report, self._spawned_server)
                 self._server.start()
@@ -227,8 +207,7 @@ class Supervisor:
             self._watcher = Watcher(
                 self.store_address, self.run_id, self._ranks.values(), self.world_size, patience.total_seconds(), script
             )
-            is_told = _USES_SAVEPOINTS in self._environment or bool(self._settings.resume_from())
-            self._watcher.keeps_savepoints = on_linux and is_told
+            self._watcher.keeps_savepoints = self._declares_savepoints and on_linux
             if on_linux and not alone:
                 self._watcher.listing = Listing(self.store_address, prefix_of(self.run_id), self._first_rank, token)
             line = line_of(self.command, self._settings) if on_linux else ()
@@ -242,32 +221,11 @@ class Supervisor:
             self._folder = Path(tempfile.mkdtemp(prefix="coxless-run-"))
             if on_linux:
                 self._snapshot = LedgerKeeper(self._folder / LEDGER_FILE, wrappers_of(self.command))
-                place = self._numbers, self.world_size, self.store_address, self.run_id
-                rescue, arguments = self._folder / RESCUE_FOLDER, arguments_of(self.command)
-                settings = self._settings
-                job = Job(*place, script, settings, rescue, self._report_savepoints, arguments, settings.drill())
-                record = self._recorder.write if self._recorder else None
-                job = job._replace(
-                    grace=self._grace.total_seconds(),
-                    record=record,
-                    line=line,
-                    tenancy=tenancy,
-                    failover=self._failover,
-                    auth_token=token,
-                    entropy=first_entropy(None if is_told else settings.checkpoint()),
-                    manifest=LedgerManifest(self._snapshot.ledger, project_of(self.command)),
-                )
-                self._savepoints = SavepointKeeper(job)
-            if self._standby is not None:
-                folder = self._folder / STANDBY_FOLDER
-                on_terminal = self._console.on_terminal if self._console else ()
-                self._keeper = Keeper(
-                    self._standby, self.command, folder, self._sample_environments, self._report, on_terminal
-                )
-            planned = self._protected() is not None
-            for rank in () if planned else self._ranks:
+                self._extension = extension_for(self._launch_of(line, tenancy, token))
+            starter = self._starter = self._new_starter()
+            for rank in () if self._extension_restarts() else self._ranks:
                 if self._stop_code is None:  # a signal may have stopped the run meanwhile
-                    self._launch(rank)
+                    starter.start(rank)
             self._marker = DeadMarker(self.store_address, self._marked, run_id=self.run_id, opener=opener)
             for state in self._ranks.values():
                 state.marker = self._marker
@@ -286,37 +244,36 @@ class Supervisor:
         if self._watcher is None:
             return False
         if self._forwarder is not None and not self._closed:
-            of_savepoints = self._savepoints.failure if self._savepoints else None
-            self._failure = self._watcher.failure.error or self._forwarder.failure.error or of_savepoints
+            self._failure = (
+                self._watcher.failure.error or self._forwarder.failure.error or self._extension.status.failure
+            )
         if self._failure is not None:
             return True
         if self._failover is not None and self._marker is not None:
             self._watcher.address = self._marker.address = self._failover.store
         if self._is_displaced:
             self._stop_code = self._stop_code or TERMINATED
-        if self._keeper is not None and self._restarts_warm and not self._closed:
+        starter = self._starter
+        keeper = starter.keeper if starter else None
+        if starter and keeper and starter.restarts_warm and not self._closed:
             pids = [state.process.pid for state in self._ranks.values() if state.process is not None]
-            self._keeper.check(pids, trains=self._group is not None and self._group.is_calm)
-        if self._snapshot is not None and not self._closed and (refusal := self._snapshot.poll()) and self._savepoints:
-            self._savepoints.driver.dispatch(Fatal(refusal))
-        held = self._keeper is not None and self._keeper.worth_waiting
-        if (group := self._protected()) is not None:
-            if not self._closed:
-                group.poll(standby_pending=held)
-        else:
+            keeper.check(pids, trains=self._extension.status.is_calm)
+        if self._snapshot is not None and not self._closed and (refusal := self._snapshot.poll()):
+            self._extension.fail(refusal)
+        held = keeper is not None and keeper.worth_waiting
+        if not self._extension_restarts():
             self._check_ranks(self._watcher, held=held)
+        elif not self._closed:
+            self._extension.poll(standby_pending=held)
         return self._lost_the_store or all(state.ended is not None for state in self._ranks.values())
 
-    def _protected(self) -> RankGroup | None:
-        savepoints, watcher = self._savepoints, self._watcher
-        if self._group is None and savepoints and watcher and (savepoints.protects or watcher.keeps_savepoints):
-            assert self._forwarder is not None
-            self._group = RankGroup(
-                list(self._ranks.values()), savepoints, self._launch, self._forwarder.write, self._console
-            )
-            if self._moves and self._keeper is not None:
-                self._keeper.close()  # the next standby knows that the ranks can change
-        return self._group
+    def _extension_restarts(self) -> bool:
+        """Whether the extension restarts the ranks. It takes over once the script is known to keep savepoints."""
+        is_new = self._extension.take_over(is_known=self._watcher is not None and self._watcher.keeps_savepoints)
+        status = self._extension.status
+        if is_new and status.ranks is not None and self._starter and self._starter.keeper:
+            self._starter.keeper.close()  # the next standby knows that the ranks can change
+        return status.in_charge
 
     def _check_ranks(self, watcher: Watcher, *, held: bool) -> None:
         groups, grace = watcher.groups, self._grace.total_seconds()
@@ -333,7 +290,7 @@ class Supervisor:
                 state.restart_at = None
                 state.restarts.restarted(now)
                 try:
-                    self._launch(rank)
+                    self._start_rank(rank)
                 except OSError as error:  # no process or memory left, or the program was deleted
                     state.failed(None, None, detail=str(error))
 
@@ -358,8 +315,8 @@ class Supervisor:
                 self.start()
                 while self._stop_code is None and not self.poll():
                     self._forward_signals()
-                    if self._group is not None and self._group.is_calm:
-                        self._group.wait(_CALM_TICK)
+                    if self._extension.status.is_calm:
+                        self._extension.wait(_CALM_TICK)
                     else:
                         time.sleep(_TICK)
             finally:
@@ -375,15 +332,11 @@ class Supervisor:
         if self._stop_code is not None:
             self._grace = timedelta(0)
         self._stop_code, self._stops = code, self._stops + 1
-        self._wake()
+        self._extension.wake()
 
     def _queue_signal(self, number: int) -> None:
         self._signals_to_forward.append(number)
-        self._wake()
-
-    def _wake(self) -> None:
-        if self._savepoints is not None:
-            self._savepoints.driver.wakeup.set()
+        self._extension.wake()
 
     def stop(self, *, grace: timedelta | None = None) -> None:
         """End every rank and then the store server. Further calls do nothing.
@@ -401,26 +354,18 @@ class Supervisor:
         is_interrupted = self._stops and any(state.ended is None for state in self._ranks.values())
         if self.running() or is_interrupted:  # no rank runs while the last checkpoint is written
             self._report(Kind.STOPPING)
-        since = time.monotonic()
-        if (group := self._protected()) is not None:
-            group.take_last(lambda: self._grace.total_seconds())  # a second signal sets it to 0
-        if self._savepoints is not None:
-            self._savepoints.allow_sigterm()
-        running = [(rank, state.process) for rank, state in self._ranks.items() if state.process is not None]
-        ctrl_c = group is not None and self._stop_code == STOPPING[signal.SIGINT]  # passed on as a terminal would
-        for _, process in running:
-            # SIGTERM spares its process group: a rank that is saving its state would fail if one of its workers died.
-            process.signal(signal.SIGINT if ctrl_c else signal.SIGTERM, group=ctrl_c)
-            process.signal(signal.SIGCONT, group=True)  # a stopped process does not handle SIGTERM
+        since, has_savepoints = time.monotonic(), self._extension_restarts()
+        self._extension.before_sigterm(self._grace_seconds)
+        shutdown = self._shutdown = Shutdown(self._ranks.values(), since)
+        shutdown.ask(ctrl_c=has_savepoints and self._stop_code == STOPPING[signal.SIGINT])
         if self._console is not None:
             self._console.end_input()
         try:
-            if self._savepoints is not None:
-                self._savepoints.resume_ranks()
-            self._wait_for_the_end(running, since)
+            self._extension.after_sigterm()
+            shutdown.wait(self._grace_seconds, self._pause)
         except BaseException:  # Ctrl-C again
             self._grace = timedelta(0)
-            self._wait_for_the_end(running, since)
+            shutdown.wait(self._grace_seconds, self._pause)
             raise
         finally:
             self._closed = True
@@ -430,31 +375,16 @@ class Supervisor:
 
     def _outcome(self) -> int:
         if self._stop_code is not None:
-            return KILLED if self._had_to_kill else self._stop_code
+            return KILLED if self._shutdown and self._shutdown.had_to_kill else self._stop_code
         well = not self._lost_the_store and all(state.ended is Kind.FINISHED for state in self._ranks.values())
         return ALL_ENDED_WELL if well and not (self._lacks_checkpoint or self._failure) else SOME_RANK_FAILED
 
-    def _wait_for_the_end(self, running: list[tuple[int, RankProcess]], since: float) -> None:
-        killed_at = math.inf
-        while running:
-            over = time.monotonic() - since >= self._grace.total_seconds()  # a second Ctrl-C sets the grace to 0
-            running = [
-                (rank, process)
-                for rank, process in running
-                if (not over and process.leaves_others()) or not self._ranks[rank].has_ended(process)
-            ]
-            if over and running:
-                self._had_to_kill, killed_at = True, min(killed_at, time.monotonic())
-                for _, process in running:
-                    process.signal(signal.SIGKILL, group=True)
-            while running and time.monotonic() - killed_at >= _TO_DIE:
-                rank, process = running.pop()
-                logger.error(
-                    "rank %d (pid %d) has survived SIGKILL for %g s, and is left behind", rank, process.pid, _TO_DIE
-                )
-                self._ranks[rank].abandon()
-            self._forward_signals()
-            time.sleep(_TICK)
+    def _grace_seconds(self) -> float:
+        return self._grace.total_seconds()  # a second signal sets it to 0
+
+    def _pause(self) -> None:
+        self._forward_signals()
+        time.sleep(_TICK)
 
     def _forward_signals(self) -> None:
         while self._signals_to_forward:
@@ -475,17 +405,12 @@ class Supervisor:
         with console.released():
             suspend()
         self._signal_ranks(signal.SIGCONT, group=True)
-        if self._group is not None:
-            self._group.was_suspended = True
+        self._extension.note_suspension()
 
     def _close(self) -> None:
-        if self._keeper is not None:
-            self._keeper.close()
-        unsaved = False
-        if self._savepoints is not None:
-            finished = self._outcome() == ALL_ENDED_WELL
-            self._savepoints.close(lambda: self._stops > 1, finished=finished)
-            unsaved = self._savepoints.rescued
+        if self._starter and self._starter.keeper:
+            self._starter.keeper.close()
+        unsaved = self._extension.close(lambda: self._stops > 1, finished=self._outcome() == ALL_ENDED_WELL)
         if self._snapshot is not None:
             self._snapshot.close()
         if self._marker is not None:
@@ -499,12 +424,11 @@ class Supervisor:
             self._server.close()
         if self._forwarder is not None:
             self._forwarder.close()
-        if self._savepoints is not None:
-            self._savepoints.say_last_words()
+        self._extension.say_last_words()
         if self._failure is not None:
             logger.error("the launcher ends: %s", printable(str(self._failure)))
-        elif self._group is not None and self._group.reason and not self._is_displaced:  # after the traceback
-            logger.error("the %s ends: %s", "launcher" if self._vacates else "job", printable(self._group.reason))
+        elif (reason := self._extension.status.reason) and not self._is_displaced:  # after the traceback
+            logger.error("the %s ends: %s", "launcher" if self._vacates else "job", printable(reason))
         if self._folder is not None:
             if self._outcome() == ALL_ENDED_WELL and lacks_last_checkpoint(self._folder):
                 self._lacks_checkpoint = True
@@ -559,14 +483,8 @@ class Supervisor:
         return Settings({**os.environ, **self._environment})
 
     @property
-    def _restarts_warm(self) -> bool:
-        """Whether the standby serves this job. An automatic one waits until the script turns out to keep savepoints."""
-        return self._standby is not None and (self._group is not None or not self._standby.automatic)
-
-    @property
-    def _moves(self) -> bool:
-        """Whether the plans of several machines give the processes here their ranks."""
-        return self._group is not None and self.world_size > len(self._ranks)
+    def _declares_savepoints(self) -> bool:
+        return USES_SAVEPOINTS in self._environment or bool(self._settings.resume_from())
 
     @property
     def _is_displaced(self) -> bool:
@@ -575,13 +493,13 @@ class Supervisor:
     @property
     def _vacates(self) -> bool:
         """Whether the job goes on without this launcher."""
-        return self._savepoints is not None and self._savepoints.driver.state.end.vacates
+        return self._extension.status.vacates
 
     @property
     def _numbers(self) -> range:
         """The ranks of the processes here. With savepoints they are lower while the job lacks a machine."""
         given = range(self._first_rank, self._first_rank + len(self._ranks))
-        return self._savepoints.start.ranks if self._savepoints and self._moves else given
+        return given if (planned := self._extension.status.ranks) is None else planned
 
     @property
     def _lost_the_store(self) -> bool:
@@ -599,74 +517,66 @@ class Supervisor:
 
     def _place_of(self, rank: int, store: str) -> dict[str, str]:
         """The variables that tell a rank who it is, and where the others are."""
+        planned = self._extension.status.world_size
         return rank_environment(
             rank=self._number_of(rank),
             local_rank=rank - self._first_rank,
             ranks=len(self._ranks),
-            world_size=self._savepoints.start.world_size if self._savepoints and self._moves else self.world_size,
+            world_size=self.world_size if planned is None else planned,
             restarts=self._ranks[rank].restarts.count,
             max_restarts=self._restart.max_restarts,
             store=store,
             run_id=self.run_id,
         )
 
-    def _environment_of(self, rank: int, store: str) -> dict[str, str]:
-        assert self._folder is not None
-        environment = self._place_of(rank, store)
-        environment[RESCUE] = str(self._folder / RESCUE_FOLDER)
-        environment["TORCHELASTIC_ERROR_FILE"] = str(self._folder / f"error-{rank}.json")  # torch's `record` writes it
-        if self._savepoints is not None:
-            environment[messages.ADDRESS] = self._savepoints.address(rank - self._first_rank)
-        if len(self._ranks) > 1 and variable("OMP_NUM_THREADS", os.environ) is None:
-            environment["OMP_NUM_THREADS"] = "1"  # as torchrun does; otherwise each rank uses all cores
-        environment = environment | self._environment
-        if self._savepoints is not None:
-            environment |= hash_variable(self._savepoints.entropy, self._number_of(rank), {**os.environ, **environment})
-        return environment
+    def _launch_of(self, line: Line, tenancy: Tenancy | None, token: AuthToken | None) -> Launch:
+        assert self._folder is not None and self._forwarder is not None and self._snapshot is not None
+        return Launch(
+            command=self.command,
+            line=line,
+            settings=self._settings,
+            is_declared=self._declares_savepoints,
+            ranks=list(self._ranks.values()),
+            world_size=self.world_size,
+            store=self.store_address,
+            run_id=self.run_id,
+            grace=self._grace_seconds(),
+            rescue=self._folder / RESCUE_FOLDER,
+            sources=self._snapshot.ledger,
+            events=self._events,
+            failover=self._failover,
+            tenancy=tenancy,
+            auth_token=token,
+            console=self._console,
+            start_rank=self._start_rank,
+            write=self._forwarder.write,
+        )
 
-    def _seed_of(self, rank: int) -> dict[str, str]:
-        """Any script may turn out to keep savepoints. One that is restarted without them draws anew."""
-        is_first = not self._ranks[rank].restarts.count and is_own_python(self.command)
-        if self._savepoints is None or not (self._group or is_first):
-            return {}
-        return {SEED: rank_seed(self._savepoints.entropy, self._number_of(rank))}
+    def _new_starter(self) -> RankStarter:
+        assert self._folder is not None and self._forwarder is not None
+        starter = RankStarter(
+            command=self.command,
+            ranks=self._ranks,
+            is_alone=self.world_size == len(self._ranks),
+            given=self._environment,
+            place_of=self._place_of,
+            number_of=self._number_of,
+            store=lambda: self.store_address,
+            folder=self._folder,
+            forwarder=self._forwarder,
+            sources=self._snapshot,
+            extension=self._extension,
+            standby=self._standby,
+        )
+        if self._standby is not None:
+            folder, on_terminal = self._folder / STANDBY_FOLDER, self._console.on_terminal if self._console else ()
+            samples = starter.sample_environments
+            starter.keeper = Keeper(self._standby, self.command, folder, samples, self._report, on_terminal)
+        return starter
 
-    def _snapshot_variables(self, rank: int) -> dict[str, str]:
-        """As with the seed, the Pythons of another program get it only in a job with savepoints."""
-        if self._snapshot is None or not (self._group or is_own_python(self.command)):
-            return {}
-        restarted = self._ranks[rank].restarts.count > 0
-        return self._snapshot.variable(restarted=restarted, has_savepoints=self._group is not None)
-
-    def _sample_environments(self) -> list[dict[str, str]]:
-        """Two processes of each rank: they differ in every variable in which any two processes may."""
-        moves, alone = self._moves, self.world_size == len(self._ranks)
-        later = ANY_LATER_STORE if moves or (self._savepoints is not None and alone) else None
-        varying = _PER_PROCESS + _PER_PLAN * moves
-        snapshot = self._snapshot_variables(self._first_rank)
-        return [
-            whole_environment(self._environment_of(rank, store) | snapshot | dict.fromkeys(varying, life))
-            for rank in self._ranks
-            for life, store in (("0", self.store_address), ("1", later or self.store_address))
-        ]
-
-    def _launch(self, rank: int) -> None:
-        assert self._forwarder is not None and self._folder is not None
-        forwarder, folder = self._forwarder, self._folder
-        keeper = self._keeper if self._restarts_warm or not self._ranks[rank].restarts.count else None
-        if self._snapshot is not None and self._group is not None and (refusal := self._snapshot.check_programs()):
-            raise CoxlessError(refusal)
-
-        def start(end_file: Path) -> RankProcess:
-            store = (self._group and self._group.store) or self.store_address
-            environment = {END_FILE: str(end_file), **self._environment_of(rank, store), **self._seed_of(rank)}
-            environment |= self._snapshot_variables(rank)
-            process = RankProcess(self._number_of(rank), self.command, environment, forwarder, folder, keeper)
-            if keeper is None:
-                process.origin = _NO_STANDBY if self._standby is None else _NO_DEFAULT_STANDBY
-            return process
-
-        self._ranks[rank].launch(folder, start)
+    def _start_rank(self, rank: int) -> None:
+        assert self._starter is not None
+        self._starter.start(rank)
 
     def _forward(self, rank: int, stream: str, line: str) -> None:
         if stream == "stderr" and rank in (numbers := self._numbers):
@@ -692,24 +602,4 @@ class Supervisor:
     ) -> None:
         restarts = 0 if rank is None else self._ranks[rank].restarts.count
         rank = None if rank is None else self._number_of(rank)
-        event = Event(kind, time.monotonic(), rank, pid, restarts, code, signal, detail)
-        fields = {"pid": pid, "restarts": restarts, "code": code, "signal": signal, "detail": detail}
-        happened(event.name, logger, logging.DEBUG, "%s", event, rank=rank, **fields)
-        if self._recorder is not None:
-            self._recorder.event(str(kind), rank, pid=pid, restarts=restarts, code=code, signal=signal, detail=detail)
-        self._tell(event)
-
-    def _report_savepoints(self, name: str, rank: int | None, detail: str, **fields: object) -> None:
-        event = Event(Kind.SAVEPOINTS, time.monotonic(), rank, detail=detail, event=name)
-        happened(name, logger, logging.DEBUG, "%s", event, rank=rank, **fields)
-        if self._recorder is not None:
-            self._recorder.write("savepoints", event=name, rank=rank, e=time.monotonic_ns(), **fields)
-        self._tell(event)
-
-    def _tell(self, event: Event) -> None:
-        if self._on_event is not None:
-            try:
-                with self._reporting:
-                    self._on_event(event)
-            except Exception:  # an error in the callback must not end the supervisor and leave the ranks running
-                logger.exception("the on_event callback failed at %r", event)
+        self._events.report(Event(kind, time.monotonic(), rank, pid, restarts, code, signal, detail))

@@ -32,6 +32,8 @@ from collections.abc import Mapping, MutableMapping
 
 from coxless.protocol.variables import set_default, variable
 
+SAVEPOINTS = "COXLESS_SAVEPOINTS"
+"""The variable that leads a rank to its launcher's savepoints. It differs between the processes of a rank."""
 LOGS = {
     # TCPStore logs each wait that times out, and first waits for a reverse DNS lookup of its peer.
     "TORCH_CPP_LOG_LEVEL": "ERROR",

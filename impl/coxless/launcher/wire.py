@@ -18,15 +18,25 @@ from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
+from coxless._internal.codec import Json as Message
 from coxless.errors import CoxlessError
 from coxless.launcher.auth_token import AuthToken, Mismatch, TokenMismatchError
 from coxless.protocol.text import printable
 from coxless.protocol.version import __version__
-from coxless.savepoints.images import Extent
-from coxless.savepoints.messages import Message
 
 logger = logging.getLogger(__name__)
 
+
+class OpenFile(Protocol):
+    """A file whose bytes follow an answer."""
+
+    @property
+    def descriptor(self) -> int:
+        """It stays open while this object lives."""
+
+
+Extent = tuple[OpenFile, int, int]
+"""A file, an offset and a length."""
 Answer = tuple[Message, Sequence[Extent]]
 Sink = Callable[[memoryview], None]
 Check = Callable[[], None]
@@ -313,7 +323,7 @@ def _parsed(text: bytearray) -> Message:
 
 def _send(connection: socket.socket, message: Message, extents: Sequence[Extent]) -> None:
     text = json.dumps(message).encode()
-    connection.sendall(_LENGTHS.pack(len(text), sum(each.length for each in extents)) + text, socket.MSG_NOSIGNAL)
+    connection.sendall(_LENGTHS.pack(len(text), sum(length for _, _, length in extents)) + text, socket.MSG_NOSIGNAL)
     for file, offset, length in extents:
         position, end = offset, offset + length
         while position < end:

@@ -17,9 +17,10 @@ from enum import StrEnum, auto
 from operator import itemgetter
 from typing import Any, NamedTuple
 
+from coxless.launcher.torch_environment import SAVEPOINTS
 from coxless.savepoints.machine import NEVER as NEVER
 
-ADDRESS = "COXLESS_SAVEPOINTS"
+ADDRESS = SAVEPOINTS
 """The variable with the socket's name, the number of the start and that of the process, with slashes between."""
 PRIVATE = -1
 """In place of a tensor's owner: no other rank has the same numbers, so it needs no checksum."""

@@ -1,39 +1,13 @@
 """What the launchers tell each other through the store, as JSON."""
 
-import json
 from enum import StrEnum, auto
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
-from coxless._internal.codec import typed
-from coxless.errors import CorruptStoreError
+from coxless.launcher.identity import Identity, Line
+from coxless.launcher.records import Machine
 from coxless.savepoints.entropy import Entropy
-from coxless.savepoints.identity import Identity, Line
 from coxless.savepoints.interval import FaultHistory
 from coxless.savepoints.machine import Saved
-
-T = TypeVar("T")
-
-
-class Machine(NamedTuple):
-    """One launcher."""
-
-    member: str
-    """Its name in the crew, which no other process has."""
-    first_rank: int
-    """When the job has all its machines."""
-    ranks: int
-    host: str = ""
-    address: str = ""
-    port: int = 0
-    probe_port: int = 0
-    secret: str = ""
-    """It answers only calls that begin with this."""
-    arguments: str = ""
-    """A digest of the script's, which may hold credentials."""
-
-    def __str__(self) -> str:
-        node, uneven = divmod(self.first_rank, self.ranks)
-        return f"the machine of rank {self.first_rank} ({self.host})" if uneven else f"machine {node} ({self.host})"
 
 
 class Part(NamedTuple):
@@ -267,15 +241,3 @@ class Plan(NamedTuple):
     def written_by(self, machine: Machine) -> tuple[Part, ...]:
         """Those that it writes to a checkpoint."""
         return tuple(each.part for each in self.parts if self.machines[each.keepers[0]] == machine)
-
-
-def decoded(kind: type[T], text: str) -> T:
-    """Undo `json.dumps` of a record. Raises CorruptStoreError."""
-    try:
-        found: T = typed(kind, json.loads(text))
-    except (ValueError, RecursionError):
-        raise CorruptStoreError(
-            f"the store holds {text[:80]!r}, which is no {kind.__name__.lower()} of a launcher: run the same version "
-            "of coxless on all machines, and no other program on this store"
-        ) from None
-    return found

@@ -5,9 +5,10 @@ from dataclasses import replace
 from coxless.launcher.lifecycle import events as on
 from coxless.launcher.lifecycle.planning import Limits, parts_of
 from coxless.launcher.lifecycle.state import GroupPhase, Launcher, Phase, RankTimes
+from coxless.launcher.records import Machine
 from coxless.savepoints import machine
 from coxless.savepoints.machine import Ledger, Round, Saved, Savepoint
-from coxless.savepoints.records import Action, Copy, Machine, Past, Placed, Plan
+from coxless.savepoints.records import Action, Copy, Past, Placed, Plan
 
 MACHINES = tuple(Machine(f"m{n}", 2 * n, 2, f"h{n}", "127.0.0.1", secret=f"s{n}") for n in range(4))
 PARTS = parts_of(MACHINES)

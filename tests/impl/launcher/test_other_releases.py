@@ -7,14 +7,13 @@ from unittest.mock import Mock
 import pytest
 
 import coxless
+from coxless.launcher import identity
 from coxless.launcher.auth_token import AuthToken, TokenMismatchError
-from coxless.launcher.drivers.cluster.bulletin import Announcement
 from coxless.launcher.failover.finder import Finder
 from coxless.launcher.failover.voter import Standing, Voter
 from coxless.launcher.placement import nodes, spares
+from coxless.launcher.records import Announcement, decoded
 from coxless.launcher.wire import Wire
-from coxless.savepoints import identity
-from coxless.savepoints.records import decoded
 from tests.impl.launcher.test_rendezvous import ENDPOINT, job  # noqa: F401
 
 TOKEN, HERE = AuthToken(b"a1" * 32), "127.0.0.1"

@@ -13,13 +13,14 @@ from coxless.errors import (
     AddressError,
     StoreUnreachableError,
 )
+from coxless.launcher import node as launcher_node
 from coxless.launcher import rendezvous
-from coxless.launcher.drivers.cluster import bulletin
 from coxless.launcher.failover.terms import Peer
+from coxless.launcher.identity import Identity
 from coxless.launcher.placement import Placement, Rendezvous, nodes
+from coxless.launcher.records import IDENTITY
 from coxless.protocol import keys
 from coxless.protocol.operations import ConnectionBroken
-from coxless.savepoints.identity import Identity
 from coxless.stores.address import TcpAddress
 from tests.impl.launcher.failover.site import term_of
 
@@ -52,10 +53,10 @@ class Job:
             store=str(ENDPOINT), is_host=False, is_displaced=False, refusal="", arrive=str, finds_job=bool
         )
         self.failover.voter.term = None
-        clock.drive(rendezvous, nodes)
+        clock.drive(launcher_node, nodes)
         returned = {"quiet_connection": self.store, "Failover": self.failover, "address_for_store": "127.0.0.1"}
         for name in (*returned, "connect", "close_store", "SupervisedServer", "address_for_peers"):
-            monkeypatch.setattr(rendezvous, name, Mock(return_value=returned.get(name, Mock())))
+            monkeypatch.setattr(launcher_node, name, Mock(return_value=returned.get(name, Mock())))
 
     def others(self, *numbers):
         def beat(node):
@@ -154,7 +155,7 @@ def test_the_wait_for_the_store_is_named_once_gets_a_hint_and_ends(clock, job):
         StoreUnreachableError, r"\(refused\)", command=["train.py"], join=90, heartbeat=7
     ) == about(90)
     assert len(job.said) == 2 and hinted == [about(14)]
-    rendezvous.connect.side_effect, job.store.is_away = lambda _, timeout: clock.sleep(timeout.seconds), True
+    launcher_node.connect.side_effect, job.store.is_away = lambda _, timeout: clock.sleep(timeout.seconds), True
     assert job.seconds_until(StoreUnreachableError, "within 600 s") == pytest.approx(600.4)
 
 
@@ -164,23 +165,24 @@ def test_a_store_that_moves_during_the_arrival_is_awaited_anew(clock, job):
 
 
 def test_node_0_waits_briefly_for_its_address_and_long_for_its_name(job):
-    rendezvous.address_for_store.return_value = None
+    launcher_node.address_for_store.return_value = None
     for host, seconds in (("127.0.0.9", 11), ("localhost", 91)):
         assert job.seconds_until(AddressError, "not an address", 0, True, TcpAddress(host, 1), join=90) == seconds
     job.failover.finds_job = lambda: True
     assert (
-        job.run(1, 0, True, command=["train.py"]) == job.run(1, 0, None) == 0 and not rendezvous.SupervisedServer.called
+        job.run(1, 0, True, command=["train.py"]) == job.run(1, 0, None) == 0
+        and not launcher_node.SupervisedServer.called
     )
 
 
 def test_a_port_in_use_is_an_error_only_for_node_0(job):
-    rendezvous.SupervisedServer().start.side_effect = AddressError("in use; some advice")
+    launcher_node.SupervisedServer().start.side_effect = AddressError("in use; some advice")
     assert job.seconds_until(AddressError, "store: in use; give another", 0, True) == 0 and job.run(1, 1, None) == 3
 
 
 def test_another_command_is_refused_only_by_a_job_that_is_seen_to_run(clock, job):
     def announce(serial):
-        job.store[keys.published(bulletin.IDENTITY)] = json.dumps([serial, Identity((("the script", "other"),), ())])
+        job.store[keys.published(IDENTITY)] = json.dumps([serial, Identity((("the script", "other"),), ())])
 
     announce(9)
     assert clock.seconds_of(job.run, 1, 1, command=["train.py"]) == 3
@@ -244,8 +246,8 @@ def test_the_store_stays_for_running_launchers_and_for_those_that_are_sure_to_co
 
 
 def test_a_restarted_store_gets_a_heartbeat_timeout_for_the_keys_to_return(clock, job):
-    rendezvous.SupervisedServer().lost = False
-    rendezvous.connect.side_effect = [None, StoreUnreachableError, None]
+    launcher_node.SupervisedServer().lost = False
+    launcher_node.connect.side_effect = [None, StoreUnreachableError, None]
     assert clock.seconds_of(job.run, 1, 0, True, heartbeat=7) == about(7)
 
 
@@ -277,14 +279,14 @@ def test_a_launcher_beats_in_a_store_that_has_moved(clock, job):
     with job.met(1, command=["train.py"]):
         for address in ("127.0.0.2:1", "127.0.0.1:1"):
             job.failover.store, job.store = address, Store()
-            rendezvous.quiet_connection.return_value = job.store
+            launcher_node.quiet_connection.return_value = job.store
             clock.sleep(2)
             assert job.entry(1)
     assert job.failover.access.connect.call_count == 3
 
 
 def test_a_given_store_is_not_awaited_and_an_unknown_name_is(job):
-    job.store.is_away, rendezvous.address_for_store.side_effect = True, AddressError
+    job.store.is_away, launcher_node.address_for_store.side_effect = True, AddressError
     assert job.run(1, 1, endpoint=None, spares=False) == 0  # it needs no meeting
     assert job.seconds_until(StoreUnreachableError, "stopped answering", endpoint=None) == 0
     assert job.seconds_until(StoreUnreachableError, "no machine is known", 0, True, join=70) == about(70)

@@ -18,7 +18,7 @@ from coxless.protocol import keys
 from coxless.protocol.notes import ProcessNote, encode_note, parse_note
 from coxless.protocol.values import Member
 from coxless.runtime import housekeeping, recording
-from coxless.runtime.crew.crew import withdraw
+from coxless.runtime.crew.internals import withdraw
 from coxless.runtime.launchers import END_FILE, read_ending
 from coxless.runtime.peers import links
 from coxless.runtime.peers.stragglers import Straggler

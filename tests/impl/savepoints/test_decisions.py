@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coxless.launcher import host_memory
 from coxless.launcher.drivers import memory, sharing
 from coxless.runtime.config import Settings
 from coxless.savepoints.faults import Evidence, Raised, first_cause, raised_in
@@ -159,7 +160,7 @@ def test_the_room_is_the_least_of_the_machine_and_all_cgroups_less_a_tenth(files
     for name, text in texts.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    assert memory.room(tmp_path) == free
+    assert host_memory.room(tmp_path) == free
 
 
 @pytest.mark.parametrize(("cpus", "free"), [("", 2000 - 600), ("72-143", 5500 - 1000)])
@@ -174,7 +175,7 @@ def test_a_numa_node_without_cpus_is_a_gpu_and_gives_no_room(cpus, free, tmp_pat
     }.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    assert memory.room(tmp_path) == free << 10
+    assert host_memory.room(tmp_path) == free << 10
 
 
 def test_without_room_in_memory_or_on_a_disk_the_error_names_the_way_out(tmp_path, monkeypatch):

@@ -36,7 +36,7 @@ PLACEHOLDERS = {
     "HOST:PORT": "127.0.0.1:29400",
 }
 SCHEDULER = {"SLURM_NODEID": "1", "SLURM_NNODES": "2", "JOB_COMPLETION_INDEX": "1"}
-MEET = "coxless.launcher.rendezvous._Node.arrive"
+MEET = "coxless.launcher.node.Node.arrive"
 WORK = {
     "run": ["coxless.launcher.supervisor.Supervisor.run", MEET, "coxless.metrics.serving.served_run"],
     "doctor": ["coxless.cli.doctor.examination.Examination", MEET],

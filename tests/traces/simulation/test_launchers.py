@@ -14,6 +14,7 @@ from coxless.launcher.drivers.cluster.mandate import Mandate
 from coxless.launcher.failover import election, terms
 from coxless.launcher.failover.slowness import Slowness
 from coxless.launcher.lifecycle import evidence
+from coxless.launcher.node import Node
 from coxless_traces.simulation.faults import Fault
 from coxless_traces.simulation.loops.launchers import site
 from coxless_traces.simulation.sweep import Task
@@ -139,13 +140,13 @@ def test_a_replacement_that_is_claiming_its_ranks_waits_for_the_restart_of_the_s
 
 
 def with_a_slow_end_of_the_host(task):
-    wait = rendezvous._Node.wait_for_the_others
+    wait = Node.wait_for_the_others
 
     def after_a_long_write(node, code):
         rendezvous.time.sleep(12 if node._is_host and code == 1 else 0)
         wait(node, code)
 
-    with patch.object(rendezvous._Node, "wait_for_the_others", after_a_long_write):
+    with patch.object(Node, "wait_for_the_others", after_a_long_write):
         return task.run()
 
 

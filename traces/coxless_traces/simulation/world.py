@@ -17,8 +17,8 @@ from coxless._internal.processes import pid_namespace
 from coxless._internal.stacks import STACK_SIGNAL
 from coxless._internal.threads import ThreadFailure
 from coxless.launcher.contacts import Listing
-from coxless.launcher.drivers.keeper import Keeper
 from coxless.launcher.events import RestartPolicy
+from coxless.launcher.extension import Extension, extension_for
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.rank_process import RankProcess, state_of
 from coxless.launcher.supervisor import Supervisor
@@ -161,7 +161,7 @@ class World:
         self.standins: list[tuple[object, object]] = [
             (RankProcess, partial(SimulatedRank, self)),
             (OutputForwarder, Forwarder),
-            (Keeper, lambda *_, **__: None),  # it needs the sockets of `loops/launchers`
+            (extension_for, lambda _: Extension()),  # savepoints need the sockets of `loops/launchers`
             (connect, self._connect),
             (state_of, self._state_of),
             (pid_namespace, lambda: ""),  # each process has a host of its own

@@ -7,15 +7,15 @@ from typing import NamedTuple
 
 from coxless.launcher.auth_token import AuthToken
 from coxless.launcher.drivers.cluster.gossip import Manifest
-from coxless.launcher.drivers.cluster.tenancy import Tenancy
 from coxless.launcher.drivers.history import Report
 from coxless.launcher.drivers.memory import is_other_disk
 from coxless.launcher.failover.service import Failover
+from coxless.launcher.identity import Line
 from coxless.launcher.lifecycle.events import Config
 from coxless.launcher.lifecycle.planning import Limits
+from coxless.launcher.tenancy import Tenancy
 from coxless.runtime.config import REJOIN_TIMEOUT, SETUP_TIMEOUT, STALL_TIMEOUT, Settings, Timing
 from coxless.savepoints.entropy import Entropy
-from coxless.savepoints.identity import Line
 from coxless.savepoints.messages import Elastic
 from coxless.storage.files import Place
 

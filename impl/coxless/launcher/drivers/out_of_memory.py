@@ -8,7 +8,7 @@ import logging
 import threading
 
 from coxless.launcher.drivers.driver import Driver
-from coxless.launcher.drivers.memory import oom_kills
+from coxless.launcher.host_memory import oom_kills
 from coxless.launcher.lifecycle import events as on
 from coxless.launcher.lifecycle.state import GroupPhase
 from coxless.savepoints.images import File

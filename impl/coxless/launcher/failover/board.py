@@ -12,8 +12,8 @@ from torch.distributed import Store
 from coxless._internal.codec import typed
 from coxless.errors import CoxlessError
 from coxless.launcher.failover.terms import Peer, Roster
+from coxless.launcher.identity import Line
 from coxless.protocol.operations import ConnectionBroken
-from coxless.savepoints.identity import Line
 from coxless.stores.connection import Connection, LazyConnection
 from coxless.stores.outage import Outage
 

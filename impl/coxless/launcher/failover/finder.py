@@ -4,6 +4,7 @@ import logging
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
+from coxless.launcher import identity
 from coxless.launcher.auth_token import TokenMismatchError
 from coxless.launcher.failover.discovery import ask_member
 from coxless.launcher.failover.election import Role
@@ -11,7 +12,6 @@ from coxless.launcher.failover.terms import Peer, Term
 from coxless.launcher.failover.voter import Voter
 from coxless.launcher.peers import call_all
 from coxless.launcher.wire import OtherReleaseError
-from coxless.savepoints import identity
 from coxless.stores.address import TcpAddress
 
 logger = logging.getLogger(__name__)

@@ -23,10 +23,10 @@ from coxless.launcher.failover.paxos import Request
 from coxless.launcher.failover.slowness import Slowness
 from coxless.launcher.failover.terms import Peer, Replacement, Roster, Term
 from coxless.launcher.failover.voter import CALL_TIMEOUT, Standing, Voter
+from coxless.launcher.identity import Identity, Line, refusal
 from coxless.launcher.peers import within
 from coxless.launcher.wire import Wire, greet
 from coxless.protocol.text import printable
-from coxless.savepoints.identity import Identity, Line, refusal
 from coxless.storage.files import Place
 from coxless.stores.address import TcpAddress
 from coxless.stores.blocking_calls import start_in_torch

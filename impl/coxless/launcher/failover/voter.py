@@ -19,10 +19,10 @@ from coxless.launcher.failover.election import Propose, Role
 from coxless.launcher.failover.paxos import Acceptor, Ballot, Phase, Proposal, Request
 from coxless.launcher.failover.terms import WITNESS, Peer, Replacement, Term
 from coxless.launcher.failover.witness import Witness
+from coxless.launcher.identity import Identity
 from coxless.launcher.peers import within
 from coxless.launcher.wire import Answer, OtherReleaseError, Wire
 from coxless.protocol.text import printable
-from coxless.savepoints.identity import Identity
 from coxless.storage.files import Place
 
 logger = logging.getLogger(__name__)

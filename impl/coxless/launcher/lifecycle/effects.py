@@ -5,8 +5,9 @@ from typing import NamedTuple
 
 from coxless._internal.codec import message
 from coxless.launcher.lifecycle.notices import Notice
+from coxless.launcher.records import Machine
 from coxless.savepoints.machine import Saved
-from coxless.savepoints.records import Ending, Machine, Part, Past, Plan, Report
+from coxless.savepoints.records import Ending, Part, Past, Plan, Report
 
 
 class Target(StrEnum):

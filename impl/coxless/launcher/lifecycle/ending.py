@@ -11,7 +11,8 @@ from coxless.launcher.lifecycle.effects import CrewTask, Effects, Order, Target
 from coxless.launcher.lifecycle.notices import Halt
 from coxless.launcher.lifecycle.planning import is_whole
 from coxless.launcher.lifecycle.state import Launcher, Phase
-from coxless.savepoints.records import Ending, Machine, Outcome, Plan
+from coxless.launcher.records import Machine
+from coxless.savepoints.records import Ending, Outcome, Plan
 
 WITHOUT_STATE = 5.0
 """Seconds that a launcher takes to leave if nothing depends on it."""

@@ -4,13 +4,14 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from coxless._internal.codec import message
+from coxless.launcher.identity import Line
 from coxless.launcher.lifecycle.notices import Notice, Obstacle, Status
 from coxless.launcher.lifecycle.planning import Fallback, Limits
+from coxless.launcher.records import Machine
 from coxless.savepoints.entropy import Entropy
 from coxless.savepoints.faults import Raised
-from coxless.savepoints.identity import Line
 from coxless.savepoints.machine import Saved
-from coxless.savepoints.records import Machine, Plan, Report
+from coxless.savepoints.records import Plan, Report
 
 
 class Config(NamedTuple):

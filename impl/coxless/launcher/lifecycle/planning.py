@@ -12,25 +12,14 @@ from collections.abc import Collection, Mapping, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
+from coxless.launcher import identity
 from coxless.launcher.lifecycle.blame import FailureAnalysis, cut_off, judge
-from coxless.savepoints import identity
+from coxless.launcher.records import Machine
 from coxless.savepoints.entropy import Entropy, needs_restart, word_of
 from coxless.savepoints.faults import OF_A_COLLECTIVE
 from coxless.savepoints.interval import FaultHistory
 from coxless.savepoints.machine import Saved
-from coxless.savepoints.records import (
-    NO_CHECKPOINT,
-    Absence,
-    Action,
-    Ending,
-    Machine,
-    Outcome,
-    Part,
-    Past,
-    Placed,
-    Plan,
-    Report,
-)
+from coxless.savepoints.records import NO_CHECKPOINT, Absence, Action, Ending, Outcome, Part, Past, Placed, Plan, Report
 
 _AGAIN = 60.0
 """Seconds after which a job that waits says so again."""

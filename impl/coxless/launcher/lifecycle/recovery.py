@@ -9,20 +9,10 @@ from coxless.launcher.lifecycle.effects import CrewTask, Effects, Order, Target
 from coxless.launcher.lifecycle.notices import Halt
 from coxless.launcher.lifecycle.planning import Fallback
 from coxless.launcher.lifecycle.state import Control, GroupPhase, Launcher, Phase
+from coxless.launcher.records import Machine
 from coxless.savepoints import machine
 from coxless.savepoints.entropy import needs_restart
-from coxless.savepoints.records import (
-    Absence,
-    Action,
-    Candidate,
-    Copy,
-    Ending,
-    Machine,
-    Outcome,
-    Pause,
-    Plan,
-    Report,
-)
+from coxless.savepoints.records import Absence, Action, Candidate, Copy, Ending, Outcome, Pause, Plan, Report
 
 _ATTEMPTS = 10
 """So many plans in a row may fail on this machine, before it ends the job."""

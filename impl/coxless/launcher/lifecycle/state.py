@@ -9,9 +9,10 @@ from coxless.launcher.lifecycle.effects import ControlTask, CrewTask, Effect, Ef
 from coxless.launcher.lifecycle.events import Asked, Config, Decision, RankStatus, View
 from coxless.launcher.lifecycle.notices import Halt, Request
 from coxless.launcher.lifecycle.planning import Limits
+from coxless.launcher.records import Machine
 from coxless.savepoints.faults import Fault
 from coxless.savepoints.machine import NEVER, Ledger, Saved
-from coxless.savepoints.records import Absence, Copy, Ending, Failure, Machine, Part, Past, Plan, Report
+from coxless.savepoints.records import Absence, Copy, Ending, Failure, Part, Past, Plan, Report
 
 _Fields = ParamSpec("_Fields")
 

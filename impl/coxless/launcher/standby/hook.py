@@ -8,8 +8,8 @@ from pathlib import Path
 
 from coxless.launcher.source_snapshot import SOURCE_SNAPSHOT
 from coxless.launcher.standby import ROLE
+from coxless.launcher.standby.seeding import SEED
 from coxless.protocol.variables import path_variable
-from coxless.savepoints.seeding import SEED
 
 _HOOK = f"try:\n    from {__package__}.startup import begin\nexcept ImportError:\n    pass\nelse:\n    begin()\n"
 """A shell script may run another Python too, which has no coxless."""

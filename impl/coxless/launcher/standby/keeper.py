@@ -15,8 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
-from coxless.launcher.drivers.memory import room
 from coxless.launcher.events import Kind
+from coxless.launcher.host_memory import room
 from coxless.launcher.standby.decisions import LEAST_ROOM, LOAD_WINDOW, Facts, Phase, why_cold, why_not_started
 from coxless.launcher.standby.files import first_changed
 from coxless.launcher.standby.hook import hooked
@@ -92,6 +92,15 @@ def check_command(command: Sequence[str]) -> None:
             raise ValueError(f"a standby cannot start with Python's option {word}: run without one of the two")
         if word in ("-W", "-X"):
             next(words, None)
+
+
+def is_own_python(command: Sequence[str]) -> bool:
+    """Whether the command is this Python. A shell script may run several programs, which must not draw the same."""
+    try:
+        check_command(command)
+    except ValueError:
+        return False
+    return True
 
 
 class _Progress(NamedTuple):

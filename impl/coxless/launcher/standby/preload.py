@@ -22,7 +22,7 @@ from coxless.launcher.standby.files import installed_in, origin_of
 from coxless.launcher.standby.gate import Imported
 from coxless.launcher.standby.journal import Import, changed, changes, is_import, set_environment
 from coxless.launcher.standby.resources import held_resources
-from coxless.savepoints.seeding import GeneratorWatch
+from coxless.launcher.standby.seeding import GeneratorWatch
 
 _WHILE_IMPORTING = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
 """Without it, `torch.cuda.is_available()` initializes CUDA, and no fork could use it."""

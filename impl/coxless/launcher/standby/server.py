@@ -22,7 +22,7 @@ from coxless.launcher.standby import journal
 from coxless.launcher.standby.cautious import CautiousPreloader
 from coxless.launcher.standby.gate import ColdStart, Gate, VariableGate
 from coxless.launcher.standby.preload import Preloader
-from coxless.savepoints.seeding import SEED, take_seed
+from coxless.launcher.standby.seeding import SEED, take_seed
 
 LONGEST_MESSAGE = 1 << 20
 JOURNALS = "*.imports"

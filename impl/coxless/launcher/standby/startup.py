@@ -14,7 +14,7 @@ from importlib import import_module
 
 from coxless.launcher.source_snapshot.process import source_snapshot
 from coxless.launcher.standby import ROLE
-from coxless.savepoints.seeding import take_seed
+from coxless.launcher.standby.seeding import take_seed
 
 
 def begin() -> None:

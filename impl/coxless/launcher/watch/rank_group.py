@@ -20,8 +20,6 @@ from coxless.savepoints.calls import Unparked
 from coxless.savepoints.messages import IN_CALL, TICK, WAITED
 from coxless.stores.address import TcpAddress
 
-ANY_LATER_STORE = "127.0.0.1:1"
-"""Stands for `RankGroup.store` where only the variables that differ between starts matter."""
 _READ_PROC_EVERY = 0.5
 
 
@@ -108,15 +106,16 @@ class RankGroup:
         rank, finished = self._ranks[number], number in self._driver.start.finished
         wrapped = self._driver.start.wrapped.get(number)
         own = wrapped.poll(wrapper_has_ended=rank.process is None) if wrapped else None
+        watchdog = faults.of_the_watchdog(rank.watchdog_line)
         if rank.process is None:
             printed = faults.raised_in(list(rank.last_lines), rank.returncode) if rank.returncode else None
             code, pids = rank.returncode or 0, rank.leftovers()
-            return on.Process(code, pids, rank.watchdog or printed, finished, tracked_code=own)
+            return on.Process(code, pids, watchdog or printed, finished, tracked_code=own)
         pid, parked = rank.process.pid, self._keeper.parked.get(self._keeper.processes[number])
         stopped, exiting = self._kernel.get(pid, (False, False))
         parked_since, waited = parked.since if parked else None, self._driver.start.rows[number][WAITED]
         prompt = self._is_at_prompt(number, pid)
-        return on.Process(None, (pid,), rank.watchdog, finished, stopped, exiting, parked_since, waited, prompt, own)
+        return on.Process(None, (pid,), watchdog, finished, stopped, exiting, parked_since, waited, prompt, own)
 
     def _is_at_prompt(self, number: int, pid: int) -> bool:
         if self._console is None:

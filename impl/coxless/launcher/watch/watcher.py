@@ -10,8 +10,8 @@ from coxless._internal.threads import ThreadFailure
 from coxless.errors import CorruptStoreError, CoxlessError, StoreUnreachableError
 from coxless.launcher.contacts import Listing
 from coxless.launcher.dead_marks import Opener, connection_to, present_run
-from coxless.launcher.drivers.cluster.membership import SCRIPT
 from coxless.launcher.rank import Rank
+from coxless.launcher.records import SCRIPT
 from coxless.launcher.watch.claims import Claims
 from coxless.launcher.watch.hangs import Hangs
 from coxless.launcher.watch.process_groups import ProcessGroups

@@ -1,6 +1,10 @@
-"""A rank's membership in the job: `crew.py` has the class `Crew`, `joining.py` builds one, `leaving.py` ends it."""
+"""A rank's membership in the job: `crew.py` has the class `Crew`, `joining.py` builds one, `leaving.py` ends it.
 
-from coxless.runtime.crew.crew import LEAVE_PATIENCE, Crew, checked_vote, driver_of, in_call, limit_loop, watch_deaths
+`internals.py` has what the front ends need beyond its public methods, and `epoch_log.py` its events.
+"""
+
+from coxless.runtime.crew.crew import LEAVE_PATIENCE, Crew, checked_vote
+from coxless.runtime.crew.internals import driver_of, in_call, limit_loop, watch_deaths
 from coxless.runtime.crew.joining import Durations, JoinOptions, join, join_from_env, join_within_host
 from coxless.runtime.crew.leaving import LeaveCallbacks
 

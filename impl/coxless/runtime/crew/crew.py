@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from functools import partial
 from types import TracebackType
@@ -34,6 +34,7 @@ from coxless.protocol.values import (
 )
 from coxless.runtime.abandoned_ranks import still_away
 from coxless.runtime.config import Timing, World
+from coxless.runtime.crew.epoch_log import log_epoch
 from coxless.runtime.crew.leaving import LeaveCallbacks
 from coxless.runtime.driver import Driver
 from coxless.runtime.failure_detector import FailureDetector
@@ -452,35 +453,7 @@ class Crew:
         if first == self.member and not iteration.rejoined and (iteration.left or iteration.joined):
             self._housekeeper.delete(map(keys.heartbeat, iteration.left))
             self._housekeeper.sweep(iteration.number - 1, participants)
-        happened(
-            "epoch_began",
-            logger,
-            logging.INFO,
-            "iteration %d, epoch %s: ranks %s",
-            iteration.number,
-            iteration.epoch,
-            ",".join(str(m.rank) for m in participants),
-            rank=self.rank,
-            iteration=iteration.number,
-            ranks=[member.rank for member in participants],
-            joined=[member.rank for member in iteration.joined],
-            left=[member.rank for member in iteration.left],
-            rejoined=iteration.rejoined,
-            seconds=round(seconds, 3),
-        )
-        if iteration.rejoined and previous is not None:
-            happened(
-                "left_behind",
-                logger,
-                logging.WARNING,
-                "rank %d was left behind at iteration %d and rejoins at %d",
-                self.rank,
-                previous.number,
-                iteration.number,
-                rank=self.rank,
-                left_at=previous.number,
-                iteration=iteration.number,
-            )
+        log_epoch(self.rank, iteration, previous, seconds)
 
     def trouble(self) -> str | None:
         """Return the reason why the present iteration cannot complete, such as a dead rank; None if none is known.
@@ -523,16 +496,17 @@ class Crew:
         began, number = time.monotonic(), self._iteration.number
         away = wanted = frozenset(ranks) - {self.rank}
         expected = bool(wanted)
+        self._housekeeper.in_call()
         try:
-            with in_call(self):
-                while expected:
-                    with suppress(StoreUnreachableError):
-                        away, expected = self._driver.ask(lambda connection: still_away(connection, number, wanted))
-                    left = began + timeout.total_seconds() - time.monotonic()
-                    if not expected or left <= 0:
-                        break
-                    time.sleep(min(RETURN_POLL, left))
+            while expected:
+                with suppress(StoreUnreachableError):
+                    away, expected = self._driver.ask(lambda connection: still_away(connection, number, wanted))
+                left = began + timeout.total_seconds() - time.monotonic()
+                if not expected or left <= 0:
+                    break
+                time.sleep(min(RETURN_POLL, left))
         finally:
+            self._housekeeper.alive()
             self.waited(time.monotonic() - began)
         return away
 
@@ -645,45 +619,6 @@ class Crew:
         interrupted = kind is not None and not issubclass(kind, Exception)
         # An error must not be delayed, least of all Ctrl-C.
         self._leave(value, last_out=kind is None, patience=INTERRUPTED_PATIENCE if interrupted else LEAVE_PATIENCE)
-
-
-@contextmanager
-def in_call(crew: Crew) -> Iterator[None]:
-    """Suspend this rank's hang detection (`stall_timeout`) during the `with` block, a wait with its own deadline."""
-    crew._housekeeper.in_call()
-    try:
-        yield
-    finally:
-        crew._housekeeper.alive()
-
-
-def limit_loop(crew: Crew, seconds: float) -> None:
-    """Publish after how many `seconds` without progress this rank's training loop counts as hung, for `coxless run`."""
-    crew._housekeeper.loop_timeout = seconds
-
-
-def watch_deaths(crew: Crew) -> DeathWatch:
-    """Turn on the detection of dead ranks by their closed TCP connections, and return the object that does it."""
-    deaths = crew._deaths
-    if not deaths.enabled and not crew._left:
-        deaths.enabled = crew._driver.peers.reads_reports = True
-        if (iteration := crew.iteration) is not None:
-            deaths.update(iteration.me, iteration.participants)
-    return deaths
-
-
-def driver_of(crew: Crew) -> Driver:
-    """Return the crew's private driver: the object that runs the protocol on the store and detects failed ranks."""
-    return crew._driver
-
-
-def withdraw(crew: Crew, *names: str) -> None:
-    """Stop restoring the texts that this rank has published under `names` when the store loses its data.
-
-    The present values stay in the store. Another rank can then publish under these names without being overwritten.
-    """
-    for name in names:
-        crew._housekeeper.withdraw(published_text(name, "")[0])
 
 
 def checked_vote(ok: bool, holds: bool | None) -> tuple[bool, bool | None]:

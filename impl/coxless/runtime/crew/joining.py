@@ -11,7 +11,8 @@ from torch.distributed import Store
 from coxless.errors import StoreUnreachableError
 from coxless.protocol.variables import variable
 from coxless.runtime.config import Settings, Timing, World, world_from
-from coxless.runtime.crew.crew import Crew, watch_deaths
+from coxless.runtime.crew.crew import Crew
+from coxless.runtime.crew.internals import watch_deaths
 from coxless.runtime.launchers import JOB_STORE, Ending, cause_of, meet_launcher, tell_ending
 from coxless.runtime.peers.links import own_host
 from coxless.runtime.run_identity import (

@@ -4,7 +4,7 @@ import pytest
 from click.testing import CliRunner
 
 from coxless.cli import main, placement_options
-from coxless.launcher import rendezvous
+from coxless.launcher.node import Node
 from coxless.launcher.supervisor import Supervisor
 from coxless.protocol.variables import AUTH_TOKEN
 from tests.project.docs.test_code_blocks import blocks
@@ -41,7 +41,7 @@ def test_the_pods_run_all_ranks_and_each_once(monkeypatch: pytest.MonkeyPatch, t
     ranks: list[tuple[int, int]] = []
     monkeypatch.setattr(placement_options, "_count", {"gpu": container["resources"]["limits"]["nvidia.com/gpu"]}.get)
     monkeypatch.setattr(Supervisor, "run", lambda self, **_: ranks.extend((r, self.world_size) for r in self._ranks))
-    monkeypatch.setattr(rendezvous._Node, "arrive", lambda self: self._rendezvous.node)
+    monkeypatch.setattr(Node, "arrive", lambda self: self._rendezvous.node)
     for index in range(spec["completions"]):
         done = CliRunner().invoke(main, words, env={"JOB_COMPLETION_INDEX": str(index), "COXLESS_STORE": "etcd://e/r"})
         assert done.exit_code == 0, done.output

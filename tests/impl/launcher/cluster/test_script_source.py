@@ -7,7 +7,8 @@ from click.testing import CliRunner
 
 from coxless.cli import main
 from coxless.cli.script_source import keeps_savepoints
-from coxless.launcher import rendezvous, supervisor
+from coxless.launcher import supervisor
+from coxless.launcher.node import Node
 
 EXAMPLES = Path(__file__).parents[4] / "examples"
 TRAIN = "def train(): coxless.track()\n"
@@ -103,7 +104,7 @@ def test_the_examples_are_told_apart() -> None:
 )
 def test_the_supervisor_is_told(line: str, told: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
     got = []
-    monkeypatch.setattr(rendezvous._Node, "arrive", lambda _: 0)
+    monkeypatch.setattr(Node, "arrive", lambda _: 0)
     monkeypatch.setattr(supervisor.Supervisor, "run", lambda self, **_: got.append(self._environment))
     assert CliRunner().invoke(main, f"run {line}").exit_code == 0
     assert got[0].get("COXLESS_USES_SAVEPOINTS") == told

@@ -10,6 +10,7 @@ from coxless.errors import (
 )
 from coxless.launcher.drivers import archiver as archiver_module
 from coxless.launcher.drivers import driver as driver_module
+from coxless.launcher.identity import Identity
 from coxless.launcher.lifecycle import effects as do
 from coxless.launcher.lifecycle import events as on
 from coxless.launcher.lifecycle.effects import Order, Target
@@ -18,7 +19,6 @@ from coxless.launcher.lifecycle.state import Write
 from coxless.metrics.catalogue import HANGS
 from coxless.savepoints.checkpoints import Checkpoint
 from coxless.savepoints.faults import Fault
-from coxless.savepoints.identity import Identity
 from coxless.savepoints.machine import NEVER
 from coxless.savepoints.messages import ABORTED, DUE, STEP
 from coxless.savepoints.records import (

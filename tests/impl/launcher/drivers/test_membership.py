@@ -15,13 +15,15 @@ from coxless.errors import (
     SupersededError,
 )
 from coxless.launcher.drivers.cluster import alone, bulletin, membership
-from coxless.launcher.drivers.cluster.mandate import Mandate, NoQuorumError, StoreMovedError
+from coxless.launcher.drivers.cluster.mandate import Mandate, NoQuorumError
 from coxless.launcher.drivers.cluster.membership import Membership, MissedTheEndError, VoteNeededError
 from coxless.launcher.failover import voter
+from coxless.launcher.failover.access import StoreMovedError
 from coxless.launcher.failover.terms import Peer, Roster
 from coxless.launcher.failover.voter import Voter
 from coxless.launcher.lifecycle import effects as do
 from coxless.launcher.lifecycle import events as on
+from coxless.launcher.records import IDENTITY
 from coxless.protocol.values import Member
 from coxless.runtime.config import Settings
 from coxless.savepoints.records import (
@@ -235,7 +237,7 @@ def test_the_first_member_publishes_twice_a_second_and_leaves_last(clock, driver
     crew.advance.return_value = iteration(0)
     member.vote(YES)
     serials = [
-        clock.sleep(each) or member.look() or json.loads(crew.published(bulletin.IDENTITY))[0]
+        clock.sleep(each) or member.look() or json.loads(crew.published(IDENTITY))[0]
         for each in (0, 0.25, 0.25, 1000.5)
     ]
     assert serials == [1, 1, 2, 3]

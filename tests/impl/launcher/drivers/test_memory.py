@@ -8,6 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from coxless.launcher import host_memory
 from coxless.launcher.drivers import memory
 from coxless.savepoints.slots import Base
 from coxless.storage.disks import Mount
@@ -84,7 +85,7 @@ def test_a_backup_needs_a_disk_other_than_that_of_the_checkpoints(slots):
 
 
 def test_the_room_is_the_least_of_the_machine_and_its_cgroups_less_a_tenth(tmp_path):
-    assert memory.room(tmp_path) == 2**62
+    assert host_memory.room(tmp_path) == 2**62
     for name, text, room in (
         ("proc/meminfo", "MemTotal: 1000 kB\nMemAvailable: 700 kB", 614400),
         ("proc/self/cgroup", "3:memory:/a/b:c", 614400),
@@ -94,4 +95,4 @@ def test_the_room_is_the_least_of_the_machine_and_its_cgroups_less_a_tenth(tmp_p
     ):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-        assert memory.room(tmp_path) == room
+        assert host_memory.room(tmp_path) == room

@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+from coxless.launcher import host_memory
 from coxless.launcher.drivers import memory, out_of_memory
 from coxless.launcher.lifecycle import effects as do
 from coxless.launcher.lifecycle import events as on
@@ -76,7 +77,7 @@ def test_without_a_disk_the_savepoints_stay_in_memory(restart, driver, monkeypat
     ids=["version 2", "version 1"],
 )
 def test_the_kills_are_those_of_the_nearest_cgroup_that_counts_them(tmp_path, line, folder, name):
-    assert memory.oom_kills(tmp_path) == 0
+    assert host_memory.oom_kills(tmp_path) == 0
     own = tmp_path / "sys/fs/cgroup" / folder
     for path, text in (
         (tmp_path / "proc/self/cgroup", line),
@@ -85,4 +86,4 @@ def test_the_kills_are_those_of_the_nearest_cgroup_that_counts_them(tmp_path, li
     ):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
-    assert memory.oom_kills(tmp_path) == 2
+    assert host_memory.oom_kills(tmp_path) == 2

@@ -14,7 +14,7 @@ from coxless.launcher.failover.election import Role, Wait
 from coxless.launcher.failover.paxos import Request
 from coxless.launcher.failover.terms import Peer, Replacement, Roster
 from coxless.launcher.failover.witness import Witness
-from coxless.savepoints.identity import Identity
+from coxless.launcher.identity import Identity
 from tests.impl.launcher.failover.site import FIRST_STORE, PEERS, term_of
 
 TERM = term_of()

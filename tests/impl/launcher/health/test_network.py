@@ -9,7 +9,7 @@ import pytest
 
 from coxless.launcher.drivers.health.network import GetVitals, Network, Reply
 from coxless.launcher.peers import FAN_OUT
-from coxless.savepoints.records import Machine
+from coxless.launcher.records import Machine
 from coxless.savepoints.vitals import Vitals
 
 

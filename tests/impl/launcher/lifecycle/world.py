@@ -15,8 +15,9 @@ from coxless.launcher.lifecycle.notices import Refused, Status
 from coxless.launcher.lifecycle.planning import Fallback, Limits
 from coxless.launcher.lifecycle.state import Launcher, Phase
 from coxless.launcher.lifecycle.transition import is_idle, transition
+from coxless.launcher.records import Machine
 from coxless.savepoints.faults import Raised
-from coxless.savepoints.records import Machine, Pause
+from coxless.savepoints.records import Pause
 
 STALLS = math.inf
 _NEW, _ENDED = on.RankStatus(), on.Process(0)

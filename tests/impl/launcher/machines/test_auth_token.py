@@ -23,9 +23,9 @@ from coxless.launcher.drivers.cluster.node import Node
 from coxless.launcher.failover.discovery import ask_member
 from coxless.launcher.failover.service import Failover, JobView, Options
 from coxless.launcher.rank_process import whole_environment
+from coxless.launcher.records import Machine
 from coxless.launcher.supervisor import Supervisor
 from coxless.launcher.wire import ANY_LAUNCHER, Wire, greet
-from coxless.savepoints.records import Machine
 from coxless.stores.address import TcpAddress
 from coxless.stores.connection import quiet_connection
 from coxless.stores.listening import bind, listen

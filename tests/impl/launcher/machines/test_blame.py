@@ -9,9 +9,10 @@ from hypothesis import strategies as st
 
 from coxless.launcher.lifecycle.blame import cut_off
 from coxless.launcher.lifecycle.planning import Fallback, Limits, plan
+from coxless.launcher.records import Machine
 from coxless.savepoints.checkpoints import Saved
 from coxless.savepoints.faults import OF_A_COLLECTIVE
-from coxless.savepoints.records import Action, Copy, Failure, Machine, Outcome, Part, Past, Report
+from coxless.savepoints.records import Action, Copy, Failure, Outcome, Part, Past, Report
 
 many = settings(max_examples=4 * settings().max_examples)
 SIZES, RESTARTS = st.integers(2, 8), st.integers(0, 3)

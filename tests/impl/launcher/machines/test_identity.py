@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from coxless.cli import main
-from coxless.savepoints.identity import identity_of, line_of, refusal
+from coxless.launcher.identity import identity_of, line_of, refusal
 from tests.impl.launcher.lifecycle.world import Job
 from tests.impl.savepoints.jobs import unmodified
 

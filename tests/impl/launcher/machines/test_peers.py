@@ -16,11 +16,9 @@ from coxless.launcher import contacts, peers, wire
 from coxless.launcher.auth_token import AuthToken
 from coxless.launcher.drivers.cluster import striping
 from coxless.launcher.drivers.cluster.transfer import Describe, Transfers
-from coxless.savepoints.images import Held, Image
+from coxless.launcher.records import Machine
+from coxless.savepoints.images import Extent, Held, Image
 from coxless.savepoints.messages import memory_file
-from coxless.savepoints.records import (
-    Machine,
-)
 from tests.impl.launcher.states import (
     MACHINES,
     SAVED,
@@ -76,7 +74,7 @@ def test_the_kernel_breaks_a_connection_after_the_silence_and_progress_counts_by
         with (
             open(tmp_path / "slot") as file,
             closing(
-                wire.Wire("127.0.0.1", lambda _: ({}, [wire.Extent(Mock(descriptor=file.fileno()), 5, 903)]), silence)
+                wire.Wire("127.0.0.1", lambda _: ({}, [Extent(Mock(descriptor=file.fileno()), 5, 903)]), silence)
             ) as own,
         ):
             connection, got, moved = socket.socket(), bytearray(), own.progress()

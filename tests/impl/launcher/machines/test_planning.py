@@ -7,21 +7,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coxless.launcher.lifecycle.planning import Fallback, Limits, plan
+from coxless.launcher.records import Machine, decoded
 from coxless.savepoints.checkpoints import Saved
 from coxless.savepoints.interval import FaultHistory
-from coxless.savepoints.records import (
-    Absence,
-    Action,
-    Copy,
-    Machine,
-    Outcome,
-    Part,
-    Past,
-    Pause,
-    Plan,
-    Report,
-    decoded,
-)
+from coxless.savepoints.records import Absence, Action, Copy, Outcome, Part, Past, Pause, Plan, Report
 
 many = settings(max_examples=4 * settings().max_examples)
 RANKS = 2

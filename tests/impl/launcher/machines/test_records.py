@@ -6,9 +6,10 @@ import signal
 import pytest
 
 from coxless.errors import CorruptStoreError
+from coxless.launcher.records import Machine, decoded
 from coxless.savepoints.checkpoints import Saved
 from coxless.savepoints.faults import raised_in
-from coxless.savepoints.records import Copy, Ending, Machine, Outcome, Part, Past, Report, Trial, decoded
+from coxless.savepoints.records import Copy, Ending, Outcome, Part, Past, Report, Trial
 
 REPORT = Report(
     Machine("0.1-ab", 0, 2, "høst"),

@@ -8,8 +8,8 @@ import pytest
 
 from coxless.errors import OtherRunError, StoreUnreachableError
 from coxless.launcher.dead_marks import connection_to
-from coxless.launcher.drivers.cluster.tenancy import Tenancy, Tenant, is_foreign
-from coxless.savepoints.identity import identity_of, line_of
+from coxless.launcher.identity import identity_of, line_of
+from coxless.launcher.tenancy import Tenancy, Tenant, is_foreign
 from coxless.stores.listening import bind, listen
 from coxless.stores.server import start_server
 from tests.impl.savepoints.jobs import unmodified

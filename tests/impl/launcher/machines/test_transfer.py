@@ -13,11 +13,11 @@ import torch
 
 from coxless.launcher.drivers.cluster import striping
 from coxless.launcher.drivers.cluster.transfer import Transfers, fill
+from coxless.launcher.records import Machine
 from coxless.launcher.wire import Wire
 from coxless.savepoints.checkpoints import Saved
 from coxless.savepoints.images import Held, Image, MappedImage, Remote
 from coxless.savepoints.messages import memory_file
-from coxless.savepoints.records import Machine
 from coxless.savepoints.slots import ALIGNMENT
 from coxless.savepoints.trees import Flattened
 from coxless.tracking.client.writer import Layout, Mapped

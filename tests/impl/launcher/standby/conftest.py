@@ -84,7 +84,7 @@ class Project(ExitStack):
     def ready(self, times=1):
         """The event, once the standby has all imports so far."""
         self.until(lambda: len(self.of(Kind.STANDBY_READY)) >= times)
-        inner = self.supervisor._keeper
+        inner = self.supervisor._starter and self.supervisor._starter.keeper
         self.until(
             lambda: (
                 inner._announced

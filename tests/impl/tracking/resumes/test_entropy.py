@@ -8,9 +8,10 @@ import pytest
 import torch
 
 from coxless.launcher.lifecycle.planning import Fallback, Limits, plan
+from coxless.launcher.records import Machine
 from coxless.launcher.supervisor import Standby
 from coxless.savepoints.machine import Saved
-from coxless.savepoints.records import Copy, Machine, Part, Past, Report
+from coxless.savepoints.records import Copy, Part, Past, Report
 from tests.impl.launcher.machines.conftest import machines  # noqa: F401
 from tests.impl.savepoints.jobs import Job
 from tests.project.tiers.older_torch.marks import needs_elastic

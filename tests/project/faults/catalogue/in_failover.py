@@ -40,7 +40,7 @@ FAULTS: tuple[Fault, ...] = (
         "self.access.is_barred = True", "pass",
         "the first host returns, and ousts the spare",
         (f"{SIMULATED}test_the_first_host_returns_as_the_spare",)),
-    Fault("launcher.rendezvous:_Node._await_address",
+    Fault("launcher.node:Node._await_address",
         "time.monotonic() > self._address_due", "True",
         "a stale name ends a new node 0",
         (f"{SIMULATED}test_a_new_node_0_waits_for_its_name",)),
@@ -112,7 +112,7 @@ FAULTS: tuple[Fault, ...] = (
         "each.member not in silent", "True",
         "both sides of a cut begin at step 0",
         (f"{ELECTIONS}test_before_the_first_start_a_late_machine_is_no_replacement_for_a_side_with_a_quorum",)),
-    Fault("launcher.rendezvous:_Node._take",
+    Fault("launcher.node:Node._take",
         "self._moving(watch) - watch.silent", "set()",
         "a newcomer takes the node rank of a machine that moves with the store",
         ("impl/launcher/test_rendezvous.py::"

@@ -138,7 +138,7 @@ FAULTS: tuple[Fault, ...] = (
         "verdict.past.identity", "None",
         "a launcher of another experiment joins",
         (f"{IDENTITY}test_a_foreign_launcher_gets_no_state_and_leaves_its_place_to_the_next",)),
-    Fault("savepoints.identity:refusal",
+    Fault("launcher.identity:refusal",
         "set(identity.varying)", "set()",
         "a replacement is refused for an argument that differs by machine",
         (f"{IDENTITY}test_a_line_may_differ_only_where_the_first_machines_did",)),

@@ -9,10 +9,11 @@ from coxless import protocol
 from coxless.launcher.drivers.cluster.membership import decision_of
 from coxless.launcher.lifecycle.effects import Vote
 from coxless.launcher.lifecycle.events import Decision, View
+from coxless.launcher.records import Machine, decoded
 from coxless.protocol import operations
 from coxless.protocol.values import flag_of
 from coxless.runtime.iteration import Iteration, iteration_from
-from coxless.savepoints.records import Ending, Machine, decoded
+from coxless.savepoints.records import Ending
 from coxless_traces.conformance.mirrors.network import Network
 from coxless_traces.conformance.targets import Torch
 

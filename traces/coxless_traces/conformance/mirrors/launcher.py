@@ -17,9 +17,9 @@ from coxless.launcher.lifecycle import checkpoints
 from coxless.launcher.lifecycle import effects as do
 from coxless.launcher.lifecycle import events as on
 from coxless.launcher.lifecycle.state import QUICK, GroupPhase, Launcher
+from coxless.launcher.records import Machine
 from coxless.runtime import config
 from coxless.savepoints import messages
-from coxless.savepoints.records import Machine
 from coxless.savepoints.slots import Reader
 from coxless.savepoints.trees import Flattened
 from coxless.tracking.client.writer import Layout, Mapped

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator
 
 from coxless.launcher.lifecycle import planning
+from coxless.launcher.records import Machine
 from coxless.savepoints.checkpoints import Saved
 from coxless.savepoints.records import (
     Absence,
@@ -10,7 +11,6 @@ from coxless.savepoints.records import (
     Copy,
     Ending,
     Failure,
-    Machine,
     Outcome,
     Part,
     Past,

@@ -11,7 +11,8 @@ from typing import Literal, NamedTuple
 
 import coxless
 from coxless.protocol import Operation, RankState
-from coxless.runtime.crew.crew import Crew, driver_of
+from coxless.runtime.crew.crew import Crew
+from coxless.runtime.crew.internals import driver_of
 from coxless_traces.testkit.faults import reached
 
 _POLL = 0.002

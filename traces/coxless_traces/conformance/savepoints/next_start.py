@@ -8,8 +8,8 @@ from coxless.launcher.lifecycle.notices import Halt
 from coxless.launcher.lifecycle.planning import Fallback, Limits
 from coxless.launcher.lifecycle.state import GroupPhase, Launcher
 from coxless.launcher.lifecycle.transition import transition
+from coxless.launcher.records import Machine
 from coxless.savepoints import machine
-from coxless.savepoints.records import Machine
 
 _MOST_TASKS = 20
 

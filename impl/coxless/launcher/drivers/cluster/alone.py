@@ -12,15 +12,16 @@ from datetime import timedelta
 from typing import Any, NamedTuple, TypeVar
 
 from coxless.errors import CoxlessError
-from coxless.launcher.drivers.cluster.bulletin import PUBLISH_EVERY, STATUS, Bulletin
+from coxless.launcher.drivers.cluster.bulletin import STATUS, Bulletin
 from coxless.launcher.drivers.driver import Driver
 from coxless.launcher.lifecycle.effects import Vote
 from coxless.launcher.lifecycle.events import Decision, View
+from coxless.launcher.records import PUBLISH_EVERY, Machine
 from coxless.metrics.counts import COUNTS
 from coxless.runtime.config import Timing, World
 from coxless.runtime.crew import Crew
 from coxless.runtime.run_identity import wanted_run
-from coxless.savepoints.records import Ending, Machine
+from coxless.savepoints.records import Ending
 from coxless.stores.connect import connect
 from coxless.stores.torch_stores import close_store
 

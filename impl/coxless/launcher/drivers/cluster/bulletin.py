@@ -2,49 +2,21 @@
 
 import json
 from contextlib import suppress
-from typing import NamedTuple, Self
 
 from coxless.errors import CoxlessError
 from coxless.launcher.drivers.driver import Driver
 from coxless.launcher.lifecycle.events import View
-from coxless.protocol.version import __version__
-from coxless.runtime.crew.crew import Crew, withdraw
-from coxless.savepoints.identity import Identity
+from coxless.launcher.records import IDENTITY, Announcement
+from coxless.runtime.crew.crew import Crew
+from coxless.runtime.crew.internals import withdraw
 from coxless.savepoints.records import Action
 
 STATUS = "savepoints"
 """The job's figures, every `PUBLISH_EVERY` seconds."""
 ACTIVITY = "savepoints of rank {}"
 """Each launcher's long transfers, why its checkpoints fail, and what it has found out about the ranks' health."""
-IDENTITY = "savepoints identity"
-"""An `Announcement`."""
-_RELEASE = "its release of coxless, which is "
-PUBLISH_EVERY = 0.5
 _SHOWN = 64
 """`coxless status` gets so many machines."""
-
-
-class Announcement(NamedTuple):
-    """A job's identity. Only one that is seen to change is of a running job."""
-
-    serial: int
-    identity: Identity | None
-
-    @classmethod
-    def of(cls, serial: int, identity: Identity | None) -> Self:
-        """Build an announcement whose identity also names this coxless version.
-
-        A spare up to 0.6.0 checks no version, but exits if its command line lacks a part of the identity.
-        """
-        release = f"{_RELEASE}{__version__} there", ""
-        return cls(serial, identity and identity._replace(common=(*identity.common, release)))
-
-    @property
-    def of_the_lines(self) -> Identity | None:
-        """Return the identity without the coxless version that `of` adds, to compare command lines."""
-        if self.identity is None:
-            return None
-        return self.identity._replace(common=tuple(e for e in self.identity.common if not e[0].startswith(_RELEASE)))
 
 
 class Bulletin:

@@ -6,8 +6,8 @@ from typing import NamedTuple, Protocol
 
 from coxless._internal.codec import Json, typed
 from coxless.launcher import peers
+from coxless.launcher.records import Machine
 from coxless.launcher.wire import Check
-from coxless.savepoints.records import Machine
 
 KEY = "file notes"
 """Marks the calls of this module."""

@@ -10,6 +10,7 @@ import xxhash
 from coxless.errors import CoxlessError, SupersededError
 from coxless.launcher.drivers.driver import Driver
 from coxless.launcher.failover import board
+from coxless.launcher.failover.access import StoreMovedError
 from coxless.launcher.failover.service import Failover, JobView
 from coxless.launcher.failover.terms import Roster, Term
 from coxless.launcher.lifecycle.events import QuorumLost
@@ -22,10 +23,6 @@ _APPLICANTS = 3
 """The first so many members apply for the crew's term, and so does the host."""
 _AGAIN = 60.0
 """Seconds after which a job without a quorum says so again."""
-
-
-class StoreMovedError(Exception):
-    """The launcher has to join a new crew, in another store."""
 
 
 class NoQuorumError(CoxlessError):

@@ -11,21 +11,24 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from coxless.errors import CoxlessError, IterationTimeoutError, StoreUnreachableError
-from coxless.launcher.drivers.cluster.bulletin import PUBLISH_EVERY, Bulletin
-from coxless.launcher.drivers.cluster.mandate import Mandate, NoQuorumError, StoreMovedError
-from coxless.launcher.drivers.cluster.tenancy import Tenant
+from coxless.launcher.drivers.cluster.bulletin import Bulletin
+from coxless.launcher.drivers.cluster.mandate import Mandate, NoQuorumError
 from coxless.launcher.drivers.driver import Driver
+from coxless.launcher.failover.access import StoreMovedError
 from coxless.launcher.lifecycle.effects import Vote
 from coxless.launcher.lifecycle.events import Decision, View
+from coxless.launcher.records import PUBLISH_EVERY, SCRIPT, Machine, decoded
+from coxless.launcher.tenancy import Tenant
 from coxless.metrics.counts import COUNTS
 from coxless.protocol import keys
 from coxless.protocol.values import parse_record
 from coxless.runtime.config import World
-from coxless.runtime.crew.crew import Crew, driver_of, in_call, withdraw
+from coxless.runtime.crew.crew import Crew
+from coxless.runtime.crew.internals import driver_of, in_call, withdraw
 from coxless.runtime.iteration import Iteration
 from coxless.runtime.progress_check import moved_on
 from coxless.runtime.run_identity import Wanted, wanted_run
-from coxless.savepoints.records import Ending, Machine, Outcome, Plan, Report, decoded
+from coxless.savepoints.records import Ending, Outcome, Plan, Report
 from coxless.stores.blocking_calls import start_in_torch
 from coxless.stores.connect import connect
 from coxless.stores.connection import Connection
@@ -33,8 +36,6 @@ from coxless.stores.torch_stores import close_store
 
 T = TypeVar("T")
 
-SCRIPT = "savepoints of"
-"""Published while the job runs: the script's name. So a new launcher knows of the savepoints before its ranks do."""
 PROGRESS = "savepoint step"
 """Published from the first commit until the job has finished."""
 FINISHED = "savepoints finished"

@@ -15,8 +15,9 @@ from coxless.launcher.lifecycle import effects as do
 from coxless.launcher.lifecycle import events as on
 from coxless.launcher.lifecycle.notices import Expect, Notice, Refused, Status
 from coxless.launcher.lifecycle.state import Phase
+from coxless.launcher.records import Machine
 from coxless.launcher.wire import Answer, Check, Wire
-from coxless.savepoints.records import Machine, Part
+from coxless.savepoints.records import Part
 
 POLL = 0.1
 """Seconds for which an idle thread waits for a change of the state."""

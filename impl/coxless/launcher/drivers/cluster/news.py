@@ -5,8 +5,9 @@ import logging
 from coxless.launcher.drivers.history import History
 from coxless.launcher.drivers.job import Job
 from coxless.launcher.lifecycle.planning import parts_of
+from coxless.launcher.records import Machine
 from coxless.savepoints.faults import Fault
-from coxless.savepoints.records import Action, Machine, Plan
+from coxless.savepoints.records import Action, Plan
 
 logger = logging.getLogger(__name__)
 

@@ -29,13 +29,14 @@ from coxless.launcher.lifecycle import events as on
 from coxless.launcher.lifecycle.planning import Fallback
 from coxless.launcher.lifecycle.state import Phase
 from coxless.launcher.lifecycle.tasks import is_interrupted, name_of
+from coxless.launcher.records import Machine
 from coxless.launcher.wire import Wire
 from coxless.protocol.text import printable
 from coxless.runtime.peers.links import Listener
 from coxless.savepoints.checkpoints import Folder
 from coxless.savepoints.checkpoints.folder import unreadable
 from coxless.savepoints.interval import mirror_cost
-from coxless.savepoints.records import Ending, Machine, Pause, Plan, Report
+from coxless.savepoints.records import Ending, Pause, Plan, Report
 from coxless.storage.ownership import JobEndedError, read_owner
 from coxless.stores.blocking_calls import Attempt
 from coxless.stores.listening import bind, listen

@@ -14,10 +14,10 @@ import xxhash
 from coxless._internal.codec import Decoder, Json, encode, message
 from coxless.errors import CorruptStateError
 from coxless.launcher.drivers.cluster import striping
+from coxless.launcher.records import Machine
 from coxless.launcher.wire import Answer, Check, Sink, Wire
 from coxless.savepoints.images import Bases, Extent, File, Held, Image
 from coxless.savepoints.progress import count, expect
-from coxless.savepoints.records import Machine
 from coxless.savepoints.slots import ALIGNMENT, BASE, Base, Stored
 
 _WORTH_A_DIGEST = 16 << 10

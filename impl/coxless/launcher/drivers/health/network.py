@@ -7,7 +7,7 @@ from coxless._internal.codec import Decoder, Json, encode, message
 from coxless.launcher import peers
 from coxless.launcher.drivers.driver import Driver
 from coxless.launcher.lifecycle.state import Launcher
-from coxless.savepoints.records import Machine
+from coxless.launcher.records import Machine
 from coxless.savepoints.vitals import Finding, HostOf, Kind, Replica, Vitals
 
 KEY = "health"

@@ -19,6 +19,7 @@ from coxless.launcher import supervisor as supervising
 from coxless.launcher.drivers import job as jobs
 from coxless.launcher.drivers.keeper import Keeper
 from coxless.launcher.events import Event, RestartPolicy
+from coxless.launcher.extension import USES_SAVEPOINTS, extension_for
 from coxless.launcher.failover.voter import Voter
 from coxless.launcher.placement import Placement
 from coxless.launcher.placement.translation import place
@@ -38,6 +39,7 @@ from coxless_traces.simulation.loops.launchers.sizes import slow_storage
 from coxless_traces.simulation.loops.launchers.sockets import LanSockets
 from coxless_traces.simulation.loops.launchers.storage import SHARED, Storage
 from coxless_traces.simulation.loops.launchers.stores import Stores
+from coxless_traces.simulation.loops.launchers.system import keeper_of
 from coxless_traces.simulation.network.probes import Probes
 from coxless_traces.simulation.world import RUN, World
 from coxless_traces.validate.jobs.lines import record_to
@@ -90,6 +92,7 @@ class Site:
             (processes._start_time, lambda pid: "1" if world._state_of(pid) else ""),
             (RankProcess, self._start_rank),
             (Keeper, self._keeper),
+            (extension_for, extension_for),  # the world's stand-in has no savepoints
         ]
 
     @contextlib.contextmanager
@@ -292,7 +295,7 @@ class Site:
             config.REJOIN_TIMEOUT: 4,
             config.SAVEPOINT_EVERY: line.every,
             config.CHECKPOINT: job.folder,
-            supervising._USES_SAVEPOINTS: int(not line.undeclared or launcher.began > 0),
+            USES_SAVEPOINTS: int(not line.undeclared or launcher.began > 0),
             "COXLESS_AUTH_TOKEN": line.token and job.name * 8,
         }
         variables = {name: str(value) for name, value in given.items() if value}
@@ -310,8 +313,8 @@ class Site:
         raise SystemExit(code)
 
     def _note_the_end(self, launcher: Launcher, code: int, supervisor: supervising.Supervisor) -> None:
-        self.observer.ended(launcher, code, supervisor._group.reason if supervisor._group else "")
-        if self.promises is not None and (keeper := supervisor._savepoints) is not None:
+        self.observer.ended(launcher, code, supervisor._extension.status.reason)
+        if self.promises is not None and (keeper := keeper_of(supervisor)) is not None:
             result = keeper.driver.state.end.result
             self.promises.rescued |= keeper.rescued
             self.promises.is_over |= result is not None and result.outcome is Outcome.FINISHED  # despite a SIGTERM
@@ -321,7 +324,7 @@ class Site:
     ) -> int:
         def hear(event: Event) -> None:
             logger.info("%s", event)
-            state: Any = supervisor._savepoints and supervisor._savepoints.driver.state
+            state: Any = (keeper := keeper_of(supervisor)) and keeper.driver.state
             if event.name == "savepoint_committed":  # at the end of a job the round stays open
                 saved = state.rounds.facts.saved if state.end.together else state.latest
                 self.observer.committed(launcher, saved.number)
@@ -339,8 +342,8 @@ class Site:
         try:
             return supervisor.run(handle_signals=True)
         finally:
-            if supervisor._savepoints is not None:
-                launcher.rescue = supervisor._savepoints.driver.job.rescue
+            if (keeper := keeper_of(supervisor)) is not None:
+                launcher.rescue = keeper.driver.job.rescue
 
     def _start_rank(self, rank: int, _: object, environment: Mapping[str, str], *__: object) -> system.ScriptRank:
         launcher = self.observer.launchers[self.scheduler.running()]

@@ -11,6 +11,7 @@ from coxless_traces.simulation.faults import OF_THE_FOLDER, Fault
 from coxless_traces.simulation.loops.launchers.observer import Job, Launcher
 from coxless_traces.simulation.loops.launchers.promises import Promises
 from coxless_traces.simulation.loops.launchers.site import BOUND, PORT, Site
+from coxless_traces.simulation.loops.launchers.system import keeper_of
 from coxless_traces.simulation.network.links import RARE
 
 LOOKUP = 0.4
@@ -86,9 +87,9 @@ class Strikes:
 
     def _phase(self, launcher: Launcher) -> str:
         """What the launcher is busy with, if anything."""
-        if (supervisor := self._site.supervisors.get(launcher)) is None or supervisor._savepoints is None:
+        if (supervisor := self._site.supervisors.get(launcher)) is None or (keeper := keeper_of(supervisor)) is None:
             return ""
-        state = supervisor._savepoints.driver.state
+        state = keeper.driver.state
         if state.ring.phase in (Phase.WRITING, Phase.SECURING):
             return "the ending"
         if state.ring.phase in (Phase.REPORTING, Phase.PREPARING, Phase.WAITING):

@@ -12,9 +12,11 @@ from functools import partial
 from typing import Any
 from unittest.mock import patch
 
-from coxless.launcher import supervisor
+from coxless.launcher import host_memory, supervisor
 from coxless.launcher.drivers import memory
+from coxless.launcher.drivers.keeper import Keeper
 from coxless.savepoints import messages
+from coxless.savepoints.launcher import extension
 from coxless_traces.simulation.loops.launchers.sizes import PIECE, Size
 from coxless_traces.simulation.loops.launchers.sockets import End, LanSockets
 from coxless_traces.simulation.machine.scheduler import Scheduler, called_by_torch
@@ -101,8 +103,8 @@ def standins(files: Files, sockets: LanSockets, size: Size | None) -> list[tuple
         (threading, threads),
         (time, _Clocks(time, scheduler)),
         (memory_file, lambda name: files.noted(memory_file(name))),
-        (memory.room, lambda: 1 << (40 if size is None or size.has_room else 30)),
-        (memory.oom_kills, lambda: 0),
+        (host_memory.room, lambda: 1 << (40 if size is None or size.has_room else 30)),
+        (host_memory.oom_kills, lambda: 0),
         (memory.is_other_disk, lambda *_: True),
         (queue, Overlay(queue, scheduler, SimpleQueue=partial(SimpleQueue, scheduler))),
     ]
@@ -118,9 +120,14 @@ def resources(files: Files) -> Iterator[None]:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="coxless-simulate-"))
         stack.enter_context(patch.object(tempfile, "tempdir", folder))
         stack.enter_context(patch.object(supervisor, "_TICK", _TICK))
-        stack.enter_context(patch.object(supervisor, "first_entropy", lambda _: ()))  # these ranks draw nothing
+        stack.enter_context(patch.object(extension, "first_entropy", lambda _: ()))  # these ranks draw nothing
         stack.callback(files.close_all)
         yield
+
+
+def keeper_of(of: supervisor.Supervisor) -> Keeper | None:
+    """The keeper of a supervisor's savepoints; None before its start."""
+    return of._extension.keeper if isinstance(of._extension, extension.Savepoints) else None
 
 
 class ScriptRank(SimulatedRank):

@@ -11,8 +11,8 @@ from torch.distributed import Store
 
 from coxless.errors import OtherRunError, StoreUnreachableError
 from coxless.launcher.failover.board import parsed
+from coxless.launcher.identity import Identity, Line, refusal
 from coxless.protocol import keys
-from coxless.savepoints.identity import Identity, Line, refusal
 from coxless.stores.connect import connect
 from coxless.stores.connection import Connection
 from coxless.stores.guards import Guard, guarded
