@@ -34,7 +34,7 @@ _PATH = tuple(sys.path)
 _IMPORTS = ("coxless.stores.server", "coxless.training")
 _FOR_EXAMPLES = (
     *("sklearn.datasets", "torch._dynamo"),  # the first optimizer would import the latter, on each rank
-    *("coxless.inference.plugin", "coxless.launcher.supervisor", "coxless.tracking.engine"),
+    *("coxless.savepoints.inferred_state.plugin", "coxless.launcher.supervisor", "coxless.savepoints.rank.engine"),
     "coxless.savepoints.launcher.extension",
 )
 _server = ForkServer()

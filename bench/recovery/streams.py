@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 
 from bench import command_line, provenance
 from bench.recovery.savepoints.__main__ import Row, table
-from coxless.tracking.loading.cursor import Cursor, resumable
+from coxless.savepoints.rank.loading.cursor import Cursor, resumable
 
 BATCH, BUFFER, SHARD = 16, 1000, 1000
 """Rows."""

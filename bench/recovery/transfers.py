@@ -23,13 +23,13 @@ import torch
 from bench import command_line, provenance
 from bench.recovery.mirrors.fetch import LOOPBACK, SAVED, slot_of
 from bench.recovery.savepoints.__main__ import table
-from coxless.launcher.drivers.cluster import striping
-from coxless.launcher.drivers.cluster.transfer import Transfers
-from coxless.launcher.drivers.memory import Memory
 from coxless.launcher.records import Machine
 from coxless.launcher.wire import Wire
 from coxless.savepoints.checkpoints import stored_slots
 from coxless.savepoints.images import Held
+from coxless.savepoints.launcher.drivers.cluster import striping
+from coxless.savepoints.launcher.drivers.cluster.transfer import Transfers
+from coxless.savepoints.launcher.drivers.memory import Memory
 from coxless.storage import files, transfers
 from coxless.storage.objects import locate
 

@@ -143,7 +143,8 @@ def layers(title: str, lines: list[str]) -> str:
         for index, name in enumerate(names):
             x = 16 + index * (size + 8)
             word, _, about = name.partition(" = ")
-            parts += [_box(x, y, size, 42, fill), _text(x + size / 2, y + 18, word, size=14)]
+            colour = FILLS["store"] if word.startswith(("savepoints", "integrations")) else fill
+            parts += [_box(x, y, size, 42, colour), _text(x + size / 2, y + 18, word, size=14)]
             parts.append(_text(x + size / 2, y + 34, about, size=11))
         y += 50
     return _svg(title, width, y + 8, parts)

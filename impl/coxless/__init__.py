@@ -14,8 +14,8 @@ There are two ways to train.
    from a savepoint, which is a checkpoint in memory. The decorator `elastic` is an option of this way.
 
 To read the code, start with `protocol/`, which decides and does no I/O. Then read `runtime/`, which runs it on one of
-the `stores/`. The layers above are `training/` and `hosts/` for the first way, and `savepoints/`, `launcher/` and
-`tracking/` for the second.
+the `stores/`. `training/` and `hosts/` are `DataParallel`, `storage/` has files and buckets, and `launcher/` is
+`coxless run`. All of the second way is in `savepoints/`, and the first works without that folder.
 
 Public:
     - Every name in the `__all__` of a package, with its arguments and its members that do not begin with `_`.
@@ -34,8 +34,11 @@ from typing import TYPE_CHECKING
 import coxless_deprecated as deprecated
 from coxless._internal import stacks as _stacks
 from coxless.launcher.torch_environment import quiet_torch
+from coxless.protocol import state as _state
 from coxless.protocol.version import __version__ as __version__
+from coxless_deprecated.signatures import add_former_names
 
+add_former_names(_state)
 quiet_torch()  # before torch is imported
 if _stacks.is_supervised():  # a set-up may hang before `track`
     _stacks.print_stacks_on_request()
@@ -53,12 +56,12 @@ if TYPE_CHECKING:
         UnfitStoreError,
     )
     from coxless.protocol.values import Member
-    from coxless.reentry.decorator import elastic
     from coxless.runtime.crew import Crew, join, join_from_env
     from coxless.runtime.iteration import Iteration
+    from coxless.savepoints.decorator.elastic import elastic
+    from coxless.savepoints.rank.resumes.job import job_info
+    from coxless.savepoints.rank.track import savepoint, track
     from coxless.stores.connect import connect
-    from coxless.tracking.resumes.job import job_info
-    from coxless.tracking.track import savepoint, track
 
 __all__ = [
     "CorruptStoreError",
@@ -90,10 +93,10 @@ _HOME = {
     "Iteration": "runtime.iteration",
     "Member": "protocol.values",
     "connect": "stores.connect",
-    "elastic": "reentry.decorator",
-    "job_info": "tracking.resumes.job",
-    "savepoint": "tracking.track",
-    "track": "tracking.track",
+    "elastic": "savepoints.decorator.elastic",
+    "job_info": "savepoints.rank.resumes.job",
+    "savepoint": "savepoints.rank.track",
+    "track": "savepoints.rank.track",
 }
 
 

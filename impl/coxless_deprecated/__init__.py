@@ -4,26 +4,27 @@
     signatures.py  arguments and attributes that are gone
     removed.py     functions that have no successor
     distributed/   `coxless.distributed`
-    checkpoints/   readers of the checkpoints that elastic functions wrote
     traces/        on the `__path__` of coxless_traces
 
-It stands outside the library's layers, and any of them may import it. So this module imports the library only by name,
-when an old name is used.
+The library imports this file and `signatures.py`, so they import it only by name, when an old name is used.
 """
 
 import sys
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from importlib import import_module
 from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
 from types import ModuleType
 from typing import Any
 
 _REMOVED = "coxless_deprecated.removed"
 _DISTRIBUTED = "coxless.distributed"
 _ELASTIC = "coxless.training.elastic"
-_INFERENCE = "coxless.inference"
-_LIFECYCLE = "coxless.launcher.lifecycle"
+_SAVEPOINTS = "coxless.savepoints"
+_INFERRED, _RANK = f"{_SAVEPOINTS}.inferred_state", f"{_SAVEPOINTS}.rank"
+_LIFECYCLE = f"{_SAVEPOINTS}.launcher.lifecycle"
 _STATUS = ("coxless.status", "coxless.launcher.status")
 _SUPERVISOR = "coxless.launcher.supervisor"
 
@@ -57,10 +58,10 @@ MOVED_MODULES: Mapping[str, tuple[str, ...]] = {
     "coxless.training.average": ("coxless.training.group.gradients",),
     "coxless.training.background": ("coxless.training.group.pending_work",),
     _ELASTIC: (),
-    f"{_ELASTIC}.guard": ("coxless.reentry.guard.groups",),
-    f"{_ELASTIC}.loading": ("coxless.tracking.loading.cursor",),
-    f"{_ELASTIC}.tracked": ("coxless.tracking.loops.state",),
-    f"{_ELASTIC}.variables": (f"{_INFERENCE}.variables.carried",),
+    f"{_ELASTIC}.guard": (f"{_SAVEPOINTS}.decorator.guard.groups",),
+    f"{_ELASTIC}.loading": (f"{_RANK}.loading.cursor",),
+    f"{_ELASTIC}.tracked": (f"{_RANK}.loops.state",),
+    f"{_ELASTIC}.variables": (f"{_INFERRED}.variables.carried",),
     "coxless.training.groups": ("coxless.training.group.epoch_group", "coxless.errors"),
     "coxless.training.sharding": ("coxless.training.data.sharding",),
     "coxless.training.state.values": ("coxless._internal.state.values",),  # pickles name it
@@ -69,6 +70,19 @@ MOVED_MODULES: Mapping[str, tuple[str, ...]] = {
 }
 """A module that is gone, and the modules in which its names are looked up, in this order."""
 
+RENAMED: Mapping[str, str] = {
+    "coxless.adapters": f"{_SAVEPOINTS}.adapters",
+    "coxless.inference": _INFERRED,
+    "coxless.integrations": f"{_SAVEPOINTS}.trainers",
+    "coxless.launcher.drivers": f"{_SAVEPOINTS}.launcher.drivers",
+    "coxless.launcher.lifecycle": _LIFECYCLE,
+    "coxless.reentry": f"{_SAVEPOINTS}.decorator",
+    "coxless.reentry.decorator": f"{_SAVEPOINTS}.decorator.elastic",
+    "coxless.stores.objects": "coxless.storage.objects",
+    "coxless.tracking": _RANK,
+}
+"""A package or module with its new name. All modules below it have moved with it."""
+
 MOVED_NAMES: Mapping[str, str] = {
     **{f"coxless.events.{name}": _SUPERVISOR for name in ("Event", "Exited", "Kind", "RestartPolicy", "backoff")},
     "coxless.events.never": _REMOVED,
@@ -76,10 +90,10 @@ MOVED_NAMES: Mapping[str, str] = {
     "coxless.training.average.average_buffers": _REMOVED,
     "coxless.training.average_buffers": _REMOVED,
     f"{_ELASTIC}.guard.check_torch": "coxless._internal.pytorch.c10d",
-    f"{_ELASTIC}.loading.counting_from": f"{_INFERENCE}.script.counting",
-    f"{_ELASTIC}.loading.is_loader": "coxless.tracking.loading.anatomy",
-    f"{_ELASTIC}.tracked.track": "coxless.tracking.track",
-    f"{_ELASTIC}.variables.can_resume": f"{_INFERENCE}.script.frame_variables",
+    f"{_ELASTIC}.loading.counting_from": f"{_INFERRED}.script.counting",
+    f"{_ELASTIC}.loading.is_loader": f"{_RANK}.loading.anatomy",
+    f"{_ELASTIC}.tracked.track": f"{_RANK}.track",
+    f"{_ELASTIC}.variables.can_resume": f"{_INFERRED}.script.frame_variables",
     f"{_ELASTIC}.variables.loop_frame": "coxless._internal.introspection.frames",
     "coxless.training.trainer.CrewFinished": "coxless.errors",
 }
@@ -113,14 +127,30 @@ def warn(what: str, instead: str, *, stacklevel: int = 3) -> None:
     warnings.warn(f"{what} is deprecated: {instead}", DeprecationWarning, stacklevel=stacklevel)
 
 
+def present_name(module: str) -> str:
+    """Return the name that a module has now, for one that a release has written into a checkpoint."""
+    old = max((each for each in RENAMED if f"{module}.".startswith(f"{each}.")), key=len, default=None)
+    return module if old is None else RENAMED[old] + module.removeprefix(old)
+
+
+def _homes_of(module: str) -> tuple[str, ...] | None:
+    """Return the modules that have the names of a module that is gone; None if there never was such a module."""
+    if module in MOVED_MODULES:
+        return MOVED_MODULES[module]
+    with suppress(ModuleNotFoundError):  # its parent is no package
+        if (new := present_name(module)) != module and find_spec(new) is not None:
+            return (new,)
+    return None
+
+
 def getattr_of(module: str) -> Callable[[str], Any]:
     """Return the `__getattr__` through which `module` offers the names and submodules that it once had."""
 
     def __getattr__(name: str) -> Any:
         old = f"{module}.{name}"
-        if old in MOVED_MODULES:
+        if _homes_of(old) is not None:
             return import_module(old)
-        homes = (MOVED_NAMES[old],) if old in MOVED_NAMES else MOVED_MODULES.get(module, ())
+        homes = (MOVED_NAMES[old],) if old in MOVED_NAMES else _homes_of(module) or ()
         if name == "__all__" and homes:
             singly = [each.rpartition(".")[2] for each in MOVED_NAMES if each.rpartition(".")[0] == module]
             return [*_exports(import_module(homes[0])), *singly]
@@ -145,13 +175,13 @@ def _public_home(name: str, home: str) -> str:
 
 
 class _MovedModuleImporter:
-    """An import hook that serves the old module names of MOVED_MODULES, so that they need no stub files."""
+    """An import hook that serves the old module names of MOVED_MODULES and RENAMED, so that they need no stub files."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         """Return the spec of a moved module, or None for any other."""
-        if name not in MOVED_MODULES:
+        if _homes_of(name) is None:
             return None
-        is_package = any(each.startswith(f"{name}.") for each in MOVED_MODULES)
+        is_package = name not in MOVED_MODULES or any(each.startswith(f"{name}.") for each in MOVED_MODULES)
         return ModuleSpec(name, self, is_package=is_package)  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
@@ -160,9 +190,10 @@ class _MovedModuleImporter:
     def exec_module(self, module: ModuleType) -> None:
         """Warn that the module is deprecated, and make it forward attribute look-ups to the new modules."""
         old = module.__name__
-        warn(old, _INSTEAD_OF_MODULE.get(old) or f"use {MOVED_MODULES[old][0]}")
+        homes = _homes_of(old) or ()
+        warn(old, _INSTEAD_OF_MODULE.get(old) or f"use {homes[0]}")
         if old == _DISTRIBUTED:  # its functions are called in each step, so it warns only here
-            sys.modules[_DISTRIBUTED] = import_module(MOVED_MODULES[_DISTRIBUTED][0])
+            sys.modules[_DISTRIBUTED] = import_module(homes[0])
         vars(module)["__getattr__"] = getattr_of(old)
 
 

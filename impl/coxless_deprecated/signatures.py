@@ -5,6 +5,7 @@ import inspect
 from collections.abc import Callable
 from dataclasses import is_dataclass
 from enum import EnumType
+from types import ModuleType
 from typing import Any, TypeVar
 
 from coxless_deprecated import warn
@@ -48,7 +49,7 @@ def with_max_restarts(policy: type, backoff: Callable[[int], object]) -> Callabl
     return lambda cls: _accept(cls, "max_restarts", _MAX_RESTARTS, translate)
 
 
-def with_renamed_field(old: str, new: str) -> Callable[[Class], Class]:
+def _with_renamed_field(old: str, new: str) -> Callable[[Class], Class]:
     """Let a dataclass offer its field `new` under the name `old` too, as an argument and as an attribute."""
 
     def decorate(cls: Class) -> Class:
@@ -87,7 +88,7 @@ class Constant:
         return self._value
 
 
-class FormerNamespace(EnumType):
+class _FormerNamespace(EnumType):
     """The metaclass of an Enum that was a plain class of constants, whose instances had them as attributes too."""
 
     def __call__(cls, value: Any = None, names: Any = None, **options: Any) -> Any:
@@ -96,3 +97,9 @@ class FormerNamespace(EnumType):
             return super().__call__(value)
         warn(f"{cls.__name__}()", f"use {cls.__name__}")
         return cls
+
+
+def add_former_names(state: ModuleType) -> None:
+    """Give the classes of `coxless.protocol.state` what they had in a release. That module imports nothing of this."""
+    _with_renamed_field("looked_at", "arrived")(state.RankState)
+    state.Phase.__class__ = _FormerNamespace

@@ -4,6 +4,7 @@
     Model(ranks=2, iterations=3, crashes=1, restarts=1, properties=[mine]).run_hypothesis()
 
 - `spec`: what the protocols do, which faults can happen, and which properties must hold.
+- `failover`: the election of a new store. `savepoints`: the models of the second way to train.
 - `checker`: searches the states of any system. It knows no protocol.
 - `runs`: reads, writes and generates traces.
 - `narration`: describes steps in English.
@@ -21,11 +22,11 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from coxless_model.savepoints.testing.job_model import JobModel
+    from coxless_model.savepoints.testing.job_scenario import JobScenario
+    from coxless_model.savepoints.testing.job_snapshot import JobSnapshot
+    from coxless_model.savepoints.testing.job_strategies import job_scenarios
     from coxless_model.testing.counterexamples import CounterexampleError
-    from coxless_model.testing.job_model import JobModel
-    from coxless_model.testing.job_scenario import JobScenario
-    from coxless_model.testing.job_snapshot import JobSnapshot
-    from coxless_model.testing.job_strategies import job_scenarios
     from coxless_model.testing.model import Model
     from coxless_model.testing.protocol_machine import ProtocolMachine
     from coxless_model.testing.reach import Reach
@@ -51,18 +52,18 @@ __all__ = [
 
 # Imported at first use, so that the commands start without Hypothesis.
 _HOME = {
-    "CounterexampleError": "counterexamples",
-    "JobModel": "job_model",
-    "JobScenario": "job_scenario",
-    "JobSnapshot": "job_snapshot",
-    "Model": "model",
-    "ProtocolMachine": "protocol_machine",
-    "ProtocolStep": "variants",
-    "Reach": "reach",
-    "Scenario": "scenario",
-    "Snapshot": "snapshot",
-    "job_scenarios": "job_strategies",
-    "scenarios": "strategies",
+    "CounterexampleError": "testing.counterexamples",
+    "JobModel": "savepoints.testing.job_model",
+    "JobScenario": "savepoints.testing.job_scenario",
+    "JobSnapshot": "savepoints.testing.job_snapshot",
+    "Model": "testing.model",
+    "ProtocolMachine": "testing.protocol_machine",
+    "ProtocolStep": "testing.variants",
+    "Reach": "testing.reach",
+    "Scenario": "testing.scenario",
+    "Snapshot": "testing.snapshot",
+    "job_scenarios": "savepoints.testing.job_strategies",
+    "scenarios": "testing.strategies",
 }
 
 if not TYPE_CHECKING:  # or a type checker would accept any name
@@ -70,7 +71,7 @@ if not TYPE_CHECKING:  # or a type checker would accept any name
     def __getattr__(name: str) -> object:
         if name not in _HOME:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}; it exports {', '.join(__all__)}")
-        return getattr(import_module(f"{__name__}.testing.{_HOME[name]}"), name)
+        return getattr(import_module(f"{__name__}.{_HOME[name]}"), name)
 
 
 def __dir__() -> list[str]:

@@ -93,8 +93,9 @@ class Library:
 def test_the_library_calls_each_of_its_functions_that_a_driver_uses():
     library = Library(sources(ROOT / "impl", "coxless"))
     drivers = sources(ROOT / "traces", "coxless_traces.conformance")
+    drivers |= sources(ROOT / "traces", "coxless_traces.savepoints.conformance")
     assert "coxless.savepoints.machine.ask" in library.used_by(
-        drivers["coxless_traces.conformance.savepoints.lockstep"]
+        drivers["coxless_traces.savepoints.conformance.machine.lockstep"]
     )
     assert library.unreached(drivers) <= NO_DECISIONS.keys()
 

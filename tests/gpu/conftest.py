@@ -10,7 +10,7 @@ import torch
 
 from tests.gpu import stand_in
 from tests.gpu.jobs import ROOT, Gpus
-from tests.impl.stacks.conftest import deepspeed_path, installed  # noqa: F401
+from tests.impl.savepoints.stacks.conftest import deepspeed_path, installed  # noqa: F401
 
 
 def pytest_itemcollected(item):

@@ -44,7 +44,7 @@ def test_a_step_of_a_range_gets_no_synchronization_and_no_allocation(crowded):
 )
 def test_a_savepoint_without_its_synchronization_is_wrong(gpus, module, stale):
     gpus.need_stand_in()  # on a GPU it is a race
-    assert wrong_sums(run(gpus, FAULTS="kill:0:8", UNSYNCHRONIZED=f"coxless.tracking.client.{module}")) == stale
+    assert wrong_sums(run(gpus, FAULTS="kill:0:8", UNSYNCHRONIZED=f"coxless.savepoints.rank.client.{module}")) == stale
 
 
 @pytest.fixture(scope="module")

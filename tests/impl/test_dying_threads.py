@@ -16,18 +16,18 @@ import torch.distributed as dist
 import coxless
 from coxless._internal.threads import ThreadFailure
 from coxless.launcher import contacts, peers
-from coxless.launcher.drivers.archiver import Archiver
-from coxless.launcher.drivers.cluster.messenger import Messenger
-from coxless.launcher.drivers.cluster.node import Node
-from coxless.launcher.drivers.driver import Driver
-from coxless.launcher.lifecycle import events as on
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.supervisor import Supervisor
-from coxless.launcher.watch.rank_group import RankGroup
 from coxless.launcher.watch.watcher import Watcher
-from coxless.reentry import decorator
-from coxless.reentry.guard.nccl import NcclChannel
 from coxless.runtime.housekeeping import Housekeeper
+from coxless.savepoints.decorator import elastic as decorator
+from coxless.savepoints.decorator.guard.nccl import NcclChannel
+from coxless.savepoints.launcher.drivers.archiver import Archiver
+from coxless.savepoints.launcher.drivers.cluster.messenger import Messenger
+from coxless.savepoints.launcher.drivers.cluster.node import Node
+from coxless.savepoints.launcher.drivers.driver import Driver
+from coxless.savepoints.launcher.lifecycle import events as on
+from coxless.savepoints.launcher.rank_group import RankGroup
 from coxless.stores.server import RotatingFile
 from coxless.stores.watchdog import Watchdog
 from coxless.training.group.sentinel import Sentinel

@@ -13,9 +13,9 @@ from coxless_model.checker.search import DEADLOCK, explore, goal_of
 from coxless_model.cli.commands import check
 from coxless_model.runs.claims import properties
 from coxless_model.runs.opening import open_trace
-from coxless_model.savepoints.ledger import GUARDS
-from coxless_model.savepoints.state import Budgets
-from coxless_model.savepoints.system import Savepoints
+from coxless_model.savepoints.machine.ledger import GUARDS
+from coxless_model.savepoints.machine.state import Budgets
+from coxless_model.savepoints.machine.system import Savepoints
 
 long = pytest.mark.long
 ONE_TICK = Savepoints(2, 1, Budgets(crashes=2, failed_votes=1, store_losses=1))

@@ -1,4 +1,4 @@
-"""What a new version of torch or of Python can break lies in one package each."""
+"""What a new version of torch or of Python can break lies in one package for each way to train."""
 
 import ast
 import re
@@ -9,9 +9,11 @@ import pytest
 pytestmark = pytest.mark.slow
 
 IMPL = Path(__file__).parents[2] / "impl"
-PYTORCH, INTROSPECTION = "coxless/_internal/pytorch/", ("coxless/_internal/introspection/", "coxless/inference/")
+INTERNAL = ("coxless/_internal", "coxless/savepoints/_internal")
+PYTORCH = tuple(f"{each}/pytorch/" for each in INTERNAL)
+INTROSPECTION = (*(f"{each}/introspection/" for each in INTERNAL), "coxless/savepoints/inferred_state/")
 
-ADAPTERS = ("coxless/adapters/", "coxless/integrations/", "coxless_deprecated/checkpoints/")
+ADAPTERS = ("coxless/savepoints/adapters/", "coxless/savepoints/trainers/", "coxless/savepoints/released/")
 """They use the private names of their own frameworks, but none that `PYTORCH` has."""
 OF_FRAMEWORKS_TOO = {"_iterator", "_version"}
 OF_OTHER_LIBRARIES = {
@@ -101,7 +103,7 @@ def test_the_private_names_of_torch_lie_in_one_package(sources):
 def test_frames_and_bytecode_are_read_only_by_the_introspection_and_the_inference(sources):
     found = {path: sorted(set(filter(OF_FRAMES.fullmatch, reached_in(tree)))) for path, tree in sources.items()}
     outside = {path: names for path, names in found.items() if names and not path.startswith(INTROSPECTION)}
-    assert outside == {f"{PYTORCH}compiled.py": ["__code__"]}  # it only hands the code to torch
+    assert outside == {f"{PYTORCH[0]}compiled.py": ["__code__"]}  # it only hands the code to torch
 
 
 @pytest.mark.parametrize(

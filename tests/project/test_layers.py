@@ -5,15 +5,17 @@ import networkx as nx
 
 
 def test_no_module_imports_itself_by_a_detour():
-    imports = grimp.build_graph("coxless", "coxless_model", "coxless_traces", cache_dir=None)
+    imports = grimp.build_graph("coxless", "coxless_deprecated", "coxless_model", "coxless_traces", cache_dir=None)
     graph = nx.DiGraph({module: imports.find_modules_directly_imported_by(module) for module in imports.modules})
     assert graph.has_edge("coxless.__main__", "coxless.cli")
     assert [cycle for cycle in nx.strongly_connected_components(graph) if len(cycle) > 1] == []
 
 
-def test_coxless_run_and_the_main_path_import_none_of_the_older_ways_in():
+def test_the_launcher_and_the_trainers_import_neither_data_parallel_nor_the_decorator():
     imports = grimp.build_graph("coxless", cache_dir=None, exclude_type_checking_imports=True)
     used = imports.find_upstream_modules("coxless.cli.run_command")
-    used |= imports.find_upstream_modules("coxless.integrations", as_package=True)
-    assert {"coxless.savepoints.machine", "coxless.tracking.engine"} <= used
-    assert [each for each in used if each.startswith(("coxless.training", "coxless.hosts", "coxless.reentry"))] == []
+    used |= imports.find_upstream_modules("coxless.savepoints.trainers", as_package=True)
+    assert {"coxless.savepoints.machine", "coxless.savepoints.rank.engine"} <= used
+    assert [
+        each for each in used if each.startswith(("coxless.training", "coxless.hosts", "coxless.savepoints.decorator"))
+    ] == []

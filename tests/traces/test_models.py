@@ -12,11 +12,11 @@ from click.testing import CliRunner
 
 from coxless.cli import main
 from coxless_model.cli.bounds import JOB_HELP
+from coxless_model.failover.state import Term
 from coxless_model.narration.values import contrast, plain
 from coxless_model.registry.lookup import MODELS, taken_by
 from coxless_model.runs.configuration import protocols
 from coxless_model.runs.opening import open_trace
-from coxless_model.savepoints.failover.state import Term
 from coxless_traces.conformance.drivers import DRIVERS
 from tests.model.pictures.test_pictures import near
 

@@ -3,7 +3,8 @@
 Start with `conformance`, which drives the library along a run of a model. A user's tests do that with `Library`.
 `validate` asks the model whether it allows a recorded run. `store_check` checks that the store was linearizable.
 `simulation` runs the whole library on a simulated clock and network, and with `check_code` a user's own code.
-`translation.py` translates between the model's values and the store's text.
+`translation.py` translates between the model's values and the store's text. `savepoints` has the parts of
+these for the second way to train.
 """
 
 from importlib import import_module

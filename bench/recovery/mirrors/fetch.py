@@ -16,15 +16,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from coxless.launcher.drivers.cluster.transfer import Transfers
-from coxless.launcher.drivers.memory import Memory
 from coxless.launcher.rank_process import with_parent_death_signal
 from coxless.launcher.records import Machine
 from coxless.launcher.wire import Wire
 from coxless.savepoints.checkpoints import Saved
 from coxless.savepoints.images import Held, Image
+from coxless.savepoints.launcher.drivers.cluster.transfer import Transfers
+from coxless.savepoints.launcher.drivers.memory import Memory
+from coxless.savepoints.rank.client.writer import Layout, Mapped
 from coxless.savepoints.trees import Flattened
-from coxless.tracking.client.writer import Layout, Mapped
 
 TENSORS = 32
 SAVED = Saved(number=1, tick=1, step=1, ranks=2)

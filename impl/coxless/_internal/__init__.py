@@ -1,12 +1,11 @@
 """Private helpers shared by the front ends (`track`, the Trainers, `DataParallel`). They import no front end.
 
 pytorch/        wraps the private APIs of torch
-introspection/  inspects the stack and the heap, and tells the user's code from a library's
+introspection/  inspects the stack and the heap
 trees/          encodes, copies and hashes trees of values, tensors and RNG states
 state/          parts of a training state that all front ends keep
 codec.py        typed messages and records as JSON
 garbage.py      pauses the garbage collector
-observers.py    keeps the error of an observer from ending the training
 patching.py     replaces an attribute for a while
 reasons.py      the types of reasons why a step cannot complete
 refusal.py      marks the errors after which a rank is not restarted

@@ -4,13 +4,11 @@ import shlex
 import shutil
 from collections.abc import Sequence
 
-from coxless.integrations.children.advice import AROUND_ACCELERATE
-
 _RUN = "coxless run --ranks N --savepoints"
 _LINES = {
     "torchrun": "coxless run --savepoints TORCHRUN_OPTIONS SCRIPT",
     "deepspeed": f"{_RUN} SCRIPT",
-    "accelerate": f"{AROUND_ACCELERATE} {_RUN} SCRIPT",
+    "accelerate": f"{{accelerate}} {_RUN} SCRIPT",
     "llamafactory-cli": f"{_RUN} -m llamafactory.launcher",
     "lmf": f"{_RUN} -m llamafactory.launcher",
     "swift": f"{_RUN} -m swift.cli.{{method}}",
@@ -21,10 +19,12 @@ _LINES = {
 def no_such_script(script: str, arguments: Sequence[str]) -> str:
     """The error message for a SCRIPT that is no file."""
     if script in _LINES:
+        from coxless.savepoints.trainers.children.advice import AROUND_ACCELERATE
+
         method = arguments[0] if arguments and arguments[0].isidentifier() else "sft"
         return (
             f"{script!r} is a command that trains in child processes, which coxless would not protect. Start them "
-            f"with:\n    {_LINES[script].format(method=method)} ARGUMENTS"
+            f"with:\n    {_LINES[script].format(method=method, accelerate=AROUND_ACCELERATE)} ARGUMENTS"
         )
     path = shutil.which(script)
     if path and _is_python_script(path):

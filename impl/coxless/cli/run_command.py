@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 _STABLE = timedelta(seconds=5)
 """A process that has run for so long is not in a loop of crashes."""
 
-_BOOTSTRAP = "-mcoxless.integrations.bootstrap"
+_BOOTSTRAP = "-mcoxless.savepoints.trainers.bootstrap"
 """One word, since the supervisor takes the first one that is no option for the script's name."""
 
 _MISPLACED = "the script gets {0}, and coxless does not: its own flags go before {1}"
@@ -317,15 +317,14 @@ def run(
                 server = served.enter_context(spawn_server(placement.host, placement.port))
             with no_garbage_collection():  # these import torch, and all that they make stays
                 chosen = _variables(settings, placement.all_ranks, log)
-                from coxless.integrations.children.advice import WITHOUT_THE_FLAG
-                from coxless.integrations.children.reports import watched_children
-                from coxless.launcher import supervisor
+                from coxless.launcher import extension, supervisor
                 from coxless.launcher.output import FoldedTracebacks
                 from coxless.launcher.terminal.console import Console
                 from coxless.metrics import serving
                 from coxless.metrics.catalogue import RUN
                 from coxless.metrics.counts import COUNTS
 
+                extension.installed()
                 gc.freeze()  # or the next collections would visit all that
                 served.callback(gc.unfreeze)
 
@@ -341,10 +340,9 @@ def run(
                 environment |= numa_variables(placement.numa_binding, placement.ranks)
             needy = [name for name in ("checkpoint", "savepoint_every", "state", "exact", "drill") if settings[name]]
             if savepoints:
-                environment |= served.enter_context(watched_children())
+                environment |= served.enter_context(_watched_children())
             elif needy and (no_python or not uses_coxless(script, module=module, folders=_path())):
-                flag = "--" + needy[0].replace("_", "-")
-                environment |= served.enter_context(watched_children(instead=WITHOUT_THE_FLAG % flag))
+                environment |= served.enter_context(_watched_children("--" + needy[0].replace("_", "-")))
             place = served.enter_context(placed(placement, chosen, quiet=quiet, spares=True, command=command, log=log))
 
             def supervise(place: "Place") -> int:
@@ -398,6 +396,14 @@ def _variables(settings: dict[str, str | None], world_size: int, log: Log) -> di
     if isinstance(folder, Path) and (hint := hint_about(folder)):
         log.say(hint)
     return flags | {config.CHECKPOINT: str(folder) if isinstance(folder, Path) else folder.with_credentials()}
+
+
+def _watched_children(flag: str = "") -> contextlib.AbstractContextManager[dict[str, str]]:
+    """Warn of a process that trains without savepoints. flag: one that has no effect then, without --savepoints."""
+    from coxless.savepoints.trainers.children.advice import WITHOUT_THE_FLAG
+    from coxless.savepoints.trainers.children.reports import watched_children
+
+    return watched_children(instead=WITHOUT_THE_FLAG % flag if flag else "")
 
 
 def _path() -> list[Path]:

@@ -1,1 +1,1 @@
-"""Savepoints (in-memory checkpoints) for the transformers and Lightning Trainers. Each needs its pip extra."""
+"""The Trainers of transformers and Lightning, with savepoints. Their code is in `savepoints/trainers`."""

@@ -127,17 +127,18 @@ class Extension:
         """Log again the warnings that must not be lost in the ranks' output."""
 
 
-def extension_for(launch: Launch) -> Extension:
-    """Return the extension for savepoints, or the base class if their package is not installed.
+def installed() -> Callable[[Launch], Extension] | None:
+    """Import the extension for savepoints, and return its class. None if their package is missing."""
+    if find_spec("coxless.savepoints") is None:
+        return None
+    kind: Callable[[Launch], Extension] = import_module("coxless.savepoints.launcher.extension").Savepoints
+    return kind
 
-    Raises:
-        ValueError: The script keeps savepoints, and the package is not installed.
-    """
-    if find_spec("coxless.savepoints") is not None:
-        made: Extension = import_module("coxless.savepoints.launcher.extension").Savepoints(launch)
-        return made
+
+def extension_for(launch: Launch) -> Extension:
+    """Return the `installed` extension, or else the base class. Raises ValueError if the script needs the former."""
+    if (kind := installed()) is not None:
+        return kind(launch)
     if launch.is_declared:
-        raise ValueError(
-            "the script keeps savepoints, and the package coxless.savepoints is missing: reinstall coxless"
-        )
+        raise ValueError("the script keeps savepoints, and the package coxless.savepoints is missing: reinstall it")
     return Extension()

@@ -1,4 +1,4 @@
-"""What a launcher reads in the store of the others and of their job, as JSON."""
+"""What launchers leave in the store for each other and for `coxless status`, as JSON."""
 
 import json
 from typing import NamedTuple, Self, TypeVar
@@ -10,6 +10,10 @@ from coxless.protocol.version import __version__
 
 SCRIPT = "savepoints of"
 """Published while the job runs: the script's name. So a new launcher knows of the savepoints before its ranks do."""
+STATUS = "savepoints"
+"""The job's figures, every `PUBLISH_EVERY` seconds."""
+ACTIVITY = "savepoints of rank {}"
+"""Each launcher's long transfers, why its checkpoints fail, and what it has found out about the ranks' health."""
 IDENTITY = "savepoints identity"
 """An `Announcement`."""
 _RELEASE = "its release of coxless, which is "

@@ -6,10 +6,9 @@ from typing import NamedTuple
 
 from coxless.protocol import keys
 from coxless.protocol.values import NO_EPOCH, Flag, Listed, Member, Record, Signature, parse_signatures
-from coxless_deprecated.signatures import FormerNamespace, with_renamed_field
 
 
-class Phase(Enum, metaclass=FormerNamespace):
+class Phase(Enum):
     """The part of the agreement protocol that a rank runs next. DECIDED means that it has agreed on an iteration.
 
     Each other phase is implemented by one generator function, in the module named beside it.
@@ -58,7 +57,6 @@ class EpochText(NamedTuple):
     members: dict[str, Member]
 
 
-@with_renamed_field("looked_at", "arrived")
 @dataclass(slots=True)
 class RankState:
     """One rank's mutable state in the agreement protocol: its identity, the last agreed iteration, and its vote.

@@ -16,8 +16,19 @@ boundaries since then. So ranks with uneven inputs have equal ticks again in the
 
 A restart costs seconds, but this design needs no abortable process group and no vote at each step.
 
-This package has the code that ranks and launchers share. The rank's side is in `tracking`, and the launcher's in
-`launcher`.
+All of this way to train lies here, and the rest of the library works without it. A module whose code was released
+elsewhere keeps the name of its logger.
+
+rank/            the rank's side: `coxless.track`, and the engine that saves and resumes. Start here
+launcher/        the launcher's side: when to save, and when to restart
+checkpoints/     committed savepoints on disk, and released/ the checkpoints of earlier releases
+inferred_state/  finds the state that a script has not passed to `track`
+trainers/        the Trainers of transformers and Lightning
+adapters/        where other libraries keep their state
+decorator/       `@coxless.elastic`
+_internal/       private names of torch, and the inspection of the script's values
+
+The modules beside them are what ranks and launchers share:
 
 machine.py      the ledger: which slot is written, when a savepoint is committed, and which one is resumed
 entropy.py      the job's random seed, equal at each restart; seeding.py and trackers.py apply it in a rank
@@ -30,8 +41,6 @@ messages.py     the socket and the shared page between a rank and its launcher
 calls.py        what a rank asks there
 frozen.py       chooses the frozen weights, which are copied only once
 records.py      the reports and plans that go through the store
-identity.py     checks that a new launcher has the same command and settings as the job
 faults.py       whose fault ended a run of the ranks, and whether a restart can help
 vitals.py       what is measured of a rank's health, and what is found
-checkpoints/    committed savepoints on disk
 """

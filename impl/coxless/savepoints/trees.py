@@ -23,6 +23,8 @@ from coxless._internal.trees.pieces import identity
 from coxless.errors import StateMismatchError
 from coxless.savepoints.slots import Stored
 
+SHARED = "shared"
+"""The key of the part of a tree in which ranks may have equal tensors."""
 _TENSOR, _SPARSE = "(tensor)", "(sparse)"
 _CACHED = 256 << 10
 """Bytes that fit into a core's cache, with their copy."""

@@ -2,8 +2,7 @@
 
 step.py         `Step` and `Narration`, and the default descriptions for any model
 protocol.py     the library's protocol and the naive one, with words.py, knowledge.py and lanes.py
-savepoints.py, mirrors.py, failover.py
-                the models of a job with savepoints
+failover.py     the election of a new store
 hosts.py        the model of a crew whose members are hosts with several ranks
 properties.py, faults.py
                 the names of the properties, the faults and the rare situations

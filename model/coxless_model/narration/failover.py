@@ -5,10 +5,10 @@ from typing import Any
 
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import ENVIRONMENT, Action, State
+from coxless_model.failover.state import FOLDER, GONE, Job
+from coxless_model.failover.system import FAULTS
 from coxless_model.narration.step import Narration, Step, around_hub
 from coxless_model.narration.values import numbered
-from coxless_model.savepoints.failover.state import FOLDER, GONE, Job
-from coxless_model.savepoints.failover.system import FAULTS
 
 _SAID = {
     "learn": "learns a later term from {}",

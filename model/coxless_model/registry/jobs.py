@@ -7,7 +7,8 @@ from typing import Any, ClassVar
 
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import State, System
-from coxless_model.narration import failover, mirrors, savepoints
+from coxless_model.failover import state as failover_state
+from coxless_model.narration import failover
 from coxless_model.narration.step import Narration
 from coxless_model.narration.values import singular
 from coxless_model.registry import guards
@@ -15,9 +16,10 @@ from coxless_model.registry.entry import EVERY_USE, UNBUDGETED, URGENCIES, Bound
 from coxless_model.registry.guards import Guarded
 from coxless_model.runs import itf
 from coxless_model.runs.job_faults import Course, job_traces
-from coxless_model.savepoints import ledger
-from coxless_model.savepoints.failover import state as failover_state
+from coxless_model.savepoints.machine import ledger
 from coxless_model.savepoints.mirrors import state as mirrors_state
+from coxless_model.savepoints.narration import machine as savepoints
+from coxless_model.savepoints.narration import mirrors
 
 _RARE = (0.1, 0.03, 0.01, 0.01, 0.0)
 """Urgencies for a job of several machines. Its runs are long, and most of its faults can strike in every step."""

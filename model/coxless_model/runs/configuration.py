@@ -9,16 +9,16 @@ from typing import Any
 
 from coxless_model import hosts
 from coxless_model.checker.system import System
+from coxless_model.failover.state import GUARDS as FAILOVER_GUARDS
+from coxless_model.failover.system import PROTOCOL as FAILOVER
+from coxless_model.failover.system import Failover
 from coxless_model.runs import names
-from coxless_model.savepoints.failover.state import GUARDS as FAILOVER_GUARDS
-from coxless_model.savepoints.failover.system import PROTOCOL as FAILOVER
-from coxless_model.savepoints.failover.system import Failover
-from coxless_model.savepoints.ledger import GUARDS as SAVEPOINT_GUARDS
+from coxless_model.savepoints.machine.ledger import GUARDS as SAVEPOINT_GUARDS
+from coxless_model.savepoints.machine.system import PROTOCOL as SAVEPOINTS
+from coxless_model.savepoints.machine.system import Savepoints
 from coxless_model.savepoints.mirrors.state import GUARDS as MIRROR_GUARDS
 from coxless_model.savepoints.mirrors.system import PROTOCOL as MIRRORS
 from coxless_model.savepoints.mirrors.system import Mirrors
-from coxless_model.savepoints.system import PROTOCOL as SAVEPOINTS
-from coxless_model.savepoints.system import Savepoints
 from coxless_model.spec.environment import Budgets as HardenedBudgets
 from coxless_model.spec.environment import Hardened, hardened
 from coxless_model.spec.mutants import EQUIVALENT, MUTANTS

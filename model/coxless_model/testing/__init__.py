@@ -9,7 +9,6 @@ model.py            `Model`: a job's size, faults and properties, and its exhaus
 snapshot.py         the view of a state that a user's property gets
 variants.py         lets a user's function change a protocol step
 scenario.py         `Scenario`: a run that the user scripts
-job_*.py            the same for a job with savepoints, and the election of its store's host
 scheduler.py        turns one `advance` of a scenario into steps
 strategies.py       random scenarios for `@given`
 run.py              executes one run step by step, and checks the properties

@@ -15,12 +15,12 @@ from hypothesis.control import current_build_context
 from hypothesis.stateful import INVARIANT_MARKER, RuleBasedStateMachine
 
 from coxless_model.checker.system import System
+from coxless_model.savepoints.testing.job_model import JobModel
 from coxless_model.spec.environment import Hardened
 from coxless_model.spec.naive import Naive, naive
 from coxless_model.spec.properties import INVARIANTS, OF_EVICTIONS
 from coxless_model.testing.counterexamples import CounterexampleError, Folder, counterexample, folder_named
 from coxless_model.testing.event_run import HANG, LIBRARY, EventRun
-from coxless_model.testing.job_model import JobModel
 from coxless_model.testing.model import Model
 from coxless_model.testing.run import Failure, Run, violation
 from coxless_model.testing.snapshot import Snapshot, snapshot

@@ -11,8 +11,8 @@ from coxless_model.checker.search import explore
 from coxless_model.checker.system import Invariant, successors, violations
 from coxless_model.cli.commands import check
 from coxless_model.cli.picture import picture
-from coxless_model.savepoints.failover.state import DUTIES, GUARDS, Budgets
-from coxless_model.savepoints.failover.system import FAULTS, Failover
+from coxless_model.failover.state import DUTIES, GUARDS, Budgets
+from coxless_model.failover.system import FAULTS, Failover
 from coxless_traces.cli.hypothesis_command import hypothesis
 from coxless_traces.cli.replay_command import replay
 from coxless_traces.conformance.failover.lockstep import FailoverLockstep

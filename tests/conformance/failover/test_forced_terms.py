@@ -9,9 +9,9 @@ from coxless_model.checker.results import Verdict
 from coxless_model.checker.search import explore
 from coxless_model.checker.system import ENVIRONMENT
 from coxless_model.checker.ways import Continued
+from coxless_model.failover.state import FOLDER, Budgets
+from coxless_model.failover.system import Failover
 from coxless_model.runs import itf
-from coxless_model.savepoints.failover.state import FOLDER, Budgets
-from coxless_model.savepoints.failover.system import Failover
 from coxless_model.testing.run import Run
 from coxless_traces.cli.replay_command import replay
 from coxless_traces.conformance.failover.lockstep import FailoverLockstep

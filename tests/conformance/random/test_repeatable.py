@@ -15,23 +15,23 @@ from click.testing import CliRunner
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
-from coxless.launcher.drivers import memory
-from coxless.launcher.drivers.archiver import Archiver
-from coxless.launcher.drivers.driver import Driver
 from coxless.launcher.failover import paxos
-from coxless.launcher.lifecycle import commits
 from coxless.launcher.wire import Wire
 from coxless.savepoints import machine
+from coxless.savepoints.launcher.drivers import memory
+from coxless.savepoints.launcher.drivers.archiver import Archiver
+from coxless.savepoints.launcher.drivers.driver import Driver
+from coxless.savepoints.launcher.lifecycle import commits
 from coxless_model import JobScenario, hypothesis_machine
-from coxless_model.savepoints.failover.system import Failover
-from coxless_model.savepoints.system import Savepoints
+from coxless_model.failover.system import Failover
+from coxless_model.savepoints.machine.system import Savepoints
 from coxless_model.testing.run import Run
 from coxless_traces.cli.hypothesis_command import hypothesis
 from coxless_traces.cli.replay_command import replay
 from coxless_traces.conformance.failover.lockstep import FailoverLockstep
 from coxless_traces.conformance.job_runs import covering_runs, replayed
-from coxless_traces.conformance.mirrors.lockstep import JobLockstep
 from coxless_traces.conformance.targets import target
+from coxless_traces.savepoints.conformance.mirrors.lockstep import JobLockstep
 from tests.traces.simulation.mutants import Mutant
 
 pytestmark = pytest.mark.slow

@@ -7,23 +7,23 @@ import pytest
 from click.testing import CliRunner
 from hypothesis import settings
 
-from coxless.launcher.lifecycle import planning, rounds
 from coxless.savepoints import machine, slots
+from coxless.savepoints.launcher.lifecycle import planning, rounds
 from coxless_model import hypothesis_machine
 from coxless_model.checker.search import explore
 from coxless_model.checker.system import successors
 from coxless_model.cli.commands import check
-from coxless_model.savepoints.ledger import DUTIES, GUARDS
-from coxless_model.savepoints.state import Budgets
-from coxless_model.savepoints.system import Savepoints
+from coxless_model.savepoints.machine.ledger import DUTIES, GUARDS
+from coxless_model.savepoints.machine.state import Budgets
+from coxless_model.savepoints.machine.system import Savepoints
 from coxless_traces.cli.hypothesis_command import hypothesis
 from coxless_traces.cli.replay_command import replay
 from coxless_traces.conformance.data_parallel.mutants import guards, without
 from coxless_traces.conformance.job_runs import LockstepRun, covering_runs, first_mismatch
-from coxless_traces.conformance.savepoints import lockstep
-from coxless_traces.conformance.savepoints.lockstep import Voter
-from coxless_traces.conformance.savepoints.next_start import next_start
 from coxless_traces.conformance.targets import target
+from coxless_traces.savepoints.conformance.machine import lockstep
+from coxless_traces.savepoints.conformance.machine.lockstep import Voter
+from coxless_traces.savepoints.conformance.machine.next_start import next_start
 from tests.model.test_savepoints import bounds, counterexample_without, mutant
 
 pytestmark = pytest.mark.slow

@@ -7,12 +7,12 @@ import torch
 import torch.distributed as dist
 from harness import report
 
-from coxless._internal.pytorch.collectives import NcclStatus
 from coxless._internal.trees import digests, generators, pieces
 from coxless._internal.trees.checksum import checksum
-from coxless.integrations.samplers import _of_the_first
-from coxless.tracking.loops.hooks import _is_zero
-from coxless.tracking.resumes import fingerprint
+from coxless.savepoints._internal.pytorch.collectives import NcclStatus
+from coxless.savepoints.rank.loops.hooks import _is_zero
+from coxless.savepoints.rank.resumes import fingerprint
+from coxless.savepoints.trainers.samplers import _of_the_first
 
 ON_THE_DEVICE = {
     "fingerprint": lambda tensor: fingerprint.of_weights({"weight": tensor}),

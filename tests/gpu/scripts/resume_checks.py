@@ -9,8 +9,8 @@ import torch.distributed as dist
 from harness import report
 from torch.utils.data import DataLoader
 
-from coxless.integrations.samplers import agree_on_order
-from coxless.tracking.resumes import fingerprint
+from coxless.savepoints.rank.resumes import fingerprint
+from coxless.savepoints.trainers.samplers import agree_on_order
 
 
 def fingerprints(scale):

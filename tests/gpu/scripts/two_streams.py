@@ -14,7 +14,7 @@ from harness import on_stand_in, report, stand_in, strike, track
 from torch import nn
 
 from coxless.savepoints import frozen
-from coxless.tracking.client import devices
+from coxless.savepoints.rank.client import devices
 
 
 def synchronize_unless_left_out(those, synchronize=devices.synchronize):

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from coxless._internal.trees import allocation
+from coxless.savepoints._internal import allocation
 
 MIB = 1 << 20
 

@@ -10,7 +10,7 @@ import pytest
 
 from coxless._internal.introspection.bytecode import is_unwinding
 from coxless._internal.introspection.heap import instances, referrers
-from coxless._internal.introspection.wrappers import counting_wrapper
+from coxless.savepoints._internal.introspection.wrappers import counting_wrapper
 
 
 class Base:

@@ -12,8 +12,8 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from coxless._internal.patching import overridden, skipped, wrapped
-from coxless._internal.pytorch.ddp_buckets import Buckets
-from coxless.tracking.signals import _Handler
+from coxless.savepoints._internal.pytorch.ddp_buckets import Buckets
+from coxless.savepoints.rank.signals import _Handler
 from tests.project.tiers.older_torch.marks import needs_elastic
 
 

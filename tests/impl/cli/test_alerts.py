@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.impl.launcher.machines.conftest import machines  # noqa: F401
 from tests.impl.metrics.test_prometheus import EXAMPLES, needs
 from tests.impl.savepoints.jobs import real_jobs
+from tests.impl.savepoints.launcher.machines.conftest import machines  # noqa: F401
 from tests.impl.stores.etcd.test_etcd_space import MIB, PATIENT, lack_of_space_at, litter, small  # noqa: F401
 from tests.project.tiers.polling import until
 

@@ -16,12 +16,12 @@ from coxless.cli.crew_status.look import SAVEPOINTS, Look
 from coxless.cli.crew_status.observation import observe
 from coxless.cli.crew_status.report import Report
 from coxless.cli.crew_status.screen import screen_of
-from coxless.launcher.drivers.history import History, Taken
 from coxless.launcher.placement.nodes import Launcher
 from coxless.metrics.catalogue import Key
 from coxless.metrics.counts import COUNTS
 from coxless.protocol.values import LEFT, LONGEST_PUBLISHED
 from coxless.savepoints.faults import Fault
+from coxless.savepoints.launcher.drivers.history import History, Taken
 from tests.impl.cli.savepoint_job import Job, savepoint_job
 from tests.impl.cli.test_diagnosis import MEMBERS, look, note
 

@@ -5,8 +5,8 @@ from click.testing import CliRunner
 
 from coxless.cli.run_command import run
 from coxless.launcher.rank_process import whole_environment
-from tests.impl.launcher.machines.conftest import machines  # noqa: F401
-from tests.impl.reentry import counter
+from tests.impl.savepoints.decorator import counter
+from tests.impl.savepoints.launcher.machines.conftest import machines  # noqa: F401
 from tests.project.tiers.older_torch.marks import needs_elastic
 
 ON_HOSTS = """

@@ -9,9 +9,9 @@ import torch
 from coxless.savepoints import trees
 from coxless.savepoints.images import MappedImage
 from coxless.savepoints.messages import memory_file
+from coxless.savepoints.rank.client.writer import Layout, Mapped
+from coxless.savepoints.rank.state.tensors import Saved
 from coxless.savepoints.slots import IndexEncoder
-from coxless.tracking.client.writer import Layout, Mapped
-from coxless.tracking.state.tensors import Saved
 
 TENSORS = {
     "plain": torch.randn(400, 400),

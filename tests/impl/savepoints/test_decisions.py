@@ -8,10 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coxless.launcher import host_memory
-from coxless.launcher.drivers import memory, sharing
 from coxless.runtime.config import Settings
 from coxless.savepoints.faults import Evidence, Raised, first_cause, raised_in
 from coxless.savepoints.interval import interval, mirror_cost
+from coxless.savepoints.launcher.drivers import memory, sharing
 from coxless.savepoints.messages import PRIVATE
 
 

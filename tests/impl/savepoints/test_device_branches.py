@@ -8,11 +8,11 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from coxless._internal.pytorch.collectives import collective_device
 from coxless._internal.pytorch.error_texts import is_timeout
+from coxless.savepoints._internal.pytorch.collectives import collective_device
 from coxless.savepoints.faults import Fault, of_the_watchdog, raised_in, with_remedy
-from tests.impl.tracking.loading import scripts
-from tests.impl.tracking.loading.test_resuming import check
+from tests.impl.savepoints.rank.loading import scripts
+from tests.impl.savepoints.rank.loading.test_resuming import check
 from tests.project.tiers.older_torch.marks import needs_imitated_gpu
 
 NCCL2 = "[rank0]:[E102 08:53:27.701220038 WorkNCCL.cpp:379] [TC][rank=0][name=0] "

@@ -116,7 +116,7 @@ def test_sigterm_takes_a_savepoint_at_the_next_step_and_another_job_goes_on_from
 
 
 def test_slots_that_do_not_fit_into_memory_are_files_and_the_user_is_told(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr("coxless.launcher.drivers.memory.room", lambda: 0)
+    monkeypatch.setattr("coxless.savepoints.launcher.drivers.memory.room", lambda: 0)
     job = survived(Job("epochs.py", 2, tmp_path, every=3, FAULTS="kill:1:8").run())
     assert job.told("savepoint_resumed", "position") == [6]
     assert caplog.text.count("so they use files in") == 1

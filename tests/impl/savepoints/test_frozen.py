@@ -6,10 +6,10 @@ import pytest
 import torch
 from torch import nn
 
-from coxless.launcher.drivers.memory import Memory
 from coxless.savepoints import frozen
+from coxless.savepoints.launcher.drivers.memory import Memory
+from coxless.savepoints.rank.client.writer import checksums
 from coxless.savepoints.slots import Base
-from coxless.tracking.client.writer import checksums
 from tests.impl.savepoints.checkpoints.common import assert_same, flip, loaded_by_dcp
 from tests.impl.savepoints.jobs import Job, unmodified
 from tests.project.tiers.older_torch.marks import needs_fsdp2_on_cpu

@@ -6,8 +6,8 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from coxless._internal.garbage import no_garbage_collection
-from coxless.tracking.client import client
-from tests.impl.tracking.tracked.kit import calm, disturbed, parts, update
+from coxless.savepoints.rank.client import client
+from tests.impl.savepoints.rank.tracked.kit import calm, disturbed, parts, update
 from tests.project.tiers.older_torch.marks import needs_elastic
 
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
-from coxless.launcher.drivers import answers
+from coxless.savepoints.launcher.drivers import answers
 from tests.impl.savepoints.jobs import Job, real_jobs, unmodified
 
 pytestmark = real_jobs

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from tests.impl.savepoints.jobs import SCRIPTS, Job, real_jobs, unmodified
-from tests.impl.tracking.tracked import shapes
+from tests.impl.savepoints.rank.tracked import shapes
 
 pytestmark = real_jobs
 

@@ -7,9 +7,9 @@ import signal
 
 import pytest
 
-from coxless.launcher.lifecycle import hangs
 from coxless.launcher.rank_process import RankProcess
 from coxless.savepoints.checkpoints.parts import PartWriter
+from coxless.savepoints.launcher.lifecycle import hangs
 from tests.impl.savepoints.jobs import Job
 from tests.project.tiers.polling import until
 

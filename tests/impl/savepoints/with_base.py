@@ -4,8 +4,8 @@ import os
 
 from coxless.savepoints.frozen import write_base
 from coxless.savepoints.images import File, Image
+from coxless.savepoints.rank.client.writer import Layout, Mapped, checksums
 from coxless.savepoints.trees import Flattened
-from coxless.tracking.client.writer import Layout, Mapped, checksums
 from tests.impl.savepoints.checkpoints.common import allocate
 
 

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from coxless_model.savepoints.failover.system import Failover
+from coxless_model.failover.system import Failover
 from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.testing.run import Run
 

@@ -61,7 +61,7 @@ def test_the_screenshots_are_small() -> None:
 def test_the_architecture_picture_shows_every_folder() -> None:
     for part, layers in rows().items():
         folders = {path.parent.name for path in (ROOT / part).glob("*/__init__.py")}
-        assert folders <= {name for layer in layers for name in layer}, part
+        assert folders <= {name.partition(".")[0] for layer in layers for name in layer}, part
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ from argparse import Namespace
 import torch
 
 import coxless
-from tests.impl.tracking.tracked.kit import disturbed
+from tests.impl.savepoints.rank.tracked.kit import disturbed
 from tests.project.docs.test_code_blocks import blocks
 from tests.project.tiers.older_torch.marks import needs_elastic
 

@@ -62,7 +62,7 @@ def test_a_failure_and_a_hang_kill_and_the_tests_cannot_write_outside_their_copy
     path, source = "launcher/drivers/sample.py", "def f(n):\n while n > 0: n = n - 1\n return n"
     (copy / "impl/coxless" / path).write_text(source)
     (copy / "tests/test_sample.py").write_text(
-        "import os\nfrom coxless.launcher.drivers.sample import f\n"
+        "import os\nfrom coxless.savepoints.launcher.drivers.sample import f\n"
         "def test_it(): assert f(2) == 0 and os.getppid() == 1 and not os.access('/', os.W_OK)"
     )
     mutants = {each.operator.partition("_")[2]: each for each in mutants_of(path, source)}

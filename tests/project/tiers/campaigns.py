@@ -72,13 +72,15 @@ _SEEDS = (
 
 CAMPAIGNS = {
     "processes": {
-        "protocol": Part("impl/protocol/ impl/runtime/ impl/stores/"),
+        "protocol": Part("impl/protocol/ impl/runtime/ impl/stores/ impl/storage/"),
         "training": Part("impl/training/ impl/hosts/"),
         "network": Part("impl/network/"),
-        "launcher": Part("impl/launcher/ impl/cli/ impl/metrics/"),
+        "launcher": Part("impl/launcher/ impl/savepoints/launcher/ impl/cli/ impl/metrics/"),
         "savepoints": Part("impl/savepoints/"),
-        "tracking": Part("impl/tracking/ impl/inference/ impl/reentry/ impl/_internal/"),
-        "integrations": Part("impl/integrations/"),
+        "tracking": Part(
+            "impl/savepoints/rank/ impl/savepoints/inferred_state/ impl/savepoints/decorator/ impl/_internal/"
+        ),
+        "integrations": Part("impl/savepoints/trainers/"),
         "releases": Part("releases/"),
         "project": Part("project/ fuzz/", ("{python} -m pytest -r fE --timing",)),
     },
@@ -103,7 +105,7 @@ CAMPAIGNS = {
     "platforms": {
         "storage": Part("impl/savepoints/checkpoints/storage/"),
         "clusters": Part("impl/launcher/cluster/ impl/cli/doctor/test_several_hosts.py"),
-        "stacks": Part("impl/stacks/ impl/adapters/"),
+        "stacks": Part("impl/savepoints/stacks/ impl/savepoints/adapters/"),
         "gpu": Part("gpu/", ("{python} -m tests.gpu --stand-in",), own_runner=True),
         "pages": Part("pages/"),
         "versions": Part("project/tiers/", (f".ci/with-newer-etcd {PYTEST} tests/impl/stores/etcd",)),

@@ -9,15 +9,15 @@ from tests.project.tiers.campaigns import PARTS, ROOT, area_of
 QUICK, GATE, LONG = "quick", "gate", "long"
 """`make test`, the rest of `.ci/run`, and the campaigns."""
 NEED_FULL_INSTALL = (
-    "tests/impl/integrations/test_accelerate.py",
-    "tests/impl/integrations/test_lightning.py",
-    "tests/impl/integrations/test_transformers.py",
+    "tests/impl/savepoints/trainers/test_accelerate.py",
+    "tests/impl/savepoints/trainers/test_lightning.py",
+    "tests/impl/savepoints/trainers/test_transformers.py",
     "tests/impl/launcher/cluster/test_kubernetes.py",
-    "tests/impl/stacks",
-    "tests/impl/tracking/loading/test_resuming.py",
-    "tests/impl/tracking/loading/test_streams.py",
-    "tests/impl/tracking/resumes/test_set_up.py",
-    "tests/impl/tracking/tracked/test_loaders.py",
+    "tests/impl/savepoints/stacks",
+    "tests/impl/savepoints/rank/loading/test_resuming.py",
+    "tests/impl/savepoints/rank/loading/test_streams.py",
+    "tests/impl/savepoints/rank/resumes/test_set_up.py",
+    "tests/impl/savepoints/rank/tracked/test_loaders.py",
     "tests/impl/training/loops/test_stateful_loader.py",
     "tests/project/faults/test_sampling.py",
 )

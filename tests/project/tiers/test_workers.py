@@ -1,6 +1,6 @@
 """The tests that resume a training in their own process leave the test runner alone."""
 
-from coxless._internal.introspection.libraries import script_frames
+from coxless.savepoints._internal.introspection.libraries import script_frames
 
 
 def test_no_frame_of_an_xdist_worker_passes_for_the_script():

@@ -28,15 +28,28 @@ ROOT = Path(__file__).resolve().parents[3]
 PYTEST = ("-m", "pytest", "-n", "3", "--dist", "worksteal", "-r", "fE", "-m", "not long")
 """Both tiers of the gate."""
 TRAINING = ("tests/impl/training", "tests/releases/distributed")
-_OF_SAVEPOINTS = ("savepoints", "integrations", "reentry", "tracking/resumes", "tracking/resizing")
-SAVEPOINTS = (*(f"tests/impl/{folder}" for folder in _OF_SAVEPOINTS), "-m", "", "--timeout", "900")
+_APART = (
+    "adapters",
+    "inferred_state",
+    "launcher",
+    "stacks",
+    *(f"rank/{each}" for each in ("ddp", "explicit", "loading", "tracked")),
+)
+SAVEPOINTS = (
+    "tests/impl/savepoints",
+    *(f"--ignore=tests/impl/savepoints/{each}" for each in _APART),
+    "-m",
+    "",
+    "--timeout",
+    "900",
+)
 BYTECODE = (
-    "tests/impl/inference",
-    "tests/impl/tracking/tracked",
+    "tests/impl/savepoints/inferred_state",
+    "tests/impl/savepoints/rank/tracked",
     "tests/impl/launcher/standby",
-    "tests/impl/tracking/resumes",
-    "tests/impl/tracking/resizing/test_constants.py",
-    "tests/impl/integrations/test_bootstrap.py",
+    "tests/impl/savepoints/rank/resumes",
+    "tests/impl/savepoints/rank/resizing/test_constants.py",
+    "tests/impl/savepoints/trainers/test_bootstrap.py",
 )
 HEAD = (
     "| torch | Python | tests | passed | failed | skipped | commit | date |",

@@ -7,8 +7,8 @@ import pytest
 from coxless.stores.server import start_server
 from coxless_traces.recordings.files import read_folder
 from coxless_traces.report.accounting import spans, totals
-from coxless_traces.report.savepoints import read_history
-from tests.impl.launcher.machines.conftest import Machines
+from coxless_traces.savepoints.report import read_history
+from tests.impl.savepoints.launcher.machines.conftest import Machines
 from tests.traces.report.test_machines import FIRST, commit, loss, record, resume, seen, told
 from tests.traces.report.test_real_jobs import assert_fit_the_schema
 from tests.traces.report.test_savepoints import reported, rows

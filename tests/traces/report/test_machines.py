@@ -6,9 +6,9 @@ import re
 import pytest
 
 from coxless_traces.recordings.files import read_folder
-from coxless_traces.recordings.savepoints import jobs_in, wrong_resumes
+from coxless_traces.savepoints.recordings.jobs import jobs_in, wrong_resumes
 from coxless_traces.validate.verdict import validate
-from tests.impl.launcher.machines.conftest import machines  # noqa: F401
+from tests.impl.savepoints.launcher.machines.conftest import machines  # noqa: F401
 from tests.traces.report.test_real_jobs import assert_fit_the_schema
 from tests.traces.report.test_savepoints import reported, rows
 

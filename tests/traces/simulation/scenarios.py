@@ -2,9 +2,9 @@
 
 from itertools import count
 
+from coxless_traces.savepoints.simulation.site import Line
+from coxless_traces.savepoints.simulation.strikes import FOR_GOOD
 from coxless_traces.simulation.faults import Fault
-from coxless_traces.simulation.loops.launchers.site import Line
-from coxless_traces.simulation.loops.launchers.strikes import FOR_GOOD
 from coxless_traces.simulation.sweep import Task
 from coxless_traces.simulation.world import Setup
 

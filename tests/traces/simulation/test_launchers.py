@@ -9,14 +9,14 @@ from unittest.mock import patch
 import pytest
 
 from coxless.launcher import rendezvous
-from coxless.launcher.drivers import job
-from coxless.launcher.drivers.cluster.mandate import Mandate
 from coxless.launcher.failover import election, terms
 from coxless.launcher.failover.slowness import Slowness
-from coxless.launcher.lifecycle import evidence
 from coxless.launcher.node import Node
+from coxless.savepoints.launcher.drivers import job
+from coxless.savepoints.launcher.drivers.cluster.mandate import Mandate
+from coxless.savepoints.launcher.lifecycle import evidence
+from coxless_traces.savepoints.simulation import site
 from coxless_traces.simulation.faults import Fault
-from coxless_traces.simulation.loops.launchers import site
 from coxless_traces.simulation.sweep import Task
 from coxless_traces.simulation.world import Setup
 from tests.traces.simulation import scenarios

@@ -6,11 +6,11 @@ from itertools import count, islice
 import pytest
 from click.testing import CliRunner
 
-from coxless.launcher.drivers.cluster.transfer import Transfers
-from coxless.launcher.lifecycle import blame, commits, control, planning
+from coxless.savepoints.launcher.drivers.cluster.transfer import Transfers
+from coxless.savepoints.launcher.lifecycle import blame, commits, control, planning
 from coxless_traces.cli.simulate_command import simulate
+from coxless_traces.savepoints.simulation.presets import Line
 from coxless_traces.simulation.faults import Fault
-from coxless_traces.simulation.loops.launchers.presets import Line
 from coxless_traces.simulation.run import Outcome
 from coxless_traces.simulation.sweep import Task
 from coxless_traces.simulation.world import Setup

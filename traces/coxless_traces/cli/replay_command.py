@@ -14,6 +14,7 @@ from coxless.errors import CoxlessError, StoreUnreachableError
 from coxless_model.cli.next_commands import argument, command_line, next_commands
 from coxless_model.cli.picture import opened_code_trace
 from coxless_model.cli.trace_files import WrongInput, opened_trace
+from coxless_model.failover.system import Failover
 from coxless_model.narration.words import explained
 from coxless_model.registry.causes import explanation, first_difference, omitted
 from coxless_model.registry.folds import fold_of, folds
@@ -22,7 +23,6 @@ from coxless_model.registry.lookup import entry_of
 from coxless_model.registry.titles import title, violated
 from coxless_model.runs import claims
 from coxless_model.runs.opening import Opened
-from coxless_model.savepoints.failover.system import Failover
 from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.spec.environment import Hardened
 from coxless_model.spec.naive import Naive
@@ -31,7 +31,6 @@ from coxless_model.testing.scenario import TITLE
 from coxless_traces.cli import code_commands
 from coxless_traces.cli.options import SHARED, in_lockstep, opened, target_options
 from coxless_traces.conformance.drivers import DRIVERS
-from coxless_traces.conformance.mirrors.plans import plan_differences
 from coxless_traces.conformance.naive.replay import Differs, NaiveReplay
 from coxless_traces.conformance.naive.same_schedule import Harm, hardened_on
 from coxless_traces.conformance.processes.plan import MOST_PROCESSES, CannotRunFreelyError, plan
@@ -44,6 +43,7 @@ from coxless_traces.conformance.protocol.stale_store import VISIBLE
 from coxless_traces.conformance.protocol.stale_store import damage as damage_of
 from coxless_traces.conformance.protocol.words import mismatch_in_words, step_in_words
 from coxless_traces.conformance.targets import Target, Torch
+from coxless_traces.savepoints.conformance.mirrors.plans import plan_differences
 from coxless_traces.testkit.fork_server import ForkServer
 
 INVISIBLE = {

@@ -9,10 +9,10 @@ import click
 from coxless.protocol.text import printable
 from coxless_traces.cli.progress import ProgressLine
 from coxless_traces.recordings.files import NO_MEMORY, ranks_in
-from coxless_traces.report import savepoints
 from coxless_traces.report.page import page, refuse_many
 from coxless_traces.report.perfetto import trace_events
 from coxless_traces.report.run import read_run, reason
+from coxless_traces.savepoints import report as savepoints
 
 
 @click.command()

@@ -20,10 +20,10 @@ import click
 
 from coxless_model.cli.next_commands import argument, command_line, quoted
 from coxless_model.cli.values import Name
+from coxless_traces.savepoints.simulation.presets import Line as CommandLine
 from coxless_traces.simulation import faults as schedules
 from coxless_traces.simulation.coverage import Line, Point
 from coxless_traces.simulation.loops import BATCH, LOOPS
-from coxless_traces.simulation.loops.launchers.presets import Line as CommandLine
 from coxless_traces.simulation.run import Outcome
 from coxless_traces.simulation.sweep import Guide, Task, shrink, sweep
 from coxless_traces.simulation.world import LAUNCHERS, SAVEPOINTS, Setup

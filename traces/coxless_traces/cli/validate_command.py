@@ -13,7 +13,7 @@ from coxless_model.cli.trace_files import WrongInput
 from coxless_model.runs import itf
 from coxless_traces.cli.progress import ProgressLine
 from coxless_traces.recordings.files import NO_MEMORY
-from coxless_traces.recordings.savepoints import crew_folder
+from coxless_traces.savepoints.recordings.jobs import crew_folder
 from coxless_traces.validate.mutation import mutation_table, try_mutations
 from coxless_traces.validate.report import report
 from coxless_traces.validate.verdict import Verdict

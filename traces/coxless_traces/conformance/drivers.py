@@ -8,8 +8,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any, NamedTuple
 
-from coxless_model.savepoints.failover.state import DUTIES as FAILOVER_DUTIES
-from coxless_model.savepoints.ledger import DUTIES
+from coxless_model.failover.state import DUTIES as FAILOVER_DUTIES
+from coxless_model.savepoints.machine.ledger import DUTIES
 from coxless_model.testing.run import Run
 
 NewRun = Callable[[], Run]
@@ -54,7 +54,7 @@ def _of_a_job(system: Any, store: Any) -> AbstractContextManager[NewRun]:
 @contextmanager
 def _of_one_machine(system: Any, store: Any) -> Iterator[NewRun]:
     from coxless_traces.conformance import job_runs as jobs
-    from coxless_traces.conformance.savepoints.lockstep import Voter
+    from coxless_traces.savepoints.conformance.machine.lockstep import Voter
 
     with Voter(store) as voter:
         yield partial(jobs.LockstepRun, system, voter)

@@ -7,16 +7,16 @@ from types import ModuleType
 from coxless.errors import StoreUnreachableError
 from coxless.savepoints import machine
 from coxless_model.checker.system import Action, State, describe
+from coxless_model.failover.system import Failover
 from coxless_model.registry.lookup import entry_of
-from coxless_model.savepoints.failover.system import Failover
+from coxless_model.savepoints.machine.system import Savepoints
 from coxless_model.savepoints.mirrors.system import Mirrors
-from coxless_model.savepoints.system import Savepoints
 from coxless_model.testing.run import Failure, Option, Run
 from coxless_traces.conformance.failover.lockstep import FailoverLockstep
-from coxless_traces.conformance.mirrors.lockstep import JobLockstep
 from coxless_traces.conformance.protocol.edge_cover import greedy_cover, state_graph
-from coxless_traces.conformance.savepoints.lockstep import Lockstep, Mismatch, Voter
 from coxless_traces.conformance.targets import Torch
+from coxless_traces.savepoints.conformance.machine.lockstep import Lockstep, Mismatch, Voter
+from coxless_traces.savepoints.conformance.mirrors.lockstep import JobLockstep
 
 Step = tuple[State, Action, State]
 AnyLockstep = Lockstep | JobLockstep | FailoverLockstep

@@ -14,9 +14,9 @@ from coxless_model.runs import names
 from coxless_model.runs.opening import open_trace
 from coxless_model.savepoints.mirrors.state import EDITION
 from coxless_model.savepoints.mirrors.system import Mirrors
+from coxless_model.savepoints.testing.job_scenario import JobScenario
 from coxless_model.spec.environment import Hardened
 from coxless_model.testing.counterexamples import Folder, counterexample, folder_named
-from coxless_model.testing.job_scenario import JobScenario
 from coxless_model.testing.model import Model
 from coxless_model.testing.reach import Reach
 from coxless_model.testing.run import option

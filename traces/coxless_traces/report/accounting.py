@@ -7,7 +7,7 @@ from enum import StrEnum
 from itertools import pairwise
 from typing import NamedTuple
 
-from coxless_traces.recordings.savepoints import Job, Mark
+from coxless_traces.savepoints.recordings.jobs import Job, Mark
 
 
 class Use(StrEnum):

@@ -4,9 +4,9 @@ from html import escape
 from pathlib import Path
 from typing import NamedTuple
 
-from coxless_traces.report import savepoints
 from coxless_traces.report.page import page
 from coxless_traces.report.run import read_run
+from coxless_traces.savepoints import report as savepoints
 
 
 class ShownRun(NamedTuple):

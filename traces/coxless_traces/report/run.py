@@ -8,7 +8,6 @@ from statistics import median_low
 
 from coxless.protocol.text import printable
 from coxless_traces.recordings.files import Progress, no_progress, no_recordings
-from coxless_traces.recordings.savepoints import CREW
 from coxless_traces.report.deaths import unended_of
 from coxless_traces.report.gaps import gaps_of, limits_of, unrecorded_of
 from coxless_traces.report.lines import RecordedFile, read_files
@@ -17,6 +16,7 @@ from coxless_traces.report.recoveries import Recovery, recoveries_of, steps_of
 from coxless_traces.report.turns import Decided, Turn, averaged_of, turns_of
 from coxless_traces.report.waits import Blame, Wait, blame, idle_of, waits_of
 from coxless_traces.report.words import clock, counted, duration, named
+from coxless_traces.savepoints.recordings.jobs import CREW
 
 MUCH = 0.05
 """A rank is named as the reason when the others waited for it during this part of the training."""

@@ -19,14 +19,14 @@ from coxless.runtime.recording import Recorder, recorder_from_env
 from coxless.runtime.run_identity import Wanted, wanted_run
 from coxless.stores import blocking_calls
 from coxless.training.state.delta import base
+from coxless_traces.savepoints.simulation.lan import Lan
+from coxless_traces.savepoints.simulation.presets import Line as CommandLine
+from coxless_traces.savepoints.simulation.site import Site
+from coxless_traces.savepoints.simulation.strikes import Strikes
 from coxless_traces.simulation.coverage import Line, Point, lines_of_this_thread, noting
 from coxless_traces.simulation.director import Director
 from coxless_traces.simulation.faults import Fault
 from coxless_traces.simulation.loops import LOOPS
-from coxless_traces.simulation.loops.launchers.lan import Lan
-from coxless_traces.simulation.loops.launchers.presets import Line as CommandLine
-from coxless_traces.simulation.loops.launchers.site import Site
-from coxless_traces.simulation.loops.launchers.strikes import Strikes
 from coxless_traces.simulation.machine.generators import OwnGenerators
 from coxless_traces.simulation.machine.scheduler import Killed, Scheduler
 from coxless_traces.simulation.machine.standins import simulated
@@ -275,7 +275,7 @@ def _logged(scheduler: Scheduler, log: list[str]) -> Iterator[None]:
             if not scheduler.over:
                 log.append(f"{scheduler.now:9.3f} {who}: {record.getMessage()}")
                 if record.exc_info and record.name.startswith(
-                    ("coxless.savepoints", "coxless.launcher", "coxless.tracking.client")
+                    ("coxless.savepoints", "coxless.launcher", "coxless.savepoints.rank.client")
                 ):
                     scheduler.running().error += "".join(traceback.format_exception(record.exc_info[1]))
 

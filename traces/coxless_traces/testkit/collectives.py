@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from coxless.errors import CollectiveError
-from coxless.reentry import calls
 from coxless.runtime import fault_injection
 from coxless.runtime.fault_injection import COLLECTIVE, VOTE
+from coxless.savepoints.decorator import calls
 from coxless_traces.testkit.faults import EveryCollective, Failed
 
 _LOG = "collectives"

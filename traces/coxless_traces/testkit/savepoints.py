@@ -6,15 +6,15 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
-from coxless.launcher.drivers.job import Job
-from coxless.launcher.drivers.keeper import Keeper
 from coxless.launcher.events import backoff
 from coxless.launcher.rank import Rank
-from coxless.launcher.watch.external import ExternalProcess
-from coxless.launcher.watch.rank_group import RankGroup
 from coxless.runtime.config import SAVEPOINT_EVERY, Settings
 from coxless.runtime.launchers import JOB_STORE
 from coxless.savepoints import messages
+from coxless.savepoints.launcher.drivers.job import Job
+from coxless.savepoints.launcher.drivers.keeper import Keeper
+from coxless.savepoints.launcher.external import ExternalProcess
+from coxless.savepoints.launcher.rank_group import RankGroup
 from coxless_traces.testkit.faults import Told
 from coxless_traces.testkit.machines import RUN
 

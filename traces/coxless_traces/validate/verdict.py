@@ -27,15 +27,15 @@ from coxless_traces.recordings.files import (
 from coxless_traces.recordings.missing import unrecorded_ranks
 from coxless_traces.recordings.ranks import FOREVER, Item, Recording, recordings_of
 from coxless_traces.recordings.runs import runs_of
-from coxless_traces.recordings.savepoints import crew_folder, jobs_in, wrong_resumes
 from coxless_traces.recordings.supervisors import SupervisorLog, contradictions, missing_recordings, supervisors_of
+from coxless_traces.savepoints.recordings.jobs import crew_folder, jobs_in, wrong_resumes
+from coxless_traces.savepoints.validate.together import check_journals
 from coxless_traces.store_check.fault import Fault
 from coxless_traces.store_check.history import check
 from coxless_traces.store_check.operations import history_of
 from coxless_traces.translation import UNLISTED
 from coxless_traces.validate.alone import impossible_line
 from coxless_traces.validate.cut_short import cut_short, with_open_end
-from coxless_traces.validate.jobs.together import check_journals
 from coxless_traces.validate.prefix import prefix_of
 from coxless_traces.validate.search import Result, first_unexplained, lines_explained, lines_of, possible_lines, search
 from coxless_traces.validate.search_node import PLENTY, Run, run_of

@@ -1,4 +1,4 @@
-"""Wraps every private torch API that the library uses. Check this package first when upgrading torch.
+"""Wraps the private torch APIs of the library. When upgrading torch, check it and `savepoints/_internal/pytorch`.
 
 private.py      accessors for tensors, modules, optimizers and autograd
 loaders.py      the insides of the DataLoader
@@ -7,12 +7,9 @@ error_texts.py  classifies the errors of torch, Gloo and NCCL by their text
 numa.py         the CPUs near a GPU
 compiled.py     what `torch.compile` needs of a process group in Python
 gradient_hooks.py gradient hooks that `torch.compile` stays out of
-ddp_buckets.py  the layout of DDP's gradient buckets
 native_store.py the TCPStore without the rest of torch
 serialization.py `torch.save` without the memory leak of older versions
-streamed_save.py `torch.save` of tensors that are read in pieces
-tensor_impls.py where a tensor's C++ objects keep its metadata
-dtensors.py, script_hooks.py, switches.py, timeouts.py   local shards, hook counts, global switches, group timeouts
+dtensors.py     the local shards of a DTensor
 
 Versions:
     Use torch 2.6 or later, and the same version for the store and all ranks: `join` refuses incompatible ones.

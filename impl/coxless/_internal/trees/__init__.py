@@ -4,6 +4,5 @@ mapping.py      maps and copies a tree
 packing.py      takes a tree apart into JSON and tensors
 bits.py         the bytes of a tensor, and pieces.py how they are cut, hashed and compared
 digests.py      a digest of weights on any device, and checksum.py one of a batch
-allocation.py   new tensors that are quick to fill
-generators.py   RNG states as text
+generators.py   RNG states as text, and released_generators.py those of earlier releases
 """

@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from coxless._internal.trees import released_generators
 from coxless._internal.trees.bits import tensor_from
 
 ACCELERATOR = "accelerator"
@@ -71,7 +72,7 @@ def _encoded(raw: Any) -> str:
 def set_state(generator: Any, state: str) -> None:
     """Undo `state_of`."""
     if type(state) is not str:  # from the checkpoint of a release
-        state = import_module("coxless_deprecated.checkpoints.generators").text_of(state)
+        state = released_generators.text_of(state)
     if isinstance(generator, torch.Generator | _OfDevice):
         generator.set_state(tensor_from(base64.b64decode(state)))
     elif hasattr(generator, "setstate"):

@@ -16,8 +16,7 @@ from coxless.cli.crew_status.key_listing import list_keys
 from coxless.cli.crew_status.locating import JobSource
 from coxless.cli.crew_status.look import look_at
 from coxless.cli.crew_status.observation import Observation, observe
-from coxless.cli.crew_status.report import Report
-from coxless.cli.crew_status.savepoints import launchers_are_known
+from coxless.cli.crew_status.report import Report, processes_of
 from coxless.cli.crew_status.screen import plain, screen_of
 from coxless.cli.crew_status.source import Source
 from coxless.errors import StoreUnreachableError
@@ -98,7 +97,7 @@ def _is_settled(seen: Observation, report: Report) -> bool:
     if seen.began in seen.spares.values() and seen.seconds < MOST:  # it may be dead
         return False
     if report.savepoints is not None:  # the launcher has measured the rest, so only whether it lives is in question
-        return launchers_are_known(seen) or seen.seconds >= MOST
+        return _launchers_are_known(seen) or seen.seconds >= MOST
     moves = seen.waited_since > seen.began
     if seen.seconds < (LEAST if moves else STILL):
         return False
@@ -153,3 +152,8 @@ def _watch(source: Source, *, as_json: bool) -> None:
             pass
     if last is not None:
         console.print(screen_of(last))
+
+
+def _launchers_are_known(seen: Observation) -> bool:
+    """Whether each launcher has sent a heartbeat, or is known to be silent."""
+    return all(each.heartbeat_age_is_exact or each.heartbeat != "beating" for each in processes_of(seen))

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 from coxless._internal.words import listed, ranks_named
 from coxless.cli.crew_status.causes import causes_of
+from coxless.cli.crew_status.look import SAVEPOINTS
 from coxless.cli.crew_status.observation import Observation
 from coxless.cli.crew_status.report import Cause, Process, Report, State, Waiting, processes_of, slowest_of
-from coxless.cli.crew_status.savepoints import report_on_savepoints
 from coxless.protocol.notes import FINISHED, RAISED, REACHED
 from coxless.protocol.text import decode_text
 
@@ -18,7 +18,12 @@ QUIET = 5
 
 def report_on(seen: Observation, store: str) -> Report:
     """Answer the questions about what was seen. `store`: its address, without a password."""
-    report = report_on_savepoints(seen, store) or _report_on_crew(seen, store)
+    report = None
+    if SAVEPOINTS in seen.look.told:
+        from coxless.cli.crew_status.savepoints import report_on_savepoints
+
+        report = report_on_savepoints(seen, store)
+    report = report or _report_on_crew(seen, store)
     return replace(report, spares=tuple(each.host for each, at in seen.spares.items() if at > seen.began))
 
 

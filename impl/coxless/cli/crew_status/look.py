@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from coxless.cli.crew_status.source import Reading
 from coxless.errors import CoxlessError
-from coxless.launcher.drivers.cluster import bulletin
+from coxless.launcher import records
 from coxless.launcher.placement import nodes
 from coxless.protocol import keys
 from coxless.protocol.notes import (
@@ -43,7 +43,7 @@ Read = Callable[[Iterable[str]], dict[str, str]]
 _RANK = re.compile(r"(?:process_of_rank_|rank_|given_up_)([0-9]{1,6})(?:_incarnation)?")
 _DOCTOR = "coxless_doctor/"
 """The keys of `coxless doctor` begin with this. Its crew is no job."""
-SAVEPOINTS = bulletin.STATUS
+SAVEPOINTS = records.STATUS
 """The name under which a launcher that keeps savepoints publishes its figures."""
 _TOLD = (REACHED, FINISHED, RAISED, SAVEPOINTS)
 """What `coxless.training` and such a launcher publish."""
@@ -223,7 +223,7 @@ def _storage(rank: int) -> str:
 
 
 def _activity(rank: int) -> str:
-    return keys.published(bulletin.ACTIVITY.format(rank))
+    return keys.published(records.ACTIVITY.format(rank))
 
 
 def _replaced(rank: int) -> str:

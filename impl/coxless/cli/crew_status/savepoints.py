@@ -11,8 +11,8 @@ from coxless.cli.crew_status.causes import causes_of
 from coxless.cli.crew_status.look import SAVEPOINTS, Look
 from coxless.cli.crew_status.observation import Observation
 from coxless.cli.crew_status.report import Cause, Process, Report, Savepoints, Slowest, State, Waiting, processes_of
-from coxless.launcher.drivers.health.board import ADVICE, stack_lines
 from coxless.protocol.values import LONGEST_PUBLISHED, Member
+from coxless.savepoints.launcher.drivers.health.board import ADVICE, stack_lines
 from coxless.savepoints.vitals import Finding, Kind
 
 STILL = 2.0
@@ -72,11 +72,6 @@ def report_on_savepoints(seen: Observation, store: str) -> Report | None:
         causes=(*causes_of(look, ()), *map(_cause, findings), *_failed_writes(activities)),
         savepoints=told,
     )
-
-
-def launchers_are_known(seen: Observation) -> bool:
-    """Whether each has sent a heartbeat, or is known to be silent."""
-    return all(each.heartbeat_age_is_exact or each.heartbeat != "beating" for each in processes_of(seen))
 
 
 def _host(launcher: Process) -> str:

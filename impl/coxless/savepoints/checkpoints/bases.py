@@ -25,7 +25,7 @@ from typing import NamedTuple
 import xxhash
 
 from coxless._internal.codec import typed
-from coxless._internal.pytorch import streamed_save
+from coxless.savepoints._internal.pytorch import streamed_save
 from coxless.savepoints.checkpoints import stored_slots
 from coxless.savepoints.checkpoints.stored_slots import StoredSlot
 from coxless.savepoints.frozen import write_at

@@ -1,4 +1,4 @@
-"""Tells who has written the `position-*` checkpoints in a folder. `coxless_deprecated.checkpoints` reads them.
+"""Tells who has written the `position-*` checkpoints in a folder. `coxless.savepoints.released` reads them.
 
 Format:
     Release 0.3.0 wrote `position-POSITION.pt` for an elastic function, and with `--sharded` a folder

@@ -8,7 +8,7 @@ from functools import partial
 import torch
 import xxhash
 
-from coxless._internal.pytorch.streamed_save import Streamed
+from coxless.savepoints._internal.pytorch.streamed_save import Streamed
 from coxless.savepoints.progress import count
 from coxless.savepoints.slots import Reader
 from coxless.storage import files

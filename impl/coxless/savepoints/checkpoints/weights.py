@@ -34,9 +34,9 @@ import numpy as np
 import torch
 import xxhash
 
-from coxless._internal.pytorch import streamed_save
 from coxless._internal.pytorch.dtensors import storage_info
-from coxless._internal.pytorch.streamed_save import Streamed
+from coxless.savepoints._internal.pytorch import streamed_save
+from coxless.savepoints._internal.pytorch.streamed_save import Streamed
 from coxless.savepoints.checkpoints.bases import StoredBases, data_of
 from coxless.savepoints.checkpoints.manifest import NonFinite, Surveyed
 from coxless.savepoints.checkpoints.stored_slots import pieces, streamed

@@ -5,14 +5,14 @@ from collections.abc import Callable, Mapping
 from typing_extensions import override
 
 from coxless.launcher.command_line import arguments_of, project_of, script_of
-from coxless.launcher.drivers.job import Job
-from coxless.launcher.drivers.keeper import Keeper
 from coxless.launcher.extension import Extension, Launch, Status
-from coxless.launcher.lifecycle.events import Fatal
-from coxless.launcher.seeds import first_entropy, hash_variable
-from coxless.launcher.source_snapshot.manifest import LedgerManifest
-from coxless.launcher.watch.rank_group import RankGroup
 from coxless.savepoints.entropy import rank_seed
+from coxless.savepoints.launcher.drivers.job import Job
+from coxless.savepoints.launcher.drivers.keeper import Keeper
+from coxless.savepoints.launcher.lifecycle.events import Fatal
+from coxless.savepoints.launcher.rank_group import RankGroup
+from coxless.savepoints.launcher.seeds import first_entropy, hash_variable
+from coxless.savepoints.launcher.sources import LedgerManifest
 from coxless.savepoints.messages import ADDRESS
 
 

@@ -115,8 +115,8 @@ def test_the_supervisor_is_told(line: str, told: str | None, monkeypatch: pytest
     [
         ("--sharded -m own", ["-m", "own"]),
         ("--store etcd://localhost/job -m own", ["-m", "own"]),
-        ("--savepoints --sharded -m own a", ["-mcoxless.integrations.bootstrap", "-m", "own", "a"]),
-        ("--savepoints protection.py -m", ["-mcoxless.integrations.bootstrap", "protection.py", "-m"]),
+        ("--savepoints --sharded -m own a", ["-mcoxless.savepoints.trainers.bootstrap", "-m", "own", "a"]),
+        ("--savepoints protection.py -m", ["-mcoxless.savepoints.trainers.bootstrap", "protection.py", "-m"]),
     ],
 )
 def test_only_the_flag_starts_the_bootstrap_and_the_job_keeps_the_name_of_its_script(

@@ -6,11 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from coxless.launcher.drivers.cluster.gossip import Gossip, listeners
 from coxless.launcher.source_snapshot.inputs import InputAction, digest_of, judge
 from coxless.launcher.source_snapshot.keeper import LedgerKeeper
 from coxless.launcher.source_snapshot.ledger import Fact, Ledger
-from coxless.launcher.source_snapshot.manifest import LedgerManifest
+from coxless.savepoints.launcher.drivers.cluster.gossip import Gossip, listeners
+from coxless.savepoints.launcher.sources import LedgerManifest
 
 
 def test_the_first_value_wins_also_after_a_torn_line(tmp_path):

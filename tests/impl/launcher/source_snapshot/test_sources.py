@@ -48,7 +48,7 @@ PROJECT = {
     f"work/{name}.py": "value = 'old'"
     for name in ("late", "settings", "package/__init__", "package/part", "namespace/part", "src/editable/__init__")
 }
-BOOTSTRAP = "-mcoxless.integrations.bootstrap"
+BOOTSTRAP = "-mcoxless.savepoints.trainers.bootstrap"
 
 
 def edit():

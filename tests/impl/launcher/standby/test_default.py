@@ -134,7 +134,7 @@ def test_another_copy_of_a_package_on_the_search_path_is_imported(job):
     assert job.restart(0)["file"].endswith("1/heavy.py")
 
 
-@pytest.mark.parametrize("words", [["-m", "work.train"], ["-mcoxless.integrations.bootstrap", "work/train.py"]])
+@pytest.mark.parametrize("words", [["-m", "work.train"], ["-mcoxless.savepoints.trainers.bootstrap", "work/train.py"]])
 def test_a_generator_of_a_library_is_the_same_in_warm_ranks_only_if_it_is_seeded(job, words):
     job.library("heavy", "import random; free, seeded = random.Random(), random.Random(1)")
     job.script("import heavy\ntell(free=heavy.free.random(), seeded=heavy.seeded.random())")

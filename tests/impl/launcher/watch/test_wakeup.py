@@ -7,7 +7,7 @@ import pytest
 
 from coxless.launcher import supervisor as supervising
 from coxless.launcher.supervisor import Supervisor, backoff
-from coxless.launcher.watch.rank_group import RankGroup
+from coxless.savepoints.launcher.rank_group import RankGroup
 
 SCRIPT = """
 import atexit, os, sys, time, torch, coxless

@@ -13,8 +13,8 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from coxless._internal.pytorch.streamed_save import Streamed, save
 from coxless.savepoints import slots
+from coxless.savepoints._internal.pytorch.streamed_save import Streamed, save
 from coxless.savepoints.checkpoints import Folder, Saved, stored_slots
 from coxless.savepoints.images import Image, MappedImage
 from coxless.savepoints.messages import memory_file

@@ -13,9 +13,9 @@ import torch
 
 from coxless.errors import CheckpointError
 from coxless.savepoints.checkpoints import Folder
+from coxless.savepoints.released import open_released
 from coxless.storage.objects import locate
 from coxless.training.state.transfer import digest_of
-from coxless_deprecated.checkpoints import open_released
 from tests.impl.savepoints.checkpoints.common import flip, newest, opened, peer, resumed, slot_file
 from tests.project.tiers.older_torch.marks import needs_elastic
 from tests.releases import unpack

@@ -14,7 +14,7 @@ from coxless.launcher.failover.voter import Standing, Voter
 from coxless.launcher.failover.witness import Witness
 from coxless.storage import files
 from coxless.storage.ownership import FolderTakenError, JobEndedError, Owner, write_owner
-from tests.impl.launcher.machines.test_elections import crew, peers, survey, term
+from tests.impl.savepoints.launcher.machines.test_elections import crew, peers, survey, term
 from tests.project.tiers.polling import until
 
 FIRST = term(folder=True)

@@ -8,7 +8,7 @@ from strike import RANK, finish, kill_in, strike, track
 from torch import nn
 
 from coxless.savepoints import frozen
-from coxless.tracking.client import client
+from coxless.savepoints.rank.client import client
 
 frozen.SMALLEST_BASE = 1
 write_base = client.write_base

@@ -30,7 +30,7 @@ def main():
     torch.manual_seed(1 + rank)
     if not os.environ.get("UNMODIFIED"):
         from coxless.savepoints import slots
-        from coxless.tracking.state import tensors
+        from coxless.savepoints.rank.state import tensors
 
         kill_in(slots, "seal", "writing")
         kill_in(tensors.Saved, "fill", "resuming")

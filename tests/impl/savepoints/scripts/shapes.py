@@ -9,7 +9,7 @@ from pathlib import Path
 from strike import track
 
 sys.path.insert(0, str(Path(__file__).parents[4]))
-from tests.impl.tracking.tracked import shapes
+from tests.impl.savepoints.rank.tracked import shapes
 
 
 def fault(*place):

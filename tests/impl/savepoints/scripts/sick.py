@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import nn
 
 import coxless
-from coxless.tracking.session import current_session
+from coxless.savepoints.rank.session import current_session
 
 FOLDER, LAYOUT = Path(os.environ["FOLDER"]), os.environ.get("LAYOUT", "ddp")
 SICK, PACE = int(os.environ.get("SICK", "1")), float(os.environ.get("PACE", "0.02"))

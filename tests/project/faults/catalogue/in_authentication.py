@@ -2,7 +2,7 @@
 
 from tests.project.faults.fault import Fault
 
-TOKEN = "impl/launcher/machines/test_auth_token.py::"
+TOKEN = "impl/savepoints/launcher/machines/test_auth_token.py::"
 
 # fmt: off
 FAULTS: tuple[Fault, ...] = (
@@ -38,7 +38,7 @@ FAULTS: tuple[Fault, ...] = (
         "self._add(connection, text) or agrees", "self._add(connection, text) or True",
         "a job is founded with two tokens",
         (f"{TOKEN}test_of_two_that_come_at_once_with_different_tokens_one_is_refused",)),
-    Fault("launcher.drivers.cluster.node:Node._probe",
+    Fault("savepoints.launcher.drivers.cluster.node:Node._probe",
         "token is None", "True",
         "ranks start with a machine that has proved nothing",
         (f"{TOKEN}test_a_member_of_the_crew_that_fails_the_challenge_counts_as_cut_off",)),

@@ -11,14 +11,14 @@ UNEVEN = f"{EPOCHS}test_uneven_batches_and_shards_are_accumulated_by_their_sampl
 RESUMED = f"{EPOCHS}test_a_script_that_has_loaded_its_checkpoint_makes_exactly_the_later_epochs"
 LOST = "releases/distributed/test_lost_ranks.py::"
 SKIPS = f"{HABITS}test_a_rank_that_skips_a_batch_alone_is_told_and_changes_no_update"
-ELASTIC = "impl/tracking/"
-DECORATOR = "impl/reentry/test_decorator.py::"
-BARRIER = "impl/reentry/test_barrier.py::"
-REENTRY = "impl/reentry/test_faults.py::"
+ELASTIC = "impl/savepoints/rank/"
+DECORATOR = "impl/savepoints/decorator/test_decorator.py::"
+BARRIER = "impl/savepoints/decorator/test_barrier.py::"
+REENTRY = "impl/savepoints/decorator/test_faults.py::"
 FEWER = f"{ELASTIC}loading/test_fewer_ranks.py::"
-COUNTING = "impl/inference/test_counting.py::"
-GROUPS = "impl/reentry/guard/test_groups.py::"
-GENERATORS = "impl/inference/test_generators.py::"
+COUNTING = "impl/savepoints/inferred_state/test_counting.py::"
+GROUPS = "impl/savepoints/decorator/guard/test_groups.py::"
+GENERATORS = "impl/savepoints/inferred_state/test_generators.py::"
 
 # The formatter would need twice as many lines.
 # fmt: off
@@ -95,51 +95,51 @@ FAULTS: tuple[Fault, ...] = (
         'found.keys() & states.keys()', 'found.keys() & states.keys() - {"python"}',
         "a step that is repeated draws other numbers from Python's generator",
         (f"{GENERATORS}test_generators_draw_the_same_numbers_again_even_half_way_through_a_pair_of_normals",)),
-    Fault("inference.script.inputs:Inputs.restore",
+    Fault("savepoints.inferred_state.script.inputs:Inputs.restore",
         "self._rewind(changed)", "pass",
         "a survivor divides its batch size by the number of ranks again in each entry",
         (f"{DECORATOR}test_each_entry_finds_the_options_and_generators_that_the_first_one_found",)),
-    Fault("inference.script.inputs:Inputs.restore",
+    Fault("savepoints.inferred_state.script.inputs:Inputs.restore",
         "generators.restore(self._generators)", "pass",
         "a survivor splits its data in another way than a restarted rank",
         (f"{DECORATOR}test_each_entry_finds_the_options_and_generators_that_the_first_one_found",)),
-    Fault("reentry.entry:Entry.model_outlives",
+    Fault("savepoints.decorator.entry:Entry.model_outlives",
         "bool(self.session.trained or self._stepped)", "False",
         "a survivor trains on with a model from outside that no savepoint has restored",
         (f"{REENTRY}test_a_survivor_keeps_a_model_from_outside_only_if_a_savepoint_restores_it",)),
-    Fault("reentry.barrier:barrier",
+    Fault("savepoints.decorator.barrier:barrier",
         "is_transient(error) and may_wait()", "False",
         "an outage of the store uses up the attempts",
         (f"{BARRIER}test_both_ranks_pass_after_an_outage_with_the_vote_from_before_it",)),
-    Fault("reentry.barrier:_arrive",
+    Fault("savepoints.decorator.barrier:_arrive",
         "marks == 1", "True",
         "a rank that reconnects counts twice",
         (f"{BARRIER}test_a_rank_that_reconnects_does_not_pass_alone",)),
-    Fault("reentry.calls:Calls._judged",
+    Fault("savepoints.decorator.calls:Calls._judged",
         "fault_of_device(error)", "None",
         "one broken GPU ends the whole job",
         (f"{REENTRY}test_a_broken_device_ends_only_its_own_process_and_the_others_go_on_without_it",)),
-    Fault("reentry.calls:Calls._call",
+    Fault("savepoints.decorator.calls:Calls._call",
         "first_tick if number else -1", "-1",
         "a survivor waits in a second function for a rank that resumes the first",
         (f"{REENTRY}test_a_survivor_in_a_second_call_restarts_with_a_rank_that_resumes_the_first",)),
-    Fault("inference.script.inputs:Inputs.restore",
+    Fault("savepoints.inferred_state.script.inputs:Inputs.restore",
         "generators.reseed_accelerator()", "pass",
         "a survivor draws other numbers on its GPU than a restarted rank",
         (f"{DECORATOR}test_a_gpu_that_the_set_up_uses_first_draws_the_same_numbers_in_each_entry",)),
-    Fault("reentry.guard.supervisor:Supervisor.watch",
+    Fault("savepoints.decorator.guard.supervisor:Supervisor.watch",
         "self._watch()", "None",
         "a rank waits for a dead one until its timeout",
         (f"{GROUPS}test_a_wait_for_a_key_ends_for_the_reason_that_the_watch_gives",)),
-    Fault("inference.script.counting:_Enumerate.__next__",
+    Fault("savepoints.inferred_state.script.counting:_Enumerate.__next__",
         "number + self.offset", "number",
         "after a resume enumerate(loader) counts from 0, and a schedule that follows it begins again",
         (f"{COUNTING}test_the_resumed_pass_counts_on_and_the_next_one_from_the_start",)),
-    Fault("tracking.loading.resplit:share",
+    Fault("savepoints.rank.loading.resplit:share",
         "len(batch) * (rank + 1) // size", "len(batch) * rank // size + len(batch) // size",
         "with fewer ranks, samples of a batch that does not divide are lost",
         (f"{FEWER}test_a_batch_that_does_not_divide_keeps_its_samples_and_the_uneven_weights_are_said",)),
-    Fault("tracking.loading.resplit:Resplit._updates",
+    Fault("savepoints.rank.loading.resplit:Resplit._updates",
         "shared.set(differing(before, shared.get()))", "pass",
         "with fewer ranks, a sampler that shuffles with the global generator repeats some samples and loses others",
         (f"{FEWER}test_a_sampler_that_shuffles_with_the_global_generator_keeps_its_global_batches",)),

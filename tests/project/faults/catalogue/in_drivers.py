@@ -6,9 +6,9 @@ BALLOTS = "impl/launcher/failover/test_ballots.py::"
 WITNESS = "impl/launcher/failover/test_witness.py::"
 STORE = "impl/launcher/failover/test_store.py::"
 SERVICE = "impl/launcher/failover/test_service.py::"
-MEMBERSHIP = "impl/launcher/drivers/test_membership.py::"
-NODE = "impl/launcher/drivers/test_node.py::"
-LEASE = "impl/launcher/drivers/test_lease.py::"
+MEMBERSHIP = "impl/savepoints/launcher/drivers/test_membership.py::"
+NODE = "impl/savepoints/launcher/drivers/test_node.py::"
+LEASE = "impl/savepoints/launcher/drivers/test_lease.py::"
 GUARDS = "impl/savepoints/checkpoints/test_guards.py::"
 
 # fmt: off
@@ -67,35 +67,35 @@ FAULTS: tuple[Fault, ...] = (
         "not term.peer(term.tiebreaker).process.is_alive()",
         "a host that cannot be seen counts as ended",
         (f"{SERVICE}test_a_member_calls_a_replacement_at_the_endpoint_which_then_joins_its_job",)),
-    Fault("launcher.drivers.cluster.mandate:Mandate._is_admitted",
+    Fault("savepoints.launcher.drivers.cluster.mandate:Mandate._is_admitted",
         "term.admits(self._roster)", "True",
         "a part of the crew commits under the term of the whole",
         (f"{MEMBERSHIP}test_a_crew_may_commit_only_in_a_term_of_these_members_and_this_store",)),
-    Fault("launcher.drivers.cluster.mandate:Mandate.check",
+    Fault("savepoints.launcher.drivers.cluster.mandate:Mandate.check",
         "raise voter.dismissal", "pass",
         "a dismissed launcher trains on",
         (f"{MEMBERSHIP}test_a_dismissed_displaced_or_replaced_launcher_takes_no_further_part",)),
-    Fault("launcher.drivers.cluster.mandate:Mandate.update",
+    Fault("savepoints.launcher.drivers.cluster.mandate:Mandate.update",
         "has_trained and not limits.start_over", "False",
         "a job with state is forced like a new one",
         (f"{MEMBERSHIP}test_the_failover_learns_the_minimum_and_once_the_job_trains_its_folder_and_state",)),
-    Fault("launcher.drivers.cluster.membership:Membership.vote",
+    Fault("savepoints.launcher.drivers.cluster.membership:Membership.vote",
         "self._vote_in_term(vote)", "self._vote(vote)",
         "a new crew does not wait for its term",
         (f"{MEMBERSHIP}test_a_vote_returns_only_when_the_next_crew_has_its_term",)),
-    Fault("launcher.drivers.cluster.membership:Membership.vote",
+    Fault("savepoints.launcher.drivers.cluster.membership:Membership.vote",
         "not was_away", "True",
         "the memory of a machine that was left behind counts as current",
         (f"{MEMBERSHIP}test_a_move_commits_nothing_and_a_machine_outside_its_term_counts_as_left_behind",)),
-    Fault("launcher.drivers.cluster.membership:Membership._join",
+    Fault("savepoints.launcher.drivers.cluster.membership:Membership._join",
         "self._mandate.refuse_replaced()", "pass",
         "a replaced machine ousts its replacement",
         (f"{MEMBERSHIP}test_a_dismissed_displaced_or_replaced_launcher_takes_no_further_part",)),
-    Fault("launcher.drivers.cluster.node:Node.start",
+    Fault("savepoints.launcher.drivers.cluster.node:Node.start",
         "failover.voter.fence", "folder.fence",
         "checkpoints are written without the fence",
         (f"{NODE}test_the_folder_gets_the_fence_and_its_loss_ends_the_job",)),
-    Fault("launcher.drivers.cluster.node:Node._vote",
+    Fault("savepoints.launcher.drivers.cluster.node:Node._vote",
         "self._refuse_ended(folder)", "pass",
         "a machine trains on in an emptied store after the end of its job",
         (f"{NODE}test_after_a_loss_of_the_store_the_folder_tells_whether_the_job_still_runs",)),
@@ -103,11 +103,11 @@ FAULTS: tuple[Fault, ...] = (
         "self._renewals + 1", "0",
         "the lease of a running job seems to expire",
         (f"{LEASE}test_the_first_three_members_renew_four_times_in_each_timeout",)),
-    Fault("launcher.drivers.leaseholder:Leaseholder._acquire",
+    Fault("savepoints.launcher.drivers.leaseholder:Leaseholder._acquire",
         "raise owner.taken(path)", "pass",
         "a job takes its lost folder back",
         (f"{LEASE}test_a_job_that_has_lost_its_folder_says_so_and_never_takes_it_back",)),
-    Fault("launcher.drivers.leaseholder:Leaseholder._acquire",
+    Fault("savepoints.launcher.drivers.leaseholder:Leaseholder._acquire",
         "ownership.await_other_leases(path, self._lease(Stage.ACQUIRING), progress, self._file.name)", "pass",
         "a second job takes a folder that is in use",
         (f"{LEASE}test_a_new_job_shows_its_lease_before_it_waits_for_another_to_expire",)),

@@ -2,8 +2,8 @@
 
 from tests.project.faults.fault import Fault
 
-ELECTIONS = "impl/launcher/machines/test_elections.py::"
-PLANNING = "impl/launcher/machines/test_planning.py::"
+ELECTIONS = "impl/savepoints/launcher/machines/test_elections.py::"
+PLANNING = "impl/savepoints/launcher/machines/test_planning.py::"
 WITNESS = "impl/savepoints/checkpoints/test_witness.py::"
 OWNERSHIP = "impl/savepoints/checkpoints/test_ownership.py::"
 MODEL = "conformance/failover/test_failover.py::"
@@ -32,7 +32,7 @@ FAULTS: tuple[Fault, ...] = (
         "_LONGEST", "0.0",
         "a slow store is moved again and again",
         (f"{SIMULATED}test_with_a_slow_name_server_the_store_moves_once_and_the_log_names_the_cause",)),
-    Fault("launcher.drivers.cluster.membership:Membership._join",
+    Fault("savepoints.launcher.drivers.cluster.membership:Membership._join",
         "self._answered_at + self._timeout", "math.inf",
         "each move of the store restarts --advance-timeout",
         (f"{SIMULATED}test_a_store_that_keeps_moving_does_not_put_the_advance_timeout_off",)),
@@ -92,15 +92,15 @@ FAULTS: tuple[Fault, ...] = (
         "self.ended", "False",
         "a machine that wakes after the end trains again",
         (f"{WITNESS}test_the_folder_gives_no_vote_to_a_job_that_has_ended_or_lost_it",)),
-    Fault("launcher.lifecycle.planning:_may_be_stale",
+    Fault("savepoints.launcher.lifecycle.planning:_may_be_stale",
         "len(present) < len(reports)", "False",
         "old memory wins over a newer checkpoint",
         (f"{PLANNING}test_old_memory_wins_neither_over_a_newer_checkpoint_nor_over_a_folder_that_cannot_be_read",)),
-    Fault("launcher.lifecycle.recovery:next_task",
+    Fault("savepoints.launcher.lifecycle.recovery:next_task",
         "plan.completes", "False",
         "the job falls back to an old checkpoint while it completes the newest",
         (f"{SIMULATED}test_a_checkpoint_that_a_drained_machine_has_begun_is_completed_by_the_survivor",)),
-    Fault("launcher.lifecycle.planning:_complete",
+    Fault("savepoints.launcher.lifecycle.planning:_complete",
         "latest == draft.past.completed", "False",
         "an upload that fails is tried for ever",
         (f"{PLANNING}test_a_checkpoint_with_the_lost_parts_is_completed_from_memory_in_one_attempt",)),

@@ -3,8 +3,8 @@
 from tests.project.faults.fault import Fault
 
 READS = "impl/savepoints/checkpoints/test_reads.py::"
-DRIVERS = "impl/launcher/drivers/"
-SAVES = "impl/tracking/resumes/test_atomic_saves.py::"
+DRIVERS = "impl/savepoints/launcher/drivers/"
+SAVES = "impl/savepoints/rank/resumes/test_atomic_saves.py::"
 SMALL_PARTS = "impl/runtime/test_small_parts.py::"
 
 # fmt: off
@@ -17,11 +17,11 @@ FAULTS: tuple[Fault, ...] = (
         "mmap.ACCESS_READ", "mmap.ACCESS_COPY",
         "a slot beyond the host's memory cannot be resumed",
         (f"{READS}test_a_rank_reads_a_slot_beyond_its_memory_through_a_read_only_mapping",)),
-    Fault("_internal.pytorch.streamed_save:save",
+    Fault("savepoints._internal.pytorch.streamed_save:save",
         "zlib.crc32(piece, crc)", "0",
         "model.pt is no valid zip file",
         (f"{READS}test_a_streamed_file_is_that_of_torch_save_but_for_its_id",)),
-    Fault("launcher.drivers.driver:Driver.open_written",
+    Fault("savepoints.launcher.drivers.driver:Driver.open_written",
         "(OSError, CorruptStateError)", "CorruptStateError",
         "a slot on a failing disk ends the launcher",
         (f"{DRIVERS}test_one_machine.py::test_a_slot_that_cannot_be_read_fails_its_savepoint_and_the_last_one_stays",)),
@@ -41,22 +41,22 @@ FAULTS: tuple[Fault, ...] = (
     Fault("launcher.auth_token:read_token",
         "len(key := given.pop()) < _SHORT", "not (key := given.pop())",
         "a token of one character passes without a word",
-        ("impl/launcher/machines/test_auth_token.py::test_a_short_token_works_with_a_warning_that_does_not_show_it",)),
+        ("impl/savepoints/launcher/machines/test_auth_token.py::test_a_short_token_works_with_a_warning_that_does_not_show_it",)),
     # --- Scripts that run under torchrun
-    Fault("launcher.lifecycle.hangs:_evidence",
+    Fault("savepoints.launcher.lifecycle.hangs:_evidence",
         "code = tracked", "pass",
         "a training that is killed behind tee counts as finished",
-        ("impl/launcher/lifecycle/rules/test_hangs.py::"
+        ("impl/savepoints/launcher/lifecycle/rules/test_hangs.py::"
          "test_the_end_of_a_tracked_process_counts_whatever_its_wrapper_returns",)),
-    Fault("launcher.drivers.out_of_memory:OutOfMemory.check",
+    Fault("savepoints.launcher.drivers.out_of_memory:OutOfMemory.check",
         "self._has_to_move = True", "pass",
         "the savepoints take the memory of a peak again in each restart",
         (f"{DRIVERS}test_out_of_memory.py::test_an_oom_kill_is_named_and_moves_this_and_later_savepoints_to_files",)),
-    Fault("tracking.resumes.files:_Saves._takes_a_draft",
+    Fault("savepoints.rank.resumes.files:_Saves._takes_a_draft",
         "_is_open(target)", "False",
         "a script reads old contents from a temporary file that it has just saved to",
         (f"{SAVES}test_a_file_that_the_script_holds_open_gets_the_new_contents",)),
-    Fault("tracking.resumes.files:_Saves.open",
+    Fault("savepoints.rank.resumes.files:_Saves.open",
         "self._write_in_place(original, file, draft, fills)", "pass",
         "torch.save near a quota leaves the old file without a word",
         (f"{SAVES}test_a_draft_that_the_disk_refuses_is_written_in_place_with_one_warning",)),

@@ -2,7 +2,7 @@
 
 from tests.project.faults.fault import Fault
 
-DEPARTURES = "impl/tracking/resumes/test_departures.py::"
+DEPARTURES = "impl/savepoints/rank/resumes/test_departures.py::"
 MODEL = "conformance/savepoints/test_savepoints.py::"
 DECISIONS = "impl/savepoints/test_decisions.py::"
 FOLDER = "impl/savepoints/checkpoints/test_folder.py::"
@@ -10,39 +10,39 @@ PARTS_ON_DISK = "impl/savepoints/checkpoints/test_machines.py::"
 BASES = "impl/savepoints/checkpoints/test_bases.py::"
 FROZEN = "impl/savepoints/test_frozen.py::"
 ROLLBACKS = "impl/savepoints/checkpoints/test_rollbacks.py::"
-ENTROPY = "impl/tracking/resumes/test_entropy.py::"
-BLAME = "impl/launcher/machines/test_blame.py::"
-IDENTITY = "impl/launcher/machines/test_identity.py::"
-SHAPES = "impl/tracking/tracked/test_shapes.py::"
-PARTS = "impl/tracking/tracked/test_parts.py::"
-CHECK = "impl/tracking/resumes/test_check.py::"
-EDITS = "impl/tracking/resumes/test_edits.py::"
-PATCHES = "impl/tracking/resumes/test_patches.py::"
-TIMERS = "impl/inference/test_timers.py::"
-GENERATED = "impl/tracking/resumes/test_generated_edits.py::"
-RESIZED = "impl/tracking/resizing/test_jobs.py::"
-DECORATOR = "impl/reentry/test_decorator.py::"
+ENTROPY = "impl/savepoints/rank/resumes/test_entropy.py::"
+BLAME = "impl/savepoints/launcher/machines/test_blame.py::"
+IDENTITY = "impl/savepoints/launcher/machines/test_identity.py::"
+SHAPES = "impl/savepoints/rank/tracked/test_shapes.py::"
+PARTS = "impl/savepoints/rank/tracked/test_parts.py::"
+CHECK = "impl/savepoints/rank/resumes/test_check.py::"
+EDITS = "impl/savepoints/rank/resumes/test_edits.py::"
+PATCHES = "impl/savepoints/rank/resumes/test_patches.py::"
+TIMERS = "impl/savepoints/inferred_state/test_timers.py::"
+GENERATED = "impl/savepoints/rank/resumes/test_generated_edits.py::"
+RESIZED = "impl/savepoints/rank/resizing/test_jobs.py::"
+DECORATOR = "impl/savepoints/decorator/test_decorator.py::"
 TREES = "impl/_internal/test_trees.py::"
-ADAPTERS = "impl/adapters/test_interface.py::"
-GENERATORS = "impl/inference/test_generators.py::"
-CARRIED = "impl/inference/variables/test_carried.py::"
-TRAININGS = "impl/tracking/resumes/test_trainings.py::"
-LAST_WEIGHTS = "impl/tracking/resumes/test_last_weights.py::"
-TRANSFORMERS = "impl/integrations/test_transformers.py::"
-LIGHTNING = "impl/integrations/test_lightning.py::"
+ADAPTERS = "impl/savepoints/adapters/test_interface.py::"
+GENERATORS = "impl/savepoints/inferred_state/test_generators.py::"
+CARRIED = "impl/savepoints/inferred_state/variables/test_carried.py::"
+TRAININGS = "impl/savepoints/rank/resumes/test_trainings.py::"
+LAST_WEIGHTS = "impl/savepoints/rank/resumes/test_last_weights.py::"
+TRANSFORMERS = "impl/savepoints/trainers/test_transformers.py::"
+LIGHTNING = "impl/savepoints/trainers/test_lightning.py::"
 
 # The formatter would need twice as many lines.
 # fmt: off
 FAULTS: tuple[Fault, ...] = (
-    Fault("inference.script.time_limits:TimeLimits._only_limits_set",
+    Fault("savepoints.inferred_state.script.time_limits:TimeLimits._only_limits_set",
         "all", "any",
         "a new launch takes back an early stop, since a time limit sets the same flag",
-        ("impl/inference/test_time_limits.py::test_a_flag_with_another_cause_or_another_use_stays",)),
-    Fault("tracking.resumes.check:verdict",
+        ("impl/savepoints/inferred_state/test_time_limits.py::test_a_flag_with_another_cause_or_another_use_stays",)),
+    Fault("savepoints.rank.resumes.check:verdict",
         "Result.AMENDED", "Result.EXACT",
         "a resume that has dropped a value is called exact",
         (f"{DEPARTURES}test_reset_gives_up_renamed_state",)),
-    Fault("tracking.resumes.copies:Copies.load",
+    Fault("savepoints.rank.resumes.copies:Copies.load",
         "each.drop()", "pass",
         "despite --reset, the copy of a run deletes the original's files",
         (f"{DEPARTURES}test_a_copied_run_is_refused_until_it_drops_the_originals_paths",)),
@@ -54,7 +54,7 @@ FAULTS: tuple[Fault, ...] = (
         "each.request == request", "False",
         "each requeue rolls back again",
         (f"{ROLLBACKS}test_a_requeue_does_not_roll_back_again_and_a_new_label_does",)),
-    Fault("launcher.lifecycle.planning:_fall_back",
+    Fault("savepoints.launcher.lifecycle.planning:_fall_back",
         "fallback.entropy or draft.past.entropy", "draft.past.entropy",
         "a resubmitted job draws another split of its data",
         (f"{ENTROPY}test_running_ranks_start_again_only_if_the_checkpoint_has_another_entropy",)),
@@ -78,11 +78,11 @@ FAULTS: tuple[Fault, ...] = (
         "max(young, cost / MOST, floor)", "max(young, cost / MOST)",
         "savepoints take a tenth of the time of a job that never fails",
         (f"{DECISIONS}test_without_failures_savepoints_take_less_than_one_percent",)),
-    Fault("launcher.lifecycle.planning:_fall_back",
+    Fault("savepoints.launcher.lifecycle.planning:_fall_back",
         "past.identity is None", "True",
         "a launch that falls back to its own checkpoint counts its faults twice",
-        ("impl/launcher/machines/test_planning.py::test_only_a_new_launch_takes_the_faults_of_a_checkpoint",)),
-    Fault("tracking.client.writer:Layout.__init__",
+        ("impl/savepoints/launcher/machines/test_planning.py::test_only_a_new_launch_takes_the_faults_of_a_checkpoint",)),
+    Fault("savepoints.rank.client.writer:Layout.__init__",
         "(each.name, frozen[each.name])", "each.name",
         "frozen weights with other values are taken for the saved ones",
         (f"{BASES}test_the_bases_of_checkpoints_that_a_rollback_keeps_stay",)),
@@ -106,7 +106,7 @@ FAULTS: tuple[Fault, ...] = (
         "(magic, found) != (_MAGIC, self.number)", "magic != _MAGIC",
         "a slot is read as a savepoint that it no longer holds",
         (f"{FOLDER}test_a_slot_that_is_reused_during_the_write_makes_no_checkpoint",)),
-    Fault("launcher.drivers.sharing:differing",
+    Fault("savepoints.launcher.drivers.sharing:differing",
         "shared[entry[0]].get(name) != entry", "False",
         "a rank resumes with another rank's tensor after the two have parted",
         (f"{DECISIONS}test_a_tensor_that_its_owner_has_not_copied_with_the_same_bits_is_noticed",)),
@@ -126,15 +126,15 @@ FAULTS: tuple[Fault, ...] = (
         'content.pop("xxh3_64") != manifest_hash(content)', "False",
         "a damaged manifest is believed",
         (f"{FOLDER}test_a_damaged_manifest_is_written_anew_from_whole_parts",)),
-    Fault("launcher.lifecycle.blame:judge",
+    Fault("savepoints.launcher.lifecycle.blame:judge",
         "set(suspects) <= set(trial.suspects)", "True",
         "a bug of the script has one sound machine after the other left out",
         (f"{BLAME}test_a_bug_of_some_ranks_or_of_all_ends_the_job_and_leaves_out_no_machine",)),
-    Fault("launcher.lifecycle.blame:judge",
+    Fault("savepoints.launcher.lifecycle.blame:judge",
         "cause.identity in past.errors", "False",
         "an error of the script is tried until the restarts are used up",
         (f"{BLAME}test_an_error_of_all_ranks_ends_the_job_at_its_second_time_whatever_restarts_are_left",)),
-    Fault("launcher.lifecycle.planning:_departures",
+    Fault("savepoints.launcher.lifecycle.planning:_departures",
         "verdict.past.identity", "None",
         "a launcher of another experiment joins",
         (f"{IDENTITY}test_a_foreign_launcher_gets_no_state_and_leaves_its_place_to_the_next",)),
@@ -142,43 +142,43 @@ FAULTS: tuple[Fault, ...] = (
         "set(identity.varying)", "set()",
         "a replacement is refused for an argument that differs by machine",
         (f"{IDENTITY}test_a_line_may_differ_only_where_the_first_machines_did",)),
-    Fault("tracking.parts.tracked:GeneratorsPart.settle",
+    Fault("savepoints.rank.parts.tracked:GeneratorsPart.settle",
         'self._objects.load_generators(resume.own["generators"])', "pass",
         "after a resume dropout draws other numbers",
         (f"{SHAPES}test_a_fault_at_each_place_changes_no_bit",)),
-    Fault("tracking.parts.tracked:ModelPart._load",
+    Fault("savepoints.rank.parts.tracked:ModelPart._load",
         "self._tensors.load_optimizers(resume.saved, resume.shared)", "pass",
         "the optimizer's moments begin anew after a resume",
         (f"{SHAPES}test_a_fault_at_each_place_changes_no_bit",)),
-    Fault("tracking.state.settings:Settings.load_numbers",
+    Fault("savepoints.rank.state.settings:Settings.load_numbers",
         'write_state(scheduler, copied(state["schedulers"][name]))', "pass",
         "a schedule begins anew after a resume",
         (f"{PARTS}test_it_goes_on_as_in_the_unmodified_script",)),
-    Fault("tracking.state.objects:Objects.load_generators",
+    Fault("savepoints.rank.state.objects:Objects.load_generators",
         "self._load_tracked_generators(private)", "pass",
         "a tracked generator begins anew after a resume",
         (f"{PARTS}test_it_goes_on_as_in_the_unmodified_script",)),
-    Fault("tracking.loops.position:replay_of",
+    Fault("savepoints.rank.loops.position:replay_of",
         "completed.get(key) == address[key]", "False",
         "a loop that was completed runs again after a resume",
         (f"{SHAPES}test_a_fault_repeats_only_the_updates_since_the_last_savepoint",)),
-    Fault("tracking.loops.gradients:Gradients.iteration_ended",
+    Fault("savepoints.rank.loops.gradients:Gradients.iteration_ended",
         "self._optimizes, self.idle + 1", "False, self.idle + 1",
         "savepoints are taken while gradients accumulate",
         (f"{PARTS}test_no_savepoint_lies_between_the_batches_of_an_update",)),
-    Fault("tracking.resumes.fingerprint:_batches",
+    Fault("savepoints.rank.resumes.fingerprint:_batches",
         "old.get(name) != new.get(name)", "False",
         "a resume with other samples is called exact",
         (f"{CHECK}test_a_difference_is_named_at_once_and_again_at_the_end",)),
-    Fault("tracking.resumes.fingerprint:_sums_of",
+    Fault("savepoints.rank.resumes.fingerprint:_sums_of",
         "abs(new_total - total) <= 10 * margin + tolerance * abs(total)", "True",
         "gradients with the other sign pass the check of a resume",
         (f"{CHECK}test_rounding_is_tolerated_and_a_sign_or_a_factor_is_not",)),
-    Fault("_internal.pytorch.state_dicts:_dummy_steps",
+    Fault("savepoints._internal.pytorch.state_dicts:_dummy_steps",
         "afterwards.callback(optimizer.state.clear)", "pass",
         "a look at an empty optimizer counts as its first step",
         (f"{PATCHES}test_a_state_dict_that_steps_and_draws_changes_nothing_even_while_one_optimizer_is_empty",)),
-    Fault("inference.parts.deletions:Deletions._delete",
+    Fault("savepoints.inferred_state.parts.deletions:Deletions._delete",
         "self._missed.get(name, -1)", "-1",
         "a stop file that a lost step has consumed is found too early",
         (f"{PATCHES}test_a_flag_file_is_found_only_at_the_step_at_which_it_was_there",)),
@@ -186,40 +186,40 @@ FAULTS: tuple[Fault, ...] = (
         "same(saved[key], then[key])", "True",
         "an edit overwrites what the training has changed",
         (f"{EDITS}test_an_edit_applies_exactly_where_the_training_has_changed_nothing",)),
-    Fault("tracking.loading.edited:moved",
+    Fault("savepoints.rank.loading.edited:moved",
         'recorded["consumed"] * sizes[0] // sizes[1]', 'recorded["consumed"]',
         "with half the batch size a pass repeats half of its samples",
         (f"{GENERATED}test_each_launch_ends_as_with_the_scripts_own_checkpoint",)),
-    Fault("tracking.resumes.fingerprint:_states",
+    Fault("savepoints.rank.resumes.fingerprint:_states",
         "repr(old) != repr(new)", "False",
         "with nondeterministic kernels lost moments pass the check",
         (f"{CHECK}test_with_nondeterministic_kernels_lost_moments_differ_and_noise_does_not",)),
-    Fault("inference.parts.inputs:differs",
+    Fault("savepoints.inferred_state.parts.inputs:differs",
         "then[0] != now[0]", "False",
         "permuted labels are called exact after a stop",
         (f"{CHECK}test_a_resume_after_the_last_loop_compares_what_the_set_up_has_computed",)),
-    Fault("inference.parts.timers:Timers.settle",
+    Fault("savepoints.inferred_state.parts.timers:Timers.settle",
         "(is_new_launch and of_set_up)", "False",
         "each later job of a chain finds its time used up",
         (f"{TIMERS}test_each_launch_gets_its_own_time_limit_and_a_restart_does_not",)),
-    Fault("inference.parts.heads:Heads.end_head",
+    Fault("savepoints.inferred_state.parts.heads:Heads.end_head",
         "is_faithful and resume.context.is_script_edited", "is_faithful",
         "after a stop, what the head of an epoch reads from a later file replaces the saved value",
-        ("impl/inference/test_heads.py::test_what_a_head_reads_from_a_file_stays_without_an_edit",)),
+        ("impl/savepoints/inferred_state/test_heads.py::test_what_a_head_reads_from_a_file_stays_without_an_edit",)),
     Fault("_internal.state.hyperparameters:merged",
         "owners.get(path[1], ())", "before",
         "an edit of one schedule changes the rate of another optimizer",
-        ("impl/tracking/resumes/test_set_up.py::"
+        ("impl/savepoints/rank/resumes/test_set_up.py::"
          "test_each_optimizer_follows_its_own_schedule_although_all_have_saved_the_same_rate",)),
-    Fault("inference.parts.conflicts:Conflicts.save",
+    Fault("savepoints.inferred_state.parts.conflicts:Conflicts.save",
         "type(each.value) in (bool, int, float)", "True",
         "a checkpoint holds the script's tokens",
-        ("impl/inference/test_conflicts.py::test_a_string_that_the_training_leaves_alone_is_in_no_checkpoint",)),
-    Fault("tracking.resizing.weighting:Weighting._weighted",
+        ("impl/savepoints/inferred_state/test_conflicts.py::test_a_string_that_the_training_leaves_alone_is_in_no_checkpoint",)),
+    Fault("savepoints.rank.resizing.weighting:Weighting._weighted",
         "loss if weight == 1 else loss * weight", "loss",
         "after a resize, the samples of a rank with a smaller batch weigh more",
         (f"{RESIZED}test_ddp_keeps_its_updates_and_schedule_with_a_fixed_batch_that_does_not_divide",)),
-    Fault("tracking.session:Session.engine",
+    Fault("savepoints.rank.session:Session.engine",
         "self.at_exit.append(lambda _: installed.close())", "pass",
         "a fault within track() keeps the model alive, and each later fault restarts all ranks",
         (f"{DECORATOR}test_a_fault_within_track_leaves_no_signal_handler_installed",)),
@@ -231,76 +231,76 @@ FAULTS: tuple[Fault, ...] = (
         "generator.getstate()", "(*generator.getstate()[:2], None)",
         "after a resume Python gives another second normal of a pair",
         (f"{GENERATORS}test_generators_draw_the_same_numbers_again_even_half_way_through_a_pair_of_normals",)),
-    Fault("inference.script.liveness:_live",
+    Fault("savepoints.inferred_state.script.liveness:_live",
         "swallowing and node.swallowed is not None", "False",
         "a variable that is read after a suppressed error is not carried",
         (f"{PARTS}test_it_goes_on_as_in_the_unmodified_script",)),
-    Fault("inference.variables.watched:Watched.has_changed",
+    Fault("savepoints.inferred_state.variables.watched:Watched.has_changed",
         "bool(self._fingerprint() != self.before)", "False",
         "what a loop writes into an array or a tensor is lost at a resume",
         (f"{CARRIED}test_a_loop_that_is_resumed_gives_what_it_gives_undisturbed",)),
-    Fault("inference.script.sites:InferredSite.is_at",
+    Fault("savepoints.inferred_state.script.sites:InferredSite.is_at",
         "saved.label != self.label", "False",
         "a fold resumes the savepoint of another fold",
         (f"{TRAININGS}test_a_script_may_skip_its_finished_folds_and_may_not_run_others",)),
-    Fault("integrations.transformers.progress:Progress.load_into",
+    Fault("savepoints.trainers.transformers.progress:Progress.load_into",
         "vars(trainer).update(self.counters)", "pass",
         "the Trainer logs a wrong mean loss after a resume",
         (f"{TRANSFORMERS}test_kills_in_training_evaluation_saving_and_rotating_change_nothing",)),
-    Fault("integrations.transformers.checkpoints:last_whole",
+    Fault("savepoints.trainers.transformers.checkpoints:last_whole",
         'json.loads((folder / "trainer_state.json").read_text(encoding="utf-8"))', "pass",
         "the Trainer resumes from a checkpoint that a kill has torn",
         (f"{TRANSFORMERS}test_a_checkpoint_that_a_kill_has_torn_is_passed_over",)),
-    Fault("integrations.lightning.progress:Progress.load_state_dict",
+    Fault("savepoints.trainers.lightning.progress:Progress.load_state_dict",
         "vars(self._owners[path])[name] = value", "pass",
         "Lightning counts its steps from 0 after a resume",
         (f"{LIGHTNING}test_kills_of_the_stock_trainer_in_set_up_validation_saving_and_testing_change_nothing",)),
-    Fault("integrations.lightning.csv_rows:cut",
+    Fault("savepoints.trainers.lightning.csv_rows:cut",
         "counts[index] if counts and index < len(counts) else 0", "0",
         "a resume deletes the earlier rows of metrics.csv",
         (f"{LIGHTNING}test_kills_of_the_stock_trainer_in_set_up_validation_saving_and_testing_change_nothing",)),
-    Fault("tracking.state.adapters:Adapters.can_save",
+    Fault("savepoints.rank.state.adapters:Adapters.can_save",
         "return not busy", "return True",
         "a savepoint loses the gradients that a library is accumulating",
         (f"{ADAPTERS}test_no_savepoint_is_taken_while_the_adapter_puts_it_off",)),
-    Fault("tracking.session:Session.engine",
+    Fault("savepoints.rank.session:Session.engine",
         "adapter.check(things.given)", "pass",
         "what an adapter cannot resume is trained all the same",
         (f"{ADAPTERS}test_a_refusal_comes_before_the_first_step",)),
-    Fault("tracking.state.objects:Objects.unrestored",
+    Fault("savepoints.rank.state.objects:Objects.unrestored",
         "not same_trees(read_state(each), saved[name])", "False",
         "a resume is called exact although an adapter has lost state",
         (f"{ADAPTERS}test_the_check_of_a_resume_names_what_an_adapter_has_lost",)),
-    Fault("tracking.client.client:Client.begin_training",
+    Fault("savepoints.rank.client.client:Client.begin_training",
         "self.step = self.row[STEP] = record.resume_step", "pass",
         "the steps that a job repeats after a `break` are counted twice",
         (f"{LAST_WEIGHTS}test_a_later_launch_goes_on_from_the_savepoint_before_the_last_weights",)),
-    Fault("tracking.client.client:Client.begin_training",
+    Fault("savepoints.rank.client.client:Client.begin_training",
         "if record.has_only_weights:\n    self.discard()", "pass",
         "a job that has ended before its first savepoint cannot be launched again",
         (f"{LAST_WEIGHTS}test_a_script_that_ends_before_its_first_savepoint_has_its_weights_saved_and_begins_anew",)),
-    Fault("tracking.client.client:Client.save_last_weights",
+    Fault("savepoints.rank.client.client:Client.save_last_weights",
         "self.call(calls.Fingerprint(self._grant.number, first_run, complete=False))", "pass",
         "`--exact` lets an edited script replace the last weights",
         (f"{LAST_WEIGHTS}test_the_first_repeated_step_is_compared_with_its_first_run",)),
-    Fault("tracking.resumes.check:verdict",
+    Fault("savepoints.rank.resumes.check:verdict",
         "context.repeats_last_steps", "False",
         "repeated steps are called exact although none was compared",
         (f"{LAST_WEIGHTS}test_repeated_steps_that_cannot_be_compared_are_not_called_exact",)),
-    Fault("launcher.drivers.sharing:planned",
+    Fault("savepoints.launcher.drivers.sharing:planned",
         "final and name in plan.owners[rank]", "False",
         "the last weights are not saved if rank 0 ends long after the others",
         (f"{DECISIONS}test_a_late_rank_shares_with_the_others_except_in_the_final_savepoint",)),
-    Fault("_internal.introspection.libraries:is_script",
+    Fault("savepoints._internal.introspection.libraries:is_script",
         "package in started_packages()", "False",
         "an installed project loses variables of its modules, and resumes one training from another",
-        ("impl/tracking/resumes/test_installed.py::test_only_the_started_distribution_is_the_script",)),
-    Fault("tracking.loading.cursor:Cursor.__init__",
+        ("impl/savepoints/rank/resumes/test_installed.py::test_only_the_started_distribution_is_the_script",)),
+    Fault("savepoints.rank.loading.cursor:Cursor.__init__",
         "self._counters |= within", "pass",
         "with explicit state, a loader within a wrapper shuffles as in its first epoch after a resume",
-        ("impl/tracking/explicit/test_loops.py::test_a_loader_within_a_wrapper_keeps_its_epoch",)),
-    Fault("inference.layer:Inference.parts",
+        ("impl/savepoints/rank/explicit/test_loops.py::test_a_loader_within_a_wrapper_keeps_its_epoch",)),
+    Fault("savepoints.inferred_state.layer:Inference.parts",
         "InitialNumbers(self.training.values)", "Part()",
         "`while state.step < n` skips the interrupted pass",
-        ("impl/tracking/explicit/test_loops.py::test_a_while_statement_on_named_numbers_leads_back_to_its_pass",)),
+        ("impl/savepoints/rank/explicit/test_loops.py::test_a_while_statement_on_named_numbers_leads_back_to_its_pass",)),
 )

@@ -9,8 +9,8 @@ MOUNTS = "impl/savepoints/checkpoints/storage/test_mounts.py::"
 OWNERSHIP = "impl/savepoints/checkpoints/test_ownership.py::"
 DAMAGE = "impl/savepoints/checkpoints/test_damage.py::"
 RETENTION = "impl/savepoints/checkpoints/test_retention.py::"
-EVIDENCE = "impl/launcher/lifecycle/test_evidence.py::"
-POLICY = "impl/launcher/lifecycle/test_policy.py::"
+EVIDENCE = "impl/savepoints/launcher/lifecycle/test_evidence.py::"
+POLICY = "impl/savepoints/launcher/lifecycle/test_policy.py::"
 STALE = f"{REQUESTS}test_a_stale_listing_hides_no_checkpoint_and_no_lease"
 EXIT = f"{EVIDENCE}test_if_the_folder_lacks_a_part_of_the_last_step_it_is_rescued_and_no_machine_exits_with_0"
 REPLACED = f"{EVIDENCE}test_a_launcher_that_is_told_it_was_replaced_keeps_a_state_that_no_checkpoint_has"
@@ -42,7 +42,7 @@ FAULTS: tuple[Fault, ...] = (
         "self._check_mount()", "pass",
         "checkpoints are announced that only a cache has",
         (f"{MOUNTS}test_a_job_and_a_machine_that_joins_one_are_refused_before_they_write",)),
-    Fault("launcher.drivers.archiver:Archiver.__init__",
+    Fault("savepoints.launcher.drivers.archiver:Archiver.__init__",
         "self._rescue.allow_delayed_writes = True", "pass",
         "the only state is dropped for the mount of the rescue folder",
         (f"{MOUNTS}test_a_launcher_passes_its_flag_to_the_folder_and_never_refuses_a_rescue",)),
@@ -90,36 +90,36 @@ FAULTS: tuple[Fault, ...] = (
         "not step.is_permanent", "False",
         "a launch without the flag deletes the permanent checkpoints",
         (f"{RETENTION}test_the_first_checkpoint_of_each_period_stays_also_under_a_later_job_without_the_flag",)),
-    Fault("launcher.lifecycle.evidence:discard_redundant_copies",
+    Fault("savepoints.launcher.lifecycle.evidence:discard_redundant_copies",
         "not is_confirmed(state, saved)", "False",
         "a launcher that was cut off deletes the only copy", (REPLACED,)),
-    Fault("launcher.lifecycle.ending:crew_lost",
+    Fault("savepoints.launcher.lifecycle.ending:crew_lost",
         "_rescue_locally(state)", "_leave(state)",
         "a launcher that meets another job drops the only state", (REPLACED,)),
-    Fault("launcher.lifecycle.ending:crew_lost",
+    Fault("savepoints.launcher.lifecycle.ending:crew_lost",
         "event.obsolete", "False",
         "a replaced launcher writes to the checkpoint folder", (REPLACED,)),
-    Fault("launcher.lifecycle.ending:next_task",
+    Fault("savepoints.launcher.lifecycle.ending:next_task",
         "evidence.checked_result(state)", "state",
         "a job without its last checkpoint exits with 0", (EXIT,)),
-    Fault("launcher.lifecycle.ending:next_task",
+    Fault("savepoints.launcher.lifecycle.ending:next_task",
         "lost or is_only_rescued", "lost",
         "the other machines take a rescue for a checkpoint", (EXIT,)),
-    Fault("launcher.lifecycle.checkpoints:ended",
+    Fault("savepoints.launcher.lifecycle.checkpoints:ended",
         "_missing_commit(write, event)", '""',
         "a write without a commit is not reported", (EXIT,)),
-    Fault("launcher.lifecycle.recovery:_has_to_prove_access",
+    Fault("savepoints.launcher.lifecycle.recovery:_has_to_prove_access",
         "pause is not None", "False",
         "a replacement without the mount ends all checkpoints",
         (f"{EVIDENCE}test_a_replacement_that_cannot_write_to_the_folder_is_refused_and_the_next_one_trains",)),
-    Fault("launcher.lifecycle.planning:_departures",
+    Fault("savepoints.launcher.lifecycle.planning:_departures",
         "each.holds_lease", "True",
         "an outage of the folder keeps all replacements out",
         (f"{EVIDENCE}test_during_an_outage_of_the_folder_a_replacement_is_admitted",)),
-    Fault("launcher.lifecycle.rounds:_serve",
+    Fault("savepoints.launcher.lifecycle.rounds:_serve",
         "_awaits_permanent(state, waiter)", "False",
         "a slow folder misses permanent checkpoints", (MULTIPLES,)),
-    Fault("launcher.lifecycle.checkpoints:_serve",
+    Fault("savepoints.launcher.lifecycle.checkpoints:_serve",
         "other.order.permanent", "False",
         "the last write cancels a permanent checkpoint", (MULTIPLES,)),
 )

@@ -14,7 +14,7 @@ HANDOVER = "impl/training/state/test_handover.py::"
 OVERLAP = "impl/training/update/test_overlap.py::"
 PENDING_WORK = "impl/training/group/test_pending_work.py::"
 STATE_AS_NUMBERS = "impl/training/state/test_state_as_numbers.py::"
-STREAM_ORDERED = "impl/reentry/guard/test_stream_ordered.py::"
+STREAM_ORDERED = "impl/savepoints/decorator/guard/test_stream_ordered.py::"
 STALE = f"{STREAM_ORDERED}test_ddp_only_orders_the_stream_and_stale_gradients_reach_no_savepoint_collective_or_file"
 TRAINING = "impl/training/test_training.py::"
 TRAINING_PARTS = "impl/training/test_training_parts.py::"
@@ -244,15 +244,15 @@ FAULTS: tuple[Fault, ...] = (
         "a rank gives up waiting to be admitted while the transfer to another one goes on",
         ("impl/training/health/test_keep_alive.py::test_a_rank_waits_to_be_admitted_for_as_long_as_the_transfer_of_another_goes_on",)),
     # --- collectives that only order the stream
-    Fault("reentry.guard.groups:Groups.settle",
+    Fault("savepoints.decorator.guard.groups:Groups.settle",
         "self._supervisor.confirm()", "pass",
         "a savepoint is taken of weights that an aborted all-reduce has spoilt",
         (STALE,)),
-    Fault("reentry.guard.groups:Groups._confirm_for_file",
+    Fault("savepoints.decorator.guard.groups:Groups._confirm_for_file",
         "self._supervisor.confirm()", "pass",
         "torch.save overwrites the best model with weights that an aborted all-reduce has spoilt",
         (STALE,)),
-    Fault("reentry.guard.receipts:Lane.exchange",
+    Fault("savepoints.decorator.guard.receipts:Lane.exchange",
         "int(self._count)", "self._completed",
         "a collective counts as confirmed although a slower rank may still abort it",
         (f"{STREAM_ORDERED}test_one_receipt_confirms_as_many_collectives_as_the_slowest_rank_has_completed",)),

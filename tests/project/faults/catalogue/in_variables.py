@@ -2,8 +2,8 @@
 
 from tests.project.faults.fault import Fault
 
-IN = "inference.variables."
-BULK = "impl/inference/variables/test_bulk.py::"
+IN = "savepoints.inferred_state.variables."
+BULK = "impl/savepoints/inferred_state/variables/test_bulk.py::"
 FOUND = (f"{BULK}test_a_change_is_found_in_its_item_and_in_no_other",)
 RESUMED = (f"{BULK}test_any_change_in_large_data_survives_two_resumes",)
 
@@ -32,9 +32,9 @@ FAULTS = (
         "self._baseline.item(present)", "False",
         "a resume writes a new row into the old one that had its index",
         (f"{BULK}test_rows_in_another_order_survive_two_resumes_and_are_not_written_one_by_one",)),
-    Fault("tracking.state.tensors:Tensors.load_parameters",
+    Fault("savepoints.rank.state.tensors:Tensors.load_parameters",
         "state.get(_NEW_LAYOUT)", "False",
         "a resume loses the memory format that the loop has set, and rounds otherwise",
-        ("impl/tracking/resumes/test_edits.py::"
+        ("impl/savepoints/rank/resumes/test_edits.py::"
          "test_a_memory_format_of_the_loop_is_restored_and_one_of_the_set_up_is_an_edit",)),
 )  # fmt: skip

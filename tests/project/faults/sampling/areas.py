@@ -18,17 +18,21 @@ class Area(NamedTuple):
 
 _LAUNCHER = Area(
     (
-        *(f"launcher/{package}/**/*.py" for package in ("lifecycle", "failover", "drivers")),
-        *(f"launcher/{module}.py" for module in ("wire", "peers", "auth_token", "contacts", "rendezvous")),
+        *(f"savepoints/launcher/{package}/**/*.py" for package in ("lifecycle", "drivers")),
+        "launcher/failover/**/*.py",
+        *(
+            f"launcher/{module}.py"
+            for module in ("wire", "peers", "auth_token", "contacts", "rendezvous", "node", "tenancy")
+        ),
         "savepoints/checkpoints/**/*.py",
         *(f"storage/{module}.py" for module in ("files", "flushing", "mounts", "requirements", "ownership", "renewal")),
     ),
     (
-        "impl/launcher/lifecycle",
+        "impl/savepoints/launcher/lifecycle",
         "impl/launcher/failover",
-        "impl/launcher/drivers",
-        "impl/launcher/health/test_[!j]*.py",
-        "impl/launcher/machines/test_[!lo]*.py",
+        "impl/savepoints/launcher/drivers",
+        "impl/savepoints/launcher/health/test_[!j]*.py",
+        "impl/savepoints/launcher/machines/test_[!lo]*.py",
         "impl/launcher/source_snapshot/test_ledger.py",
         "impl/launcher/test_rendezvous.py",
         "impl/savepoints/checkpoints",

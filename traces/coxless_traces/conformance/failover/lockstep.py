@@ -19,12 +19,12 @@ from coxless.launcher.failover.voter import Standing, Voter
 from coxless.launcher.failover.witness import FOLDER, Witness
 from coxless.storage.ownership import Owner, write_owner
 from coxless_model.checker.system import Action, State
+from coxless_model.failover import elections
+from coxless_model.failover import state as model
 from coxless_model.narration.values import contrast
-from coxless_model.savepoints.failover import elections
-from coxless_model.savepoints.failover import state as model
-from coxless_traces.conformance.mirrors.network import Network
-from coxless_traces.conformance.savepoints.lockstep import Mismatch
-from coxless_traces.conformance.savepoints.scratch import scratch_folder
+from coxless_traces.conformance.network import Network
+from coxless_traces.conformance.scratch import scratch_folder
+from coxless_traces.savepoints.conformance.machine.lockstep import Mismatch
 
 _RANKS = 2
 """Ranks per machine. More than one, so that a mix-up of machine and rank counts shows."""

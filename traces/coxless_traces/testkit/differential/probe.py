@@ -15,7 +15,7 @@ import torch
 from coxless.errors import CollectiveError
 from coxless.runtime import fault_injection
 from coxless.runtime.crew import Crew
-from coxless.tracking.client.client import Client
+from coxless.savepoints.rank.client.client import Client
 from coxless_traces.testkit.differential.points import Point, parse
 
 KINDS = ("kill", "error", "sigterm", "kill_all", "fail")

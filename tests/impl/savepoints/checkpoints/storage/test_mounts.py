@@ -16,9 +16,9 @@ from coxless.cli import main
 from coxless.cli.doctor import folder as doctor
 from coxless.cli.doctor.findings import Level
 from coxless.errors import CheckpointError
-from coxless.launcher.drivers.archiver import Archiver
 from coxless.runtime.config import Settings
 from coxless.savepoints.checkpoints import Folder
+from coxless.savepoints.launcher.drivers.archiver import Archiver
 from coxless.storage import disks, mounts
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.lease import Job

@@ -1,0 +1,21 @@
+"""The `Trainer` of Hugging Face's transformers, with savepoints. It needs the extra `transformers`."""
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from coxless.savepoints.trainers.transformers import protect as protect
+
+if TYPE_CHECKING:
+    from coxless import elastic
+    from coxless.savepoints.trainers.transformers.trainer import Seq2SeqTrainer, Trainer
+
+__all__ = ["Seq2SeqTrainer", "Trainer", "elastic"]
+__path__: list[str] = []  # pickles name its former submodules, which `coxless_deprecated` finds
+
+
+def __getattr__(name: str) -> Any:
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(
+        import_module("coxless" if name == "elastic" else "coxless.savepoints.trainers.transformers.trainer"), name
+    )

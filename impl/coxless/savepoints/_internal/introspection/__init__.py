@@ -1,0 +1,7 @@
+"""Inspects the script's process. The analysis of its source is in `inferred_state`.
+
+libraries.py  tells the user's code from a library's, and started.py which installed packages count as the user's
+kinds.py      classifies a value by whether and how it can be saved
+wrappers.py   the iterators around a tracked loop
+sampling.py   the stack of another running thread
+"""

@@ -1,0 +1,104 @@
+"""Reads and writes the variables of a running frame.
+
+Patches:
+    - The script's source, bytecode and variables are read at `track`, at each loop and at each savepoint, to find the
+      variables that the loops change.
+    - A resume writes those into globals, closures, attributes and running frames: through `f_locals`, and before Python
+      3.13 with `PyFrame_LocalsToFast`.
+"""
+
+import ctypes
+import inspect
+import sys
+from collections import ChainMap
+from collections.abc import Iterable, Mapping
+from types import CodeType, FrameType
+from typing import Any
+
+from coxless._internal.introspection.frames import stack
+from coxless.savepoints._internal.introspection.libraries import is_script, script_frames
+from coxless.savepoints.inferred_state.script.flow import flow_of, variables_of
+from coxless.savepoints.inferred_state.script.liveness import place_of, targets_at
+
+_MOST_STEPS = 16
+_FORWARDING = ("STORE_FAST", "LOAD_FAST", "JUMP_FORWARD", "JUMP_BACKWARD", "SWAP", "POP_EXCEPT", "NOP")
+
+
+def returns_result(code: CodeType, offset: int) -> bool:
+    """Whether the function does nothing after the call at this offset but return its result, perhaps by a variable."""
+    flow, accesses = flow_of(code), list[tuple[str, str]]()
+    index = flow.index(offset)
+    index += flow.nodes[index].opname == "PRECALL"  # Python 3.11 calls some builtins there
+    if not (node := flow.nodes[index]).opname.startswith("CALL"):
+        return False
+    for _ in range(_MOST_STEPS):
+        node = flow.nodes[node.successors[0]]
+        if not node.opname.startswith(_FORWARDING):
+            break
+        accesses += node.accesses
+    is_unchanged = not accesses or accesses == [("store", accesses[0][1]), ("load", accesses[0][1])]
+    return is_unchanged and node.opname == "RETURN_VALUE"
+
+
+def can_resume(frame: FrameType) -> bool:
+    """Whether all that the frame has made of the items so far is in variables.
+
+    That holds for a `for` statement, and for `next()` in a `while` statement. It does not for a comprehension, for
+    `list(loader)`, or for `next()` in a `for` statement over something else.
+    """
+    place = place_of(frame.f_code, frame.f_lasti)
+    return place.resumable and place.calls_next
+
+
+def read(frame: FrameType, names: Iterable[str]) -> dict[str, Any]:
+    """The values of those of these locals and cells that are bound."""
+    variables = frame.f_locals
+    visible = ChainMap(variables, frame.f_globals) if _is_in_top_level_comprehension(frame) else variables
+    values = {name: visible[name] for name in names if name in visible}
+    _forget(frame, variables)
+    return values
+
+
+def write(frame: FrameType, values: Mapping[str, Any]) -> None:
+    """Assigns to locals and cells."""
+    if _is_in_top_level_comprehension(frame):
+        frame.f_globals.update(values)
+        return
+    variables = frame.f_locals
+    for name, value in values.items():
+        variables[name] = value
+    if sys.version_info < (3, 13):
+        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+    _forget(frame, variables)
+
+
+def _is_in_top_level_comprehension(frame: FrameType) -> bool:
+    """Whether a module's own frame is in an inlined comprehension.
+
+    There `f_locals` is a copy of the globals in 3.12, and has only the comprehension's variables from 3.13 on.
+    """
+    if frame.f_code.co_name != "<module>" or frame.f_locals is frame.f_globals:
+        return False
+    flow = flow_of(frame.f_code)
+    return flow.nodes[flow.index(frame.f_lasti)].in_comprehension
+
+
+def _forget(frame: FrameType, variables: dict[str, Any]) -> None:
+    # Before 3.13 `f_locals` is a copy that stays with the frame, and would keep the activations of a step alive
+    # during the next. The interpreter fills it again before it calls a trace function. `locals()` is the same copy.
+    code = frame.f_code
+    if sys.version_info < (3, 13) and code.co_flags & inspect.CO_OPTIMIZED and "locals" not in code.co_names:
+        variables.clear()
+
+
+def loop_targets() -> dict[str, Any]:
+    """The variables of the `for` statements that are running in those."""
+    found: dict[str, Any] = {}
+    for frame in script_frames():
+        found = read(frame, targets_at(frame.f_code, frame.f_lasti)) | found
+    return found
+
+
+def script_variables() -> list[dict[str, Any]]:
+    """The variables of each function of the script that is running, from the innermost."""
+    return [read(each, variables_of(each.f_code)) for each in stack() if is_script(each.f_globals, "__main__")]

@@ -1,0 +1,289 @@
+"""Owns the savepoints of a launcher's ranks, from their first call of `track` to the end of the job."""
+
+import logging
+import os
+import time
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from coxless.errors import CheckpointError, CoxlessError
+from coxless.runtime.config import CHECKPOINT, Settings
+from coxless.savepoints import calls
+from coxless.savepoints.entropy import Entropy
+from coxless.savepoints.faults import Raised
+from coxless.savepoints.launcher.drivers.answers import Answers
+from coxless.savepoints.launcher.drivers.archiver import UNSEEDED
+from coxless.savepoints.launcher.drivers.cluster.node import Node
+from coxless.savepoints.launcher.drivers.driver import Driver
+from coxless.savepoints.launcher.drivers.job import Job
+from coxless.savepoints.launcher.drivers.server import Parked, Peer, Reply, Server, Start
+from coxless.savepoints.launcher.lifecycle import events as on
+from coxless.savepoints.launcher.lifecycle.effects import Target
+from coxless.savepoints.launcher.lifecycle.planning import reads_remotely
+from coxless.savepoints.launcher.lifecycle.state import Phase
+from coxless.savepoints.messages import BOUNDARY, IN_CALL, RELEASED, STEP, TICK, Elastic
+
+logger = logging.getLogger("coxless.launcher.drivers.keeper")
+
+_OTHER_RANKS = "RANK and WORLD_SIZE are not those of its launcher, as with --sharded, which savepoints do not need"
+_TOO_LATE = (
+    "with --savepoints, or job_info() outside of the elastic function, the launcher needs the checkpoint folder before "
+    "the script runs: give --checkpoint"
+)
+_HOW_TO_SEED = "Or let 'coxless run' start the script itself, or give it --savepoints and keep its PYTHONPATH"
+_STOPPING = calls.Unparked(over="the job is being stopped")
+_LEFT = Raised("CoxlessError", "it has left its elastic function", "a call of its launcher", "", in_collective=False)
+_NO_FINAL_ONE = "no checkpoint has the last weights. Let the script save them"
+
+
+class Keeper:
+    """Puts a launcher's drivers together, and admits its ranks. Until one calls `track`, it only listens."""
+
+    def __init__(self, job: Job) -> None:
+        self.driver = Driver(job)
+        self.protects = False
+        """Whether the script is known to keep savepoints."""
+        self.processes = list(range(len(job.ranks)))
+        """Which of the launcher's processes runs each rank of the present start."""
+        self.parked: dict[int, Parked] = {}
+        """By process."""
+        self._node, self._lock = Node(self.driver), self.driver.lock
+        self._answers = Answers(self.driver, self._node.messenger)
+        self._elastic: Elastic | None = None
+        self._told_unseeded = False
+        self.server = Server(self._answer)
+
+    @property
+    def start(self) -> Start:
+        """The present one."""
+        return self.driver.start
+
+    @property
+    def rescued(self) -> bool:
+        """Whether the rescue folder has state that no other place has."""
+        return any(target is Target.RESCUE for target, _, _ in self.driver.state.checkpoints.written)
+
+    @property
+    def failure(self) -> CoxlessError | None:
+        """The death of a thread that the ranks would wait for. The owner has to `close` then."""
+        return self._node.failure.error or self.server.failure.error
+
+    @property
+    def entropy(self) -> Entropy:
+        """The job's, or before the first plan this launcher's own."""
+        return self.driver.state.ring.past.entropy or self.driver.job.entropy
+
+    def address(self, process: int) -> str:
+        """The value of `messages.ADDRESS` in the present start. The processes of a launcher count from 0."""
+        return f"{self.server.name}/{self.start.number}/{process}"
+
+    def protect(self, *, started: bool) -> None:
+        """The script keeps savepoints. started: its ranks run already."""
+        driver, job, folder = self.driver, self.driver.job, self._node.archiver.folder
+        with self._lock:
+            try:
+                config = job.config(self._elastic, folder.path if folder else None)
+            except ValueError as error:  # it still joins, so that the other machines learn of it
+                driver.dispatch(on.Fatal(str(error)))
+                config = job._replace(settings=Settings({})).config(self._elastic, folder.path if folder else None)
+            if folder is not None:
+                folder.keep, folder.keep_every = config.keep or folder.keep, config.keep_every
+            is_new = driver.state.ring.phase is Phase.UNPROTECTED
+            driver.dispatch(on.Protected(config, started))
+            if is_new:
+                self.protects = True
+                self._node.start()
+
+    def settle_exits(self, processes: Sequence[on.Process]) -> None:
+        """See `Answers.settle_exits`. Call it before the state machine sees these processes."""
+        self._answers.settle_exits(processes)
+
+    # --- In the threads of the ranks
+
+    def _answer(self, peer: Peer, call: calls.Call[Any]) -> Reply:
+        if peer.start is self.start and isinstance(call, calls.RollBack):
+            return self._roll_back(call), ()
+        if peer.start is not None:
+            return self._answers.answer(peer.start, peer.rank, call)
+        with self._lock:
+            if not isinstance(call, calls.Hello | calls.Park) or call.start != str(self.start.number):
+                raise ConnectionAbortedError("its start is over")
+            return (self._park(call), ()) if isinstance(call, calls.Park) else self._welcome(peer, call)
+
+    def _roll_back(self, call: calls.RollBack) -> calls.RolledBack:
+        try:
+            if (folder := self._node.archiver.folder) is not None:
+                folder.keep_all(call.argument)
+        except (OSError, CheckpointError) as error:
+            return calls.RolledBack(str(error))
+        return calls.RolledBack()
+
+    def _welcome(self, peer: Peer, hello: calls.Hello) -> Reply:
+        start, driver, archiver = self.start, self.driver, self._node.archiver
+        if (rank := self._rank_of(hello)) is None:
+            if archiver.folder is None or hello.elastic:
+                return calls.Welcome(_OTHER_RANKS), ()
+            driver.dispatch(on.Fatal(f"no checkpoint of this job can be written: {_OTHER_RANKS}"))
+            rank = 0
+        elif rank in start.attached and not hello.only_asks:
+            reason = (
+                f"a second process of rank {hello.rank} calls coxless.track(), and a rank has the savepoints of "
+                "only one: let 'coxless run --ranks N' start the processes, in place of mp.spawn"
+            )
+            driver.dispatch(on.Fatal(reason))
+        start.attached.update(() if hello.only_asks else [rank])
+        row = start.rows[rank]
+        row[IN_CALL] |= hello.elastic is not None
+        if hello.elastic and self._elastic is None:
+            self._apply_elastic_options(hello.elastic)
+        elif not self.protects:
+            self.protect(started=True)
+        self._answers.wait(start, lambda: driver.state.group.planned and not driver.state.fatal)
+        state, job, saved = driver.state, driver.job, driver.state.latest
+        if not start.begun:
+            start.begun, start.iteration = True, start.number + state.rounds.ledger.rounds + 1
+            driver.history.resumed_at = state.saved_step
+        peer.start, peer.rank = start, rank
+        if not (hello.seeded or hello.only_asks or self._told_unseeded) and (job.entropy or (saved and hello.elastic)):
+            self._told_unseeded = True
+            logger.warning("the ranks have not got the job's random seed. %s. %s", UNSEEDED, _HOW_TO_SEED)
+        if not hello.only_asks:
+            driver.journal("resume", rank=rank, saved=saved)
+            if saved is not None:
+                row[TICK], row[BOUNDARY], row[STEP] = saved.tick, saved.tick, saved.step
+        welcome = calls.Welcome(
+            rank=start.ranks[rank],
+            row=rank,
+            size=start.world_size,
+            full_size=job.world_size,
+            every=state.config.every,
+            keep_every=state.config.keep_every,
+            may_shrink=state.config.limits.least < job.world_size,
+            launch=state.ring.past.job,
+            restarted=start.restarted,
+            drills=job.drills,
+            began=start.began,
+            resume=saved,
+            reads_remotely=state.ring.start is not None and reads_remotely(state.ring.start),
+            released=archiver.address if saved is None and archiver.folder and archiver.folder.released else None,
+            store=job.present_store if hello.elastic else "",
+            name=state.ring.name,
+            iteration=start.iteration,
+            archives=archiver.folder is not None,
+            checkpoint=str(archiver.folder.path) if archiver.folder else "",
+        )
+        return welcome, [os.dup(start.page)]
+
+    def _rank_of(self, hello: calls.Hello) -> int | None:
+        """Counted from 0 here. A process that has outlived a start still has the variables of that one."""
+        if hello.elastic:
+            fits = str(hello.world_size) in map(str, range(self.driver.job.world_size + 1))
+            return self.processes.index(hello.process) if fits else None
+        ranks = list(map(str, self.start.ranks))
+        return (
+            ranks.index(hello.rank) if hello.world_size == str(self.start.world_size) and hello.rank in ranks else None
+        )
+
+    def _apply_elastic_options(self, elastic: Elastic) -> None:
+        archiver, self._elastic = self._node.archiver, elastic
+        try:
+            if archiver.folder is None and elastic.checkpoint and self.protects:
+                raise ValueError(_TOO_LATE)
+            if archiver.folder is None:
+                archiver.use_folder(Settings({CHECKPOINT: elastic.checkpoint or ""}).checkpoint())
+        except ValueError as error:
+            self.driver.dispatch(on.Fatal(str(error)))
+        if archiver.folder is not None:
+            archiver.folder.keep = elastic.keep
+        self.protect(started=True)
+
+    def _park(self, call: calls.Park) -> calls.Unparked | None:
+        start, parked = self.start, Parked(call.since)
+        if start.released:
+            return _STOPPING
+        if not start.aborted:
+            start.raised.setdefault(self.processes.index(call.process), _LEFT)
+        self.parked[call.process] = parked
+        self._lock.wait_for(lambda: parked.answer is not None)
+        return parked.answer
+
+    # --- In the supervisor's thread
+
+    def allow_sigterm(self) -> None:
+        """Let SIGTERM end the ranks."""
+        for row in self.start.rows:
+            row[RELEASED] = 1
+
+    def resume_ranks(self) -> None:
+        """Let the ranks go on that wait at the last savepoint."""
+        with self._lock:
+            self.start.released = True
+            self.unpark(_STOPPING)
+
+    def unpark(self, answer: calls.Unparked, processes: Iterable[int] | None = None) -> None:
+        """Answer these parked processes, or all."""
+        with self._lock:
+            for process in list(self.parked if processes is None else self.parked.keys() & processes):
+                self.parked.pop(process).answer = answer
+            self._lock.notify_all()
+
+    def close(self, cancelled: Callable[[], bool], *, finished: bool) -> None:
+        """Wait until the last savepoint is written or handed over, and free all. No rank may run.
+
+        Args:
+            cancelled: Whether to stop waiting for the disk and the other machines.
+            finished: The job has ended well.
+        """
+        driver = self.driver
+        driver.dispatch(on.Closed())
+        self.unpark(calls.Unparked(over="the launcher has ended"))
+        self.server.close()
+        while driver.state.ring.phase is not Phase.LEFT:
+            time.sleep(0.01)
+            driver.dispatch(on.Cancelled() if cancelled() or self._is_stranded() else on.Tick())
+        if self._node.failure.error is not None:
+            self._node.leave(None)
+        if self.protects and (result := driver.state.end.result) is not None:
+            driver.journal("left", outcome=result.outcome, cancelled=cancelled())
+        if self._node.archiver.folder is not None or not finished:
+            self._warn_of_later_steps(finished=finished)
+        self._node.close()
+        driver.close()
+
+    def _is_stranded(self) -> bool:
+        """Whether no thread is left that could take this launcher out of its crew, or write its state."""
+        return self._node.failure.error is not None and not self.driver.state.checkpoints.writes
+
+    def say_last_words(self) -> None:
+        """Tell again which resumes and replicas have differed, and how the drill has gone."""
+        for line in filter(None, [*self._answers.verdicts.last_words(), self.driver.board.first_drift]):
+            logger.warning("%s", line)
+
+    def _warn_of_later_steps(self, *, finished: bool) -> None:
+        history, folder, steps = self.driver.history, self._node.archiver.folder, self.driver.state.starts.steps
+        if (saved := history.latest) is None and finished and folder is not None and folder.released:
+            return  # it has resumed at its end: an update would have brought a savepoint
+        committed = saved.step if saved else 0
+        written = max((each.step for _, each, _ in self.driver.state.checkpoints.written), default=0)
+        if committed < steps <= written:  # it has ended without the crew
+            text = "this machine has written its part of step %d. If another has not, a job goes on from step %d"
+            logger.warning(text, written, committed)
+        elif steps > committed:
+            why = f"a later one has failed ({history.refusal}), so " * bool(history.refusal) + _NO_FINAL_ONE
+            logger.warning(
+                "the ranks have come to step %d, and %s: %s",
+                steps,
+                f"the last savepoint is that of step {saved.step}" if saved else "no savepoint was taken",
+                why if finished else "a job that goes on repeats the steps in between",
+            )
+        elif saved is not None and finished and not history.has_trained:
+            logger.warning(
+                "the script has ended without resuming the checkpoint of step %d. "
+                "Give a new training an empty checkpoint folder",
+                saved.step,
+            )
+        elif saved is None and history.has_trained:
+            logger.warning(
+                "no savepoint was taken, so nothing is saved: the tracked loops have counted no step. "
+                "Loop over state.range() or a tracked loader"
+            )

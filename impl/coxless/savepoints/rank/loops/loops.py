@@ -1,0 +1,317 @@
+"""The tracked loops that are active, and the replay that leads a new entry back into them.
+
+The replay skips the loops that were completed. Of each loop around the resume point it runs the head of one iteration
+again, from the small state that this iteration began with. At the resume point all state is restored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from types import FrameType
+from typing import Any
+
+from coxless._internal.introspection.frames import line_of, site_of, statement_of
+from coxless.errors import StateMismatchError
+from coxless.savepoints.rank.extensions.variables import Variables
+from coxless.savepoints.rank.loops.engine import Engine, Tree, moment_of, opening_of
+from coxless.savepoints.rank.loops.feeds import Feed, Opened
+from coxless.savepoints.rank.loops.position import Address, Body, Replay, replay_of, with_parts, without_parts
+
+RANGE = "range"
+"""The kind of the loops that `State` makes. That of a pass is its loader's name."""
+_OPENINGS = 4
+"""So many iterations of a range copy their small state in case a loop within needs it. Later ones do once one has."""
+
+
+@dataclass(eq=False)
+class Loop:
+    """One run of a `for` statement over something tracked."""
+
+    address: Address
+    statement: tuple[int, int]
+    """The id of its frame, and the instruction there."""
+    where: str
+    is_pass: bool
+    steps_at_start: int
+    steps_before: int
+    """`Gradients.steps` at the start of this iteration."""
+    carried: Variables | None = None
+    """None within an iteration that cannot be replayed."""
+    replay: Replay | None = None
+    iterations: int = 0
+    place: int = 0
+    """Of a range: the number that this iteration has."""
+    body: Body = field(default_factory=Body)
+    entered: Tree = field(default_factory=dict)
+    """Its variables when the last loop within it began, as entries of the rare state."""
+    nests: bool = False
+    """Of a range: a loop within it has come to a boundary, in any iteration."""
+    can_replay: bool = True
+    """Of a range: the head of this iteration can run again, so the loops within it can have savepoints."""
+    held_back: list[tuple[Any, ...]] = field(default_factory=list)
+    """Warnings that do not matter unless it trains."""
+
+
+class Loops:
+    """The stack of one entry."""
+
+    def __init__(self, savepoints: Engine, left_alone: Iterable[object], warn: Callable[..., None]) -> None:
+        self.savepoints, self.warn = savepoints, warn
+        self.left_alone = list(left_alone)
+        """What the loops' variables need not carry."""
+        self._function = Loop({}, (0, 0), "", False, 0, 0)
+        self.stack: list[Loop] = []
+        self._outermost: list[Variables] = []
+        """Of the loops that lie within no other. They have seen all that may outlive the function."""
+        self.steps_at_savepoint = 0
+        self.resumed_training = False
+        """Whether the entry has resumed in a loop that had made updates."""
+        self.has_begun = False
+        """Whether any loop has."""
+        self.is_marked = bool(savepoints.resumed and not savepoints.resumed["loops"])
+        """Whether the script marks the boundaries of a library's loop, in place of loops of its own."""
+        self.before_savepoint: Callable[[], None] = lambda: None
+        self.at_resume_point: Callable[[], None] = lambda: None
+
+    @property
+    def replays(self) -> bool:
+        """Whether the script is still on its way to the resume point."""
+        return self.savepoints.resumed is not None
+
+    @property
+    def can_resume_at_end(self) -> bool:
+        """Whether the end of the innermost loop is a boundary.
+
+        After a resume there, the code behind the loop would miss the variables of its last iteration, such as `loss`.
+        """
+        return self.savepoints.restores_variables or len(self.stack) == 1
+
+    @property
+    def _steps(self) -> int:
+        return self.savepoints.gradients.steps
+
+    def has_trained(self, loop: Loop) -> bool:
+        """Whether an optimizer has stepped in it, in this entry or before."""
+        return self._steps > loop.steps_at_start
+
+    def can_begin(self, frame: FrameType) -> bool:
+        """Whether a loop that begins in this frame can have savepoints.
+
+        Within a pass it cannot: the batch would have to be loaded again. Nor can the second member of a `zip`, nor any
+        loop where a library's is marked.
+        """
+        if self.is_marked:
+            return False
+        return not self.stack or not (self.stack[-1].is_pass or self.stack[-1].statement == statement_of(frame))
+
+    def begin(self, frame: FrameType, kind: str, *, goes_on: bool = False) -> Loop:
+        """A `for` statement asks for its first item. If the loop's `replay` is SKIP, it is over already.
+
+        goes_on: a generator hands the passes on, so none of the script's code lies between them.
+
+        Raises:
+            StateMismatchError: The loop was not there on the way to the savepoint.
+        """
+        outer, self.has_begun = self.stack[-1] if self.stack else self._function, True
+        address = outer.body.begin(f"{kind} at {site_of(frame)}", kind)
+        where = line_of(frame)
+        loop = Loop(address, statement_of(frame), where, kind != RANGE, self._steps, self._steps)
+        resumed, depth = self.savepoints.resumed, len(self.stack)
+        if resumed is not None:
+            body = resumed["rare"][f"body {depth}"]
+            loop.replay, variables = replay_of(address, body, resumed["loops"][depth]["address"])
+            if loop.replay is Replay.UNKNOWN and not loop.is_pass:
+                raise self.lost(f"the loop at {where} was not there before")
+            innermost = loop.replay is Replay.RESUME and depth + 1 == len(resumed["loops"])
+            if loop.replay in (Replay.RESUME, Replay.SKIP) and not innermost:
+                self.savepoints.load_weights()
+            if loop.replay is Replay.RESUME:
+                restore = partial(self._load_entered, outer, resumed["rare"], depth)
+                self.savepoints.heads.end_head(depth, restore, has_skipped=bool(outer.body.completed))
+            if loop.replay is Replay.SKIP:
+                variables = with_parts(variables, resumed["rare"])
+        site = next(iter(address))
+        if loop.is_pass and not (depth or goes_on) and any(site in done for done, _ in outer.body.completed):
+            self.warn(
+                "The loop at %s trains again, and no tracked loop counts its epochs. After a fault, the code between "
+                "the passes would run again for each epoch, on later weights: use state.range() for the epochs.",
+                where,
+            )
+        if not outer.can_replay:  # No savepoint can be taken within this iteration, so there is nothing to watch.
+            loop.can_replay = False
+            self.stack.append(loop)
+            return loop
+        if outer.carried is not None:
+            entered = outer.carried.state_dict()
+            outer.entered = entered["rare"] | {f"entered {depth}": without_parts(entered)}
+        warn = (lambda *words: loop.held_back.append(words)) if loop.is_pass else self.warn
+        loop.carried = self.savepoints.carried(frame, (depth, f"{kind} {address[kind]}"), self.left_alone, warn)
+        self._outermost += [loop.carried] * (not depth)
+        if loop.replay is Replay.SKIP:
+            self._skip(loop, outer, variables, body["generators"], quietly=goes_on)
+            return loop
+        self.stack.append(loop)
+        return loop
+
+    def _load_entered(self, outer: Loop, rare: Tree, depth: int) -> None:
+        if outer.carried is not None:
+            entered = with_parts(rare[f"entered {depth}"], rare)
+            outer.carried.load_state_dict(entered, only_carried=self.savepoints.resized)
+
+    def _skip(self, loop: Loop, outer: Loop, variables: Tree, generators: Tree, *, quietly: bool) -> None:
+        assert loop.carried is not None
+        loop.carried.load_state_dict(variables)
+        loop.carried.close()
+        self.savepoints.loop_skipped()
+        self.savepoints.load_generators(generators)
+        outer.body.complete(loop.address, variables, generators)
+        if not quietly:
+            self.warn(
+                "The loop at %s was completed before the fault, and is skipped. The code between it and the next "
+                "tracked loop runs again, on later weights: what it evaluates, copies or saves differs from the first "
+                "time. Move such code into the loop's last iteration.",
+                loop.where,
+            )
+
+    def place_to_resume(self) -> int:
+        """The number of the iteration at which the innermost loop resumes."""
+        assert self.savepoints.resumed is not None
+        return int(self.savepoints.resumed["loops"][len(self.stack) - 1]["place"])
+
+    def resume(self, loop: Loop, opened: tuple[Feed, Opened] | None) -> None:
+        """The first `next` of a loop that was active at the savepoint."""
+        resumed, depth = self.savepoints.resumed, len(self.stack)
+        assert resumed is not None and loop.carried is not None
+        loop.iterations = 1
+        if resumed["loops"][depth - 1]["trained"]:
+            loop.steps_at_start = -1
+        if depth < len(resumed["loops"]):
+            opening = resumed["rare"][f"body {depth}"]["opening"]
+            opening |= {"variables": with_parts(opening["variables"], resumed["rare"])}
+            loop.carried.load_state_dict(opening["variables"])
+            self.savepoints.load_moment(moment_of(opening))
+            loop.body, loop.steps_before, loop.nests = Body(opening), -1, True
+            return
+        variables = with_parts(resumed["variables"], resumed["rare"])
+        self.savepoints.resume(opened, partial(loop.carried.load_state_dict, variables))
+        loop.steps_before = self.steps_at_savepoint = self._steps
+        self.resumed_training = self.has_trained(loop)
+        self.at_resume_point()
+        if not loop.is_pass:
+            opening = opening_of(self.savepoints.moment()) | {"variables": loop.carried.state_dict()}
+            loop.body = Body(opening)
+
+    def advance(self, loop: Loop, place: int, *, last: bool = False) -> None:
+        """The `next` of a range, before the iteration with this number, or `last`: at its end. A boundary if it can."""
+        if self.stack[-1] is not loop:
+            self._leave_inner(loop)
+        if self.savepoints.resumed is not None:
+            raise self.lost(f"an iteration of the loop at {loop.where} has ended without the loop within it")
+        gradients = self.savepoints.gradients
+        if loop.iterations and gradients.steps == loop.steps_before:
+            gradients.iteration_ended(loop.steps_before)
+        loop.can_replay = loop.carried is not None and (loop.nests or loop.iterations < _OPENINGS)
+        loop.place, loop.steps_before = place, gradients.steps
+        loop.iterations += 1
+        can_save = not gradients.pending and (not last or self.can_resume_at_end)
+        due = can_save and self._reached(last=last and len(self.stack) == 1)
+        if not (due or loop.can_replay):
+            loop.body = Body()
+            return
+        assert loop.carried is not None
+        moment, variables = self.savepoints.moment(), loop.carried.state_dict()
+        loop.body = Body(opening_of(moment) | {"variables": variables})
+        if due:
+            self.savepoints.take(moment, self._position(variables), None)
+
+    def _reached(self, *, last: bool = False) -> bool:
+        """The innermost loop is at a boundary. Returns whether a savepoint is due."""
+        can_replay, iterations = True, []
+        for outer in self.stack[:-1]:
+            outer.nests = True
+            can_replay = can_replay and outer.can_replay
+            iterations.append(outer.iterations)
+        if not can_replay:
+            return False
+        self.before_savepoint()
+        self.steps_at_savepoint = self.savepoints.gradients.steps
+        return self.savepoints.reached([*iterations, self.stack[-1].iterations], last=last)
+
+    def advance_pass(self, loop: Loop, opened: tuple[Feed, Opened], can_resume: Callable[[Loops], bool]) -> None:
+        """The `next` of a pass. It takes a savepoint only after an update: one rank may make an evaluation alone."""
+        gradients = self.savepoints.gradients
+        has_stepped = gradients.steps > loop.steps_before
+        if has_stepped or self.has_trained(loop):
+            if self.savepoints.resumed is not None:
+                raise self.lost(f"the loop at {loop.where} did not train before")
+            if not has_stepped:
+                gradients.iteration_ended(loop.steps_before)
+        loop.steps_before = gradients.steps
+        loop.iterations += 1
+        if has_stepped and not gradients.pending and can_resume(self):
+            variables = loop.carried.state_dict() if self._reached() and loop.carried else None
+            while loop.held_back:
+                self.warn(*loop.held_back.pop(0))
+            if variables is not None:
+                self.savepoints.take(self.savepoints.moment(), self._position(variables), opened)
+
+    def _position(self, variables: Tree) -> Tree:
+        rare = dict(variables["rare"])
+        for depth, outer in enumerate([self._function, *self.stack[:-1]]):
+            rare |= {f"body {depth}": outer.body.state_dict()} | outer.body.parts() | outer.entered
+        return {
+            "loops": [
+                {"address": loop.address, "place": loop.place, "where": loop.where, "trained": self.has_trained(loop)}
+                for loop in self.stack
+            ],
+            "variables": without_parts(variables),
+            "rare": rare,
+        }
+
+    def end(self, loop: Loop, *, exhausted: bool) -> None:
+        """A loop is over: it is exhausted, or the script has left it."""
+        if loop not in self.stack:
+            return
+        self._leave_inner(loop)
+        self.stack.pop()
+        outer = self.stack[-1] if self.stack else self._function
+        if not self.replays and (self.has_trained(loop) or not loop.is_pass):
+            if not exhausted:
+                self.savepoints.gradients.iteration_ended(loop.steps_before)
+            if loop.carried is not None:
+                outer.body.complete(loop.address, loop.carried.state_dict(), self.savepoints.generators())
+            for feed in self.savepoints.feeds.values():
+                feed.has_trained |= feed.kind in loop.address
+            self.savepoints.loop_ended(outermost=not self.stack)
+        if loop.carried is not None:
+            loop.carried.close()
+
+    def _leave_inner(self, loop: Loop) -> None:
+        while self.stack[-1] is not loop:  # the script has left them, and holds their iterators
+            self.end(self.stack[-1], exhausted=False)
+
+    def check_return(self) -> None:
+        """The function has returned. Raises StateMismatchError if it has not come to the resume point."""
+        if self.replays:
+            raise self.lost("it has returned without coming to that loop")
+
+    def lost(self, reason: str) -> StateMismatchError:
+        """The error for a replay that does not lead to the resume point."""
+        assert self.savepoints.resumed is not None
+        where = [each["where"] for each in self.savepoints.resumed["loops"]] or ["coxless.savepoint()"]
+        return StateMismatchError(
+            f"the function cannot resume in the loop that was at {where[-1]}: "
+            f"{reason}. Each call must come to the same tracked loops in the same order. If the script has changed, "
+            "start with an empty checkpoint folder"
+        )
+
+    def close(self, *, completed: bool) -> None:
+        """The entry is over. Unless it is completed, undo what the loops did to variables that outlive it."""
+        for loop in self.stack:
+            if loop.carried is not None:
+                loop.carried.close()
+        while self._outermost and not completed:
+            self._outermost.pop().rewind()
+        self.stack, self._outermost, self.left_alone = [], [], []

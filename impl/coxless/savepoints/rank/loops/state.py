@@ -1,0 +1,117 @@
+"""The object that `coxless.track` returns."""
+
+from __future__ import annotations
+
+import builtins
+import operator
+from collections.abc import Iterable
+from typing import Any, TypeVar
+
+from torch.utils.data import DataLoader
+
+from coxless._internal.state.values import Values
+from coxless.savepoints.rank.loops.enumerated import Enumerated
+from coxless.savepoints.rank.loops.iterators import Counted, Endless, Link
+from coxless.savepoints.rank.state.things import Things, is_thing
+
+T = TypeVar("T")
+
+
+class State:
+    """The result of `track`: provides resumable loops, and holds the named values as attributes, like `state.best`.
+
+    Each rank has values of its own. A value is a number, a string, None, a tensor, or a list, tuple or dictionary of
+    these. Anything else raises TypeError when it is assigned.
+    """
+
+    __slots__ = ("__weakref__", "_link", "_things", "_values")
+    _link: Link | None
+    _things: dict[str, Any]
+    _values: Values
+
+    def __init__(self, link: Link | None, things: dict[str, Any], values: Values) -> None:
+        """Use `track`. Without a link the loops are plain ones."""
+        for name, value in (("_link", link), ("_things", things), ("_values", values)):
+            object.__setattr__(self, name, value)
+        self._yield_to_values()
+
+    def _yield_to_values(self) -> None:
+        if "enumerate" in self._things or "enumerate" in vars(self._values):
+            object.__setattr__(self, "__class__", _WithEnumerateValue)
+
+    def range(self, *arguments: int) -> Counted[int]:
+        """A resumable `range` for a `for` statement: after a fault it continues with the interrupted iteration.
+
+        It resumes by number, so its start may come from the script's own checkpoint.
+        """
+        numbers = builtins.range(*arguments)
+        return Counted(self._link, numbers, numbers.start, numbers.step)
+
+    def count(self, start: int = 0, step: int = 1) -> Counted[int]:
+        """A resumable endless counter: `for step in state.count():` replaces `while True:`."""
+        numbers = builtins.range(operator.index(start), start + 1, step)
+        return Counted(self._link, Endless(numbers.start, numbers.step), numbers.start, numbers.step)
+
+    def iterate(self, items: Iterable[T]) -> Counted[T]:
+        """A resumable loop over `items`, which must yield the same items each time the script or function reruns.
+
+        After a fault the items before the interrupted one are taken again, and dropped.
+
+        Raises:
+            TypeError: `items` is a DataLoader.
+        """
+        if isinstance(items, DataLoader):
+            raise TypeError(
+                "state.iterate is given a DataLoader: name it in coxless.track(), and loop over it as it is"
+            )
+        return Counted(self._link, items)
+
+    def enumerate(self, items: Iterable[T], start: int = 0) -> Enumerated[T]:
+        """A resumable `enumerate` over a tracked loader, a loop of this state, or a progress bar around either.
+
+        The numbers go on after a resume. With `--state explicit`, those of the builtin do not.
+        """
+        return Enumerated(self._link, items, operator.index(start))
+
+    def __getattr__(self, name: str) -> Any:
+        if not hasattr(State, name):
+            for kept in (vars(self._values), self._things):
+                if name in kept:
+                    return kept[name]
+        raise AttributeError(f"no value {name!r} is tracked: give it to coxless.track(), as in track(model, {name}=0)")
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        _check_name(name)
+        if name in self._things:
+            raise AttributeError(f"{name!r} is a tracked object, and cannot be replaced: change it in place")
+        setattr(self._values, name, value)
+        self._yield_to_values()
+
+    def __repr__(self) -> str:
+        return f"State({', '.join(f'{name}={value!r}' for name, value in vars(self._values).items())})"
+
+
+class _WithEnumerateValue(State):
+    """The state of a script that tracks something as `enumerate`, which releases before 0.6.0 allow."""
+
+    __slots__ = ()
+    enumerate: Any = property(lambda self: (self._things | vars(self._values))["enumerate"])
+
+
+def sorted_out(things: Iterable[Any], named: dict[str, Any], tracked: Things) -> tuple[dict[str, Any], Values]:
+    """Add the arguments of `track` to `tracked`. Returns the named objects, and the plain values."""
+    values = Values()
+    objects = {name: each for name, each in named.items() if is_thing(each)}
+    for name in named:
+        _check_name(name)
+    tracked.add(things)
+    for name, each in objects.items():
+        tracked.add(each, name)
+    tracked.drop_parts_of_loaders()
+    values._declare({name: each for name, each in named.items() if name not in objects})
+    return objects, values
+
+
+def _check_name(name: str) -> None:
+    if (hasattr(State, name) and name != "enumerate") or hasattr(Values, name):
+        raise ValueError(f"{name!r} cannot be the name of a tracked value: choose another one")

@@ -1,0 +1,96 @@
+"""`coxless.track` and `coxless.savepoint`."""
+
+from importlib import import_module
+from typing import Any
+
+from coxless.errors import NoProgressError
+from coxless.savepoints.rank.loops.hooks import Hooks
+from coxless.savepoints.rank.loops.iterators import Link
+from coxless.savepoints.rank.loops.loops import Loops
+from coxless.savepoints.rank.loops.state import State, sorted_out
+from coxless.savepoints.rank.marked import Marks
+from coxless.savepoints.rank.session import attach, current_session
+from coxless.savepoints.rank.state.things import Things
+
+
+def track(*things: Any, **named: Any) -> State:
+    """Register the objects that a script needs to resume after a fault, and return a `State` with resumable loops.
+
+    Call it once for each training, on all ranks, before the loops. The resumable loops are those over the result's
+    `range`, as in `for epoch in state.range(10)`, and those over a data loader that is passed here.
+
+    Under `coxless run`, each rank now and then copies these objects, the random generators and the variables of its
+    loops into memory of the launcher. After a fault all ranks start again, and resume from that savepoint. Plain values
+    in `named` are restored by this call, and everything else by the time the first resumable loop begins. Under another
+    launcher, or none, the loops are plain ones, and a warning says so.
+
+    A savepoint can be taken before each iteration of `State.range`, and after each update in a loop over a tracked
+    loader, unless gradients are being accumulated. A loop nested in a loop over a loader takes none. Loaders are
+    patched in place. Without a fault, they yield the same batches as without coxless.
+
+    Args:
+        things: Modules, optimizers, schedulers, a GradScaler, loaders, random generators, torchmetrics, anything with
+            `state_dict` and `load_state_dict`, or lists and dictionaries of these. A None is ignored.
+        named: More such objects, or the initial values of plain variables. All become attributes of the result.
+
+    Raises:
+        RuntimeError: The loops of an earlier call have not run yet, or are still running.
+        TypeError: Something cannot be tracked.
+        ValueError: A name is taken.
+        StateMismatchError: The state to resume does not fit these objects.
+    """
+    session, tracked = attach("coxless.track()"), Things()  # first, so the launcher hears of an error
+    objects, values = sorted_out(things, named, tracked)
+    if session is None:
+        return State(None, objects, values)
+    if session.released is not None:
+        import_module("coxless.savepoints.released.tracked").resume_tracked(session, tracked)
+    outlived, engine = set(map(id, session.trained)), session.engine(tracked, values)
+    loops = Loops(engine, tracked.given, session.warn)
+    link = Link(loops)
+    state = State(link, objects, values)
+    loops.left_alone.append(state)
+    hooks = Hooks(tracked, loops, link, outlived)
+
+    def close(completed: bool) -> None:
+        link.cut()
+        hooks.close()
+        loops.close(completed=completed)
+
+    def check_progress() -> None:
+        if engine.resized and loops.resumed_training and not engine.gradients.steps and engine.gradients.idle > 1:
+            raise NoProgressError(
+                "the loops have made no update since the number of ranks changed. A script that skips batches which "
+                "do not fit into memory has skipped them all: forbid fewer ranks with --min-ranks"
+            )
+
+    def save_last_weights() -> None:
+        if loops.stack:  # on this rank the script still holds their iterators
+            loops.end(loops.stack[0], exhausted=False)
+        engine.save_last_weights()
+
+    session.save_last_weights = save_last_weights
+    session.before_return += [link.cut, loops.check_return, check_progress]
+    session.at_exit.append(close)
+    session.is_running = lambda: bool(loops.stack) or not (loops.has_begun or loops.is_marked)
+    session.mark = Marks(session, engine, loops, link).reached
+    return state
+
+
+def savepoint() -> None:
+    """Mark a point in a library's training loop where a savepoint (an in-memory checkpoint) may be taken.
+
+    Register this function as a callback of that loop, so that all ranks call it at the start of each iteration, before
+    the batch is fetched. Also pass the object that runs the loop to `coxless.track`, which registers what is saved.
+    That object's `load_state_dict` has to make the loop continue from the saved iteration. After a restart, the rest of
+    the state is restored by the first call of this function.
+
+    A call costs next to nothing unless a savepoint is due. It does nothing without `coxless run`, or inside a loop that
+    takes savepoints already, such as one over a tracked data loader.
+
+    Raises:
+        RuntimeError: The first call comes after a batch or an update.
+        StateMismatchError: The state to resume does not fit the tracked objects.
+    """
+    if (session := current_session()) is not None and session.mark is not None:
+        session.mark()

@@ -1,0 +1,1 @@
+"""Describes the steps of the two models of savepoints in English."""

@@ -1,1 +1,0 @@
-from tests.impl.tracking.resumes.conftest import verdicts, warned  # noqa: F401

@@ -1,3 +1,0 @@
-from tests.impl.tracking.resumes.conftest import launch, verdicts, warned
-
-__all__ = ["launch", "verdicts", "warned"]

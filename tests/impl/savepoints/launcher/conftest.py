@@ -1,0 +1,1 @@
+from tests.impl.launcher.conftest import clock  # noqa: F401

@@ -1,0 +1,89 @@
+"""What the scripts share. Each takes `track` as an argument, so that it can also run without coxless."""
+
+import itertools
+import os
+import random
+import tempfile
+from functools import cache
+from types import SimpleNamespace
+
+import numpy as np
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import coxless
+from coxless.protocol.variables import set_within
+from coxless.savepoints.decorator.calls import Calls
+from coxless.savepoints.decorator.options import Options
+
+
+def untracked(*_, **named):
+    """Stands for `coxless.track` in the unmodified script."""
+    return SimpleNamespace(range=range, count=itertools.count, iterate=iter, enumerate=enumerate, **named)
+
+
+@cache
+def _visits(*_place):
+    return itertools.count()  # out of the sight of the loop's variables, which are rolled back
+
+
+_visits.not_carried = ("cache",)
+
+
+def fail_once(*place):
+    """Raises the first time that a script comes to this place."""
+    if next(_visits(*place)) == 0:
+        raise OSError(f"a fault at {place}")
+
+
+def calm(*_place):
+    pass
+
+
+def disturbed(script, *arguments, fault=fail_once, savepoint_every=1, **options):
+    """Runs a script in this process, with a fault at each place that it names."""
+    _visits.cache_clear()
+    calls = Calls(Options(**{"max_attempts": 20} | options))  # with plain `python`, no attempt is made again
+    variables = {"RANK": "0", "WORLD_SIZE": "1", "COXLESS_SAVEPOINT_EVERY": str(savepoint_every)}
+    with tempfile.TemporaryDirectory() as rescue, set_within(os.environ, variables | {"COXLESS_RESCUE": rescue}):
+        return calls.call_with_own_launcher(lambda: script(coxless.track, fault, *arguments), "script()")
+
+
+def seed(number=0):
+    torch.manual_seed(number)
+    random.seed(number)
+    np.random.seed(number)
+
+
+def network():
+    return nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.3), nn.Linear(8, 1))
+
+
+def samples(count=24):
+    x = torch.randn(count, 4, generator=torch.Generator().manual_seed(1))
+    return TensorDataset(x, x.sum(1, keepdim=True))
+
+
+def parts(batch_size=8, **options):
+    seed()
+    model = network()
+    return model, torch.optim.AdamW(model.parameters(), lr=0.02), DataLoader(samples(), batch_size, True, **options)
+
+
+def loss_of(model, batch):
+    return nn.functional.mse_loss(model(batch[0]), batch[1])
+
+
+def update(model, optimizer, batch):
+    optimizer.zero_grad()
+    loss = loss_of(model, batch)
+    loss.backward()
+    optimizer.step()
+    return loss.item()
+
+
+def outcome(*modules, **more):
+    """Plain numbers, which compare exactly. The last ones show the state of the generators."""
+    weights = [{name: each.tolist() for name, each in module.state_dict().items()} for module in modules]
+    return {"weights": weights, **more, "draws": [torch.rand(()).item(), random.random(), np.random.rand()]}

@@ -1,0 +1,1 @@
+"""Replays the models of savepoints on the library: `machine/` for one machine, `mirrors/` for several."""
