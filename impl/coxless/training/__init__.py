@@ -1,21 +1,39 @@
 """Data-parallel training that survives the death of ranks. It runs on a crew, which `coxless.join` returns.
 
-`DataParallel` does the whole step (average, vote, advance, apply or retry); its building blocks can be used on their
-own: abortable process groups (`open_group`), averaging (`average_gradients`), the state transfer (`broadcast_state`),
-sharding (`shard`).
+`DataParallel` (trainer.py) makes each optimizer step a transaction: the ranks that continue all apply it, or all roll
+it back. One step on one rank, with the function in `driver/` for each part:
 
-docs/limits.md has the silent limits. These show as an error or a wait:
+    for step in trainer.steps(total):
+        # begin        step_effects.begin      Clear the gradients, snapshot the state, and seed the RNGs.
+        # body         your code               During backward(), hooks start to all-reduce finished buckets.
+        loss(model(x[step.shard(batch)])).backward()
+        # all-reduce   step_effects.reduce     Finish the average. If a rank has died, it fails instead of hanging.
+        # vote         crew_effects.vote       Vote yes if the all-reduce has succeeded here, and otherwise no.
+        # advance      Crew.advance            In the same call, agree on the result and on the next step's ranks.
+        # then either
+        # apply        step_effects.apply      It is committed: step the optimizer and the scheduler.
+        # or
+        # roll back    step_effects.roll_back  It is not: restore the snapshot, and repeat the same global step.
 
-- A rank that dies after the last loop needs `coxless run`, and a checkpoint folder or a state of at most 256 MiB.
-  Otherwise the code after the `with` block fails with `UnfinishedJobError`.
-- The ranks hold the lease on the checkpoint folder. While the three lowest and the writer are all dead, a second job
-  can take the folder, and the first saves nothing more there.
-- A hung rank is not evicted if it has the only copy of the state, or after its last loop.
-- A link fault that the probes miss, as on InfiniBand, shows only at the collective timeout. The probes need IPv4 or a
-  host name, and were tested with three hosts.
+The optimizer waits for the vote because a collective can succeed on some ranks and fail on others. At the start, after
+a failure and when the ranks change, two more parts come before the step:
 
-On a GPU, a plain step waits for the device three times. With NCCL, `backward()` runs on the training thread, so a model
-that spans GPUs loses its parallel backward pass.
+    # rendezvous   crew_effects.meet   Create a new process group.
+    # sync         crew_effects.sync   Send the training state to the ranks that lack it.
+
+The pure function `machine.steps.transition` chooses the next part, and `Driver._run` performs it.
+
+    step.py      `Step`, which the loop body gets; reports.py has the numbers that it reports
+    group/       abortable process groups and their collectives
+    update/      the gradient average, overlapped with the backward pass
+    state/       the training state: its snapshot, its rollback, and its transfer to joining ranks
+    divergence/  checks that all ranks have the same weights
+    health/      evicts a rank that is alive, but hangs or cannot be reached
+    restart/     checkpoints and SIGTERM
+    data/        sharding and loading, by the global step
+
+`open_group`, `average_gradients`, `broadcast_state` and `shard` also work in a loop of your own. docs/training.md is
+the guide, and docs/limits.md has the limits.
 """
 
 from typing import TYPE_CHECKING

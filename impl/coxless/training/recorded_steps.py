@@ -1,4 +1,4 @@
-"""Records the steps of the training beside the operations of the crew: who waited for whom, and what recovery took.
+"""Records the timing of each training step in the run's recording: who waited for whom, and what recovery took.
 
 With COXLESS_TRACE=FOLDER, `DataParallel` writes one file more for each process, `training….jsonl`. `coxless report`
 shows these times. The driver adds the events of its machine, which `coxless validate` checks.
@@ -17,7 +17,7 @@ from coxless.training.group.crew_interface import IterationLike
 logger = logging.getLogger(__name__)
 
 LASTING = ("averaged", "opened", "shared")
-"""The events of a `DataParallel` that say how long something took."""
+"""The events of `DataParallel` that have a duration."""
 
 
 class RecordedSteps:
@@ -25,13 +25,13 @@ class RecordedSteps:
 
     def __init__(self) -> None:
         self.recorder: Recorder | None = None
-        """The file, from the first event on."""
+        """The recording's file, opened at the first event; None if nothing is recorded."""
         self._begun = False
         self._sent = (0, 0)
-        """The iteration whose gradients were sent last, and when the last part of them was."""
+        """The iteration of the last gradient bucket that was sent, and the time of that."""
 
     def __call__(self, name: str, iteration: IterationLike, details: Mapping[str, object]) -> None:
-        """See an event."""
+        """Handle an event of `DataParallel`, and record it if it is a failure or has a duration."""
         if not self._begun:
             self._begun = True
             self._begin(iteration.participants[iteration.index].rank)
@@ -48,7 +48,7 @@ class RecordedSteps:
             self.recorder.write(name, k=iteration.number, b=began, e=ended)
 
     def awaited(self, number: int, ranks: frozenset[int], began: int) -> None:
-        """Log that this rank has waited in an iteration for others to come back, since `began` (ns)."""
+        """Record that this rank has waited in iteration `number` for `ranks` to restart, since `began` (ns)."""
         if self.recorder is not None:
             self.recorder.write("awaited", k=number, ranks=sorted(ranks), b=began, e=now())
 

@@ -17,7 +17,7 @@ from torch import Tensor
 logger = logging.getLogger(__name__)
 
 WIDTH = 3
-"""Doubles in which a rank sends one name: its key, and the sum and the mean of what the rank has reported."""
+"""The number of doubles for one reported name: its hash, and the rank's sum and mean."""
 
 
 class Totals(NamedTuple):
@@ -29,7 +29,7 @@ class Totals(NamedTuple):
 
 
 class Names:
-    """The names that this process has reported. One that it reads and does not report is legal, but may be a typo."""
+    """The names that this process has given to `Step.report`, kept to warn of a typo in a name that is read."""
 
     def __init__(self) -> None:
         self.reported: set[str] = set()
@@ -82,14 +82,14 @@ class Reported:
 
 
 class OwnReport:
-    """What one rank reports in one attempt. Tensors are read only in `row`, since that waits for their device."""
+    """Collects one rank's calls of `Step.report` in one attempt. Tensors are read only in `row`, a device sync."""
 
     def __init__(self) -> None:
         self._numbers: dict[str, list[tuple[Any, float]]] = {}
         self.calls = 0
 
     def add(self, numbers: Mapping[str, Any], share: float) -> None:
-        """Adds numbers, which count in this rank's means by `share`. Raises TypeError for anything else."""
+        """Adds named scalars, with weight `share` in this rank's means. Raises TypeError for other values."""
         self.calls += 1
         for name, value in numbers.items():
             if isinstance(value, Tensor) and value.numel() == 1 and not value.is_complex():
@@ -141,7 +141,7 @@ def without_flags(totals: Mapping[str, Sequence[Any]]) -> dict[str, list[Any]]:
 
 
 def _mean(parts: Iterable[tuple[float, float]]) -> float:
-    """Leaves out a value of weight 0, since the loss of no samples is NaN."""
+    """Returns the weighted mean of (value, weight) pairs. Weight 0 is skipped, since the loss of no samples is NaN."""
     counted = [(value, weight) for value, weight in parts if weight > 0]
     total = sum(weight for _, weight in counted)
     return sum(value * (weight / total) for value, weight in counted) if counted else math.nan
@@ -149,5 +149,5 @@ def _mean(parts: Iterable[tuple[float, float]]) -> float:
 
 @lru_cache(maxsize=1024)
 def _key_of(name: str) -> int:
-    """A hash above 0 that a double holds exactly. It is stored in checkpoints, so it must not change."""
+    """Returns a name's hash: above 0, and exact in a double. It is stored in checkpoints, so it must not change."""
     return (xxhash.xxh3_64_intdigest(name.encode(errors="surrogatepass")) >> 12) + 1

@@ -1,4 +1,4 @@
-"""Checks of the model and the optimizers when the trainer is made.
+"""Checks of the model, the optimizers and the loop body for what `DataParallel` does not support.
 
 Each of these mistakes would otherwise end all ranks later.
 """
@@ -37,11 +37,11 @@ _DISTRIBUTED_OPTIMIZERS = {
 
 
 def check_trainable(model: nn.Module, optimizers: Iterable[Optimizer]) -> None:
-    """Check what the ranks are to train.
+    """Check that `DataParallel` supports this model and these optimizers.
 
     Raises:
-        ValueError: The model does not have all its shapes or numbers yet.
-        TypeError: The model is wrapped or sharded, or an optimizer is distributed or computes the loss itself.
+        ValueError: A parameter is lazy, or on the device "meta".
+        TypeError: The model is wrapped or sharded, or an optimizer is distributed or needs a closure.
     """
     for module in model.modules():
         reason = _WRAPPERS.get(type(module).__name__)
@@ -84,11 +84,10 @@ def refuse_distributed(optimizer: object) -> None:
 
 
 def check_scheduled(optimizers: Iterable[Optimizer], schedulers: Iterable[object]) -> None:
-    """Raise ValueError for an optimizer whose scheduler would not travel.
+    """Raise ValueError if an optimizer has a learning rate scheduler that is not part of the training state.
 
-    A rank that joins would train with another learning rate.
-
-    schedulers: all that are known, and whatever else is registered.
+    A joining rank would train with another learning rate. `schedulers` has the trainer's own, and all registered
+    objects.
     """
     known = {id(getattr(each, "optimizer", None)) for each in schedulers}
     # The mark that torch itself sets, to see whether scheduler and optimizer step in the right order.
@@ -106,12 +105,12 @@ _LEAVE_OUT = (
 )
 
 
-class OwnSteps:
-    """Refuses a loop body that does what the trainer does: a ported loop may still have it.
+class LoopBodyGuard:
+    """Raises an error if the loop body calls `step()`, `update()` or `zero_grad()`, which the trainer does itself.
 
-    With a step of the optimizer each rank would update itself by its own gradients, and a single rank twice. A step of
-    the scheduler would count twice. After `scaler.update()` the gradients would be unscaled a second time. With
-    `zero_grad()` at its end, a loop would train nothing.
+    A ported loop may still have these calls. With `optimizer.step()` each rank would apply its own gradients, and a
+    single rank would apply them twice. A scheduler's step would count twice. After `scaler.update()` the gradients
+    would be unscaled a second time. With `zero_grad()` at its end, a loop would train nothing.
     """
 
     def __init__(
@@ -133,12 +132,14 @@ class OwnSteps:
             weakref.finalize(self, optimizer.register_step_pre_hook(refuse).remove).atexit = False
 
     def watch(self, *, first: bool = False) -> None:
-        """The loop body begins. first: whether it is that of the first update."""
+        """Start watching a loop body. In the `first` update, also note whether it computes any gradient."""
         self._refusing, self._had_gradients, self._before = True, False, (self._made(), notes_of(self._scaler))
-        self._hooks = [GradientHook(each, self._look, _says_something) for each in self._trained()] if first else []
+        self._hooks = (
+            [GradientHook(each, self._look, _has_nonzero_gradient) for each in self._trained()] if first else []
+        )
 
     def release(self) -> None:
-        """The loop body has ended, or was left."""
+        """Stop watching, since the loop body has ended or was left."""
         self._refusing = False
         while self._hooks:
             hook = self._hooks.pop()
@@ -156,8 +157,8 @@ class OwnSteps:
             )
 
     def check_gradients(self) -> None:
-        """Raise RuntimeError where the first loop body had gradients, and nothing is left of them on any rank."""
-        if self._had_gradients and not any(map(_says_something, self._trained())):
+        """Raise RuntimeError if the first loop body computed gradients, but none is left after the average."""
+        if self._had_gradients and not any(map(_has_nonzero_gradient, self._trained())):
             raise RuntimeError(
                 "the loop body dropped its gradients after the backward pass: leave out zero_grad(). DataParallel "
                 "does it after the update. To skip a batch, set step.weight = 0"
@@ -170,12 +171,12 @@ class OwnSteps:
         return [parameter for parameter in parameters if parameter.requires_grad]
 
     def _look(self, parameter: Tensor) -> None:
-        self._had_gradients = self._had_gradients or bool(_says_something(parameter))
+        self._had_gradients = self._had_gradients or bool(_has_nonzero_gradient(parameter))
 
     def _made(self) -> object:
         return [getattr(scheduler, "last_epoch", None) for scheduler in self._schedulers]
 
 
-def _says_something(parameter: Tensor) -> Tensor | bool:
-    """Whether a parameter has a gradient, and not only zeros."""
+def _has_nonzero_gradient(parameter: Tensor) -> Tensor | bool:
+    """Whether a parameter has a gradient that is sparse, or not all zeros."""
     return parameter.grad is not None and (parameter.grad.is_sparse or parameter.grad.any())

@@ -17,7 +17,7 @@ class StepWork(Protocol):
     """The interface through which a `Step`, the object that a training loop gets, delegates its work to the trainer."""
 
     unwinds: bool
-    """The loop body stands in `with step:`."""
+    """Whether the loop body is inside `with step:`."""
 
     @property
     def place(self) -> tuple[int, int, bool]:
@@ -54,11 +54,12 @@ class Step:
     """The number of updates committed so far. It is the same on all participants."""
     iteration: IterationLike
     weight: float = field(default=1.0)
-    """How much the gradient of this participant counts, relative to the others. It is what the rank's loss is a
-    mean over: its samples, which `shard` sets, or its tokens that are not padding.
+    """This rank's relative weight in the gradient average. Set it to the number of terms in the mean of its loss: its
+    samples, as `shard` does, or its tokens that are not padding.
 
     A participant without any gradient does not count when others have one. When all weights are 0, the update is
-    committed and changes nothing but the position."""
+    committed and changes nothing but the position.
+    """
     metric: float | None = field(default=None)
     """The number that ReduceLROnPlateau gets after this update.
 
@@ -71,14 +72,14 @@ class Step:
     A loop that counts batches sets it to the number of batches in the update.
     """
     _cut: tuple[float, float] | None = field(default=None, init=False, repr=False)
-    """The lengths of the part and of the batch in the last call of `shard`."""
+    """The number of this rank's samples and of the global batch's, from the last call of `shard` or `weigh`."""
     _work: StepWork | None = field(default=None, repr=False)
     samples: str = field(default="", init=False, repr=False)
     """A description of the batch's data source: see `loads`."""
     length: int = field(default=0, init=False, repr=False)
     """The number of samples in an IterableDataset; 0 if it is not known."""
     batch: str = field(default="", init=False, repr=False)
-    """Which batch the loop is at, in words, where the position alone does not say it. The ranks compare this."""
+    """A description of the loop's present batch, if the position does not determine it. The ranks compare it."""
 
     @property
     def index(self) -> int:

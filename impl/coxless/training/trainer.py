@@ -37,7 +37,7 @@ from coxless.training.group.recovery_times import RecoveryTimes
 from coxless.training.machine.state import Kind
 from coxless.training.recorded_steps import RecordedSteps
 from coxless.training.reports import Reported
-from coxless.training.requirements import OwnSteps, check_scheduled, check_trainable, refuse_distributed
+from coxless.training.requirements import LoopBodyGuard, check_scheduled, check_trainable, refuse_distributed
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.saver import Saver
 from coxless.training.state.several import Optimizers, Schedulers, optimizers_of, schedulers_of
@@ -201,7 +201,7 @@ class DataParallel:
             Transport(backend, timeout, bucket_bytes, reduce_dtype),
             Policy(max_attempts, compare_every, until, on_error, check_finite, seed_generators),
             Storage(self._state, saver, crew),
-            OwnSteps(optimizers, schedulers, scaler),
+            LoopBodyGuard(optimizers, schedulers, scaler),
             all_observers(
                 RecoveryTimes(), recorded, *([] if observer is None else [observer]), *observers_of_training()
             ),
@@ -423,7 +423,7 @@ class DataParallel:
             if not callable(getattr(thing, method, None)):
                 raise TypeError(f"a {type(thing).__name__} has no {method}: it cannot be registered")
         self._state.registered[name] = thing
-        self._state.look_again()
+        self._state.invalidate_structure()
         try:
             self._state.check()
         except TypeError:

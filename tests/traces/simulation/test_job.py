@@ -103,7 +103,7 @@ CHECKS = {
     "sees a sum": Mutant(sum_of, "participants.group.all_reduce", "id", job),
     "sees an evaluation": Mutant(Evaluation.total, "group.all_reduce(flat)", "pass", job),
     "sees kept values": Mutant(Values.__setattr__, "pack(value)", "(value := min(value, 1))", job),
-    "sees a draw": Mutant(step_effects.begin, "rank.seed()", "pass", job),
+    "sees a draw": Mutant(step_effects.begin, "context.seed()", "pass", job),
     "falls back": Mutant(Saver.keep_up, "(writing := self._writing) is None", "True", behind_a_slow_disk),
     "without the final save": Mutant(DataParallel.once, "driver.machine.first", "False", job),
 }

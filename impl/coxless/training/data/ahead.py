@@ -1,4 +1,4 @@
-"""Loads the parts of a participant in advance, with torch's DataLoader."""
+"""Prefetches a rank's parts of the next global batches, with torch's DataLoader."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ from coxless.training.data.loading import Loaded, Loading, Part, Task
 from coxless.training.data.workers import begin_worker
 
 Numbers = Callable[[Part], list[int]]
-"""Returns the samples of a part."""
+"""Returns the dataset indices of a part."""
 
 
 class Ahead:
-    """Loads the part that is asked for, and then those of the next positions for the same participant.
+    """Loads a rank's part of a batch, and prefetches its parts of the following steps.
 
     The workers start with `start`, or else with the first part. They live until `stop`, or as long as this object.
     """
 
     def __init__(self, dataset: Any, numbers: Numbers, *, seed: int, **options: Any) -> None:
-        """Prepare the loading.
+        """Create the DataLoader, without starting its workers.
 
         Args:
-            dataset: Has numbered samples.
-            numbers: Says which ones to load.
-            seed: Of the random numbers that the dataset draws.
+            dataset: A map-style dataset.
+            numbers: Returns the dataset indices of a part.
+            seed: Seeds the random numbers that the dataset draws.
             options: For torch's DataLoader.
 
         Raises:
@@ -42,14 +42,14 @@ class Ahead:
         self._loading = Loading(dataset, options.pop("collate_fn", None) or default_collate, seed)
         self._tasks = _Tasks(numbers)
         self._expected: Part | None = None
-        """What the workers give next."""
+        """The part that the workers deliver next."""
         self.length = 0
         """The number of samples in a stream, as soon as it has ended once."""
         self.checksum = 0
-        """Of the global batch that a stream has given last."""
-        options.pop("persistent_workers", None)  # to the DataLoader all is one epoch
+        """The checksum of the last global batch from a stream."""
+        options.pop("persistent_workers", None)  # the DataLoader sees one endless epoch
         self._begin: Callable[[int], None] | None = options.pop("worker_init_fn", None)
-        # A copy: whoever seeds the default one before the model is built gets the same model with and without this.
+        # A clone, or the loader would draw from the default generator, and so change the model's initial weights.
         options.setdefault("generator", torch.default_generator.clone_state())
         self._loader: DataLoader[Any] = DataLoader(
             self._loading, batch_size=None, sampler=self._tasks, collate_fn=_as_it_is, **options
@@ -65,7 +65,7 @@ class Ahead:
         self._results = self._expected = None
 
     def load(self, part: Part) -> Any:
-        """Returns the batch of a part.
+        """Returns the collated samples of a part. Prefetched parts are dropped unless this is the expected one.
 
         Raises:
             Exception: What the dataset raises, or what the DataLoader says of a worker that has died. The next call
@@ -88,7 +88,8 @@ class Ahead:
             try:
                 loaded.failure.reraise()
             except Exception as error:  # noqa: BLE001  (raised again)
-                # Its traceback holds this object in a circle. Workers that the garbage collector finds end after 5 s.
+                # The traceback would keep this object in a cycle, and workers that only the collector frees take 5 s to
+                # end.
                 raise error.with_traceback(None) from None
         self._expected = part.following()
         self.length, self.checksum = loaded.length, loaded.checksum
@@ -105,7 +106,7 @@ class Ahead:
 
 
 class _Tasks:
-    """What the workers load next."""
+    """The DataLoader's sampler: an endless series of tasks, one for each step, which `begin` can restart."""
 
     def __init__(self, numbers: Numbers) -> None:
         self._numbers = numbers
@@ -113,14 +114,14 @@ class _Tasks:
         self.series = 0
 
     def begin(self, part: Part) -> None:
-        """Begin a new series with this part."""
+        """Restart at this part, under a new series number, so that results of earlier tasks are dropped."""
         self._next = part
         self.series += 1
 
     def __iter__(self) -> Iterator[Task]:
         while True:
             part = self._next
-            if part is None:  # nobody has asked for anything
+            if part is None:  # no part was requested yet
                 yield Task(self.series, Part(0, 0, 1), [])
                 continue
             self._next = part.following()

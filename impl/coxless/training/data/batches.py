@@ -1,4 +1,4 @@
-"""Batches of a dataset, loaded in advance, for any number of participants."""
+"""A prefetching data loader whose global batches do not depend on the number of ranks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from coxless.training.data.streams import NumberedStream
 
 
 class StepLike(Protocol):
-    """What is needed of a `Step`."""
+    """The part of a `Step` that `Batches` uses."""
 
     @property
     def position(self) -> int:
@@ -25,17 +25,17 @@ class StepLike(Protocol):
 
     @property
     def index(self) -> int:
-        """The place of this rank among the participants."""
+        """This rank's index among the ranks of this step."""
 
     @property
     def size(self) -> int:
         """The number of participants."""
 
     def weigh(self, own: int, whole: int) -> None:
-        """Notes the lengths of this rank's part and of the batch."""
+        """Sets the gradient weight from this rank's `own` samples, of `whole` in the global batch."""
 
     def loads(self, samples: str, length: int) -> None:
-        """Notes what the batch is taken from."""
+        """Declares the batch's data source, which the ranks compare. See `Step.loads`."""
 
 
 class Batches:
@@ -88,7 +88,7 @@ class Batches:
                     f"{options['num_workers']} workers would each read a part of the {type(dataset).__name__}, and "
                     "nobody could say which sample is the next: take num_workers=1"
                 )
-            # When the participants change, the worker goes back from what it has loaded in advance.
+            # The stream keeps the prefetched batches, which are read again when the ranks change.
             ahead = (options.get("prefetch_factor") or 2) + 2
             dataset = NumberedStream(dataset, batch_size=batch_size, seed=seed, keep=ahead)
             numbers = list
@@ -126,7 +126,7 @@ class Batches:
     def __call__(self, step: StepLike) -> Any:
         """Returns this rank's part of the batch, as the DataLoader gives it, and sets the weight of the step.
 
-        Returns None where this rank has no samples, which is so where more ranks take part than a batch has samples.
+        Returns None if this rank has no samples, which happens when there are more ranks than samples in a batch.
 
         Raises:
             Exception: What the dataset raises, or what the DataLoader says of a worker that has died. The next call

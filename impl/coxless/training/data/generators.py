@@ -1,4 +1,4 @@
-"""The random generators that all code of the process shares: those of torch, Python and numpy."""
+"""Seeds the global random generators of torch, Python and numpy, so that a repeated step draws the same numbers."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ from coxless.training.data.sharding import seed_of
 
 
 class Generators:
-    """Makes the state of the generators a function of the script's own seeds and of a place in the training.
+    """Seeds the global generators from the script's own seeds and a point in the training, such as the global step.
 
-    So a repeated step draws the same numbers, and a rank that comes back needs no generator of its dead process. Ranks
-    that the script has seeded alike draw alike, and others do not.
+    So a repeated step draws the same numbers, and a restarted rank needs no generator state from its dead process.
+    Ranks that the script has seeded equally draw the same numbers, and others do not.
     """
 
     def __init__(self, device: torch.device) -> None:
-        """Note the script's seeds. device: whose generator is seeded beside the CPU's."""
+        """Record the script's present seeds. The generator of `device` is seeded in addition to the CPU's."""
         self._device = None if device.type == "cpu" else torch.get_device_module(device)
         self._numpy = sys.modules.get("numpy")
-        # Python and numpy do not tell their seeds.
+        # Python and numpy do not expose their seeds, so their states are hashed.
         numpy = self._numpy and zlib.crc32(repr(self._numpy.random.get_bit_generator().state).encode())
         self._seeds = torch.initial_seed(), hash(random.getstate()[1]), numpy or 0
 
     def seed(self, *place: int | str) -> None:
-        """Seed all generators for this place."""
+        """Seed all generators from the script's seeds and `place`, which are labels such as the global step."""
         self._seed(self._seeds, place)
 
     def seed_alike(self, seed: int, *place: int | str) -> None:
@@ -59,17 +59,16 @@ def seed_generators(seed: int) -> None:
     torch.default_generator.manual_seed(seed)
     random.seed(seed)
     if numpy := sys.modules.get("numpy"):
-        # One of our own, since numpy takes 90 microseconds to copy the state of a generator and to put it back. It
-        # takes next to nothing to put another generator in its place.
+        # Swap in another bit generator, which is nearly free. Saving and restoring numpy's state takes 90 microseconds.
         numpy.random.set_bit_generator(_for_samples())
         numpy.random.seed(seed % 2**32)
 
 
 @contextmanager
 def generators_kept() -> Iterator[None]:
-    """Puts the generators back afterwards: in a rank without workers, the model uses them as well.
+    """Restores the global generators after the block: without workers, the dataset shares them with the model.
 
-    One thing is lost. numpy makes normal numbers in pairs, and it drops one that is left of a pair.
+    numpy generates normal numbers in pairs, and drops one that it has cached.
     """
     numpy = sys.modules.get("numpy")
     state, numbers = torch.default_generator.get_state(), random.getstate()
@@ -85,5 +84,5 @@ def generators_kept() -> Iterator[None]:
 
 @cache
 def _for_samples() -> Any:
-    """What numpy draws from while a part is loaded."""
+    """Returns the bit generator that numpy uses while samples are loaded."""
     return sys.modules["numpy"].random.MT19937()

@@ -1,4 +1,4 @@
-"""What runs in a worker of the DataLoader: it loads one part of a batch after the other."""
+"""The code that runs in a DataLoader worker: it loads and collates a rank's part of each batch."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from coxless.training.data.streams import NumberedStream
 
 
 class Part(NamedTuple):
-    """The samples of one participant at one position."""
+    """Names one rank's share of a global batch: the global step, the rank's index, and the number of ranks."""
 
     position: int
     participant: int
     size: int
 
     def following(self) -> Part:
-        """The same participant's part at the next position."""
+        """Returns the same rank's part of the next step's batch."""
         return Part(self.position + 1, self.participant, self.size)
 
 
 class Task(NamedTuple):
-    """What a worker is to load."""
+    """A request to a worker: load the dataset indices `numbers`, which make up `part`."""
 
     series: int
     part: Part
@@ -36,7 +36,7 @@ class Task(NamedTuple):
 
 
 class Loaded(NamedTuple):
-    """What came of a task."""
+    """A worker's result for a `Task`: the collated batch, or the exception that the dataset raised."""
 
     series: int
     batch: Any = None
@@ -44,25 +44,25 @@ class Loaded(NamedTuple):
     length: int = 0
     """The number of samples in a stream, if it has ended before."""
     checksum: int = 0
-    """Of the samples that a stream has for all participants."""
+    """The checksum of a stream's whole global batch."""
 
 
 class _Outdated(Exception):
-    """Nobody waits for this task any more."""
+    """Cancels a task whose series has been replaced."""
 
 
 class Loading(Dataset[Any]):  # type: ignore[misc]  # torch's types are not followed
-    """Loads tasks: to the DataLoader each of them is one sample.
+    """A dataset wrapper that is indexed by a `Task`, so that the DataLoader loads a whole part as one item.
 
-    A task belongs to a series. When the participants change, a new series begins. What is left of the old one is
-    skipped, even in the middle of a part.
+    Each task has a series number. A new series begins when the ranks change, and the tasks of the old one are skipped,
+    even in the middle of a part.
     """
 
     def __init__(self, dataset: Any, collate: Callable[[list[Any]], Any], seed: int) -> None:
         self.dataset = dataset
         self._collate = collate
         self._seed = seed
-        self._series = RawValue("q", 0)  # the workers see it, too
+        self._series = RawValue("q", 0)  # shared with the workers
 
     def begin(self, series: int) -> None:
         """Begin a series. Tasks of earlier ones are skipped from now on."""
@@ -96,7 +96,7 @@ class Loading(Dataset[Any]):  # type: ignore[misc]  # torch's types are not foll
 
     def _load(self, task: Task) -> Any:
         seed_generators(seed_of(self._seed, "load", task.part.position, task.part.participant))
-        several = getattr(self.dataset, "__getitems__", None)  # some datasets are faster with it, as torch knows
+        several = getattr(self.dataset, "__getitems__", None)  # torch's protocol for batched reads
         return self._collate(several(task.numbers) if several else self._samples(task))
 
     def _samples(self, task: Task) -> list[Any]:

@@ -28,8 +28,8 @@ def micro_batch_count(batch: Any, max_samples: int) -> int:
 def micro_batches(batch: Any, max_samples: int, parameters: Iterable[Tensor]) -> Iterator[Any]:
     """Cut a batch along dimension 0 into the fewest pieces of at most `max_samples`, as even as possible.
 
-    While a piece is out, the gradients that reach `parameters` are scaled by its share of the samples. So a backward
-    pass on the mean loss of each piece accumulates the gradient of the mean loss of the batch.
+    While the caller has a piece, the gradients that reach `parameters` are scaled by its share of the samples. So a
+    backward pass on the mean loss of each piece accumulates the gradient of the mean loss of the batch.
 
     The scaling ends when the iterator is exhausted, closed or dropped. A `for` loop drops it when it is left; whoever
     keeps it in a variable has to close it.
@@ -38,7 +38,7 @@ def micro_batches(batch: Any, max_samples: int, parameters: Iterable[Tensor]) ->
         batch: A tensor, or tuples, lists and mappings of tensors. Arrays are cut like tensors, and so are lists of
             strings or numbers that are as long as the batch. All else is in each piece. None yields nothing.
         max_samples: The most samples in a piece.
-        parameters: Those that are frozen are skipped.
+        parameters: The parameters whose gradients are scaled. Frozen ones are skipped.
 
     Raises:
         TypeError: `max_samples` is not an int, or the batch has nothing that can be cut.
@@ -48,10 +48,10 @@ def micro_batches(batch: Any, max_samples: int, parameters: Iterable[Tensor]) ->
 
 
 class MicroBatches:
-    """The pieces of one batch with their weights: see `micro_batches`."""
+    """A batch cut into micro-batches, each with its weight in the gradient. See `micro_batches`."""
 
     def __init__(self, batch: Any, max_samples: int, weight: Callable[[Any], Any] | None = None) -> None:
-        """weight: returns the weight of a piece, which is otherwise its length. Pieces of weight 0 are left out."""
+        """Cuts the batch. `weight` returns a piece's weight, by default its length. Those with 0 are left out."""
         count, length = micro_batch_count(batch, max_samples), _length(batch)
         self._pieces: list[tuple[Any, float]] = []
         for number in range(count):
@@ -60,12 +60,12 @@ class MicroBatches:
             if own := rows.stop - rows.start if weight is None else _weight_of(piece, weight):
                 self._pieces.append((piece, own))
         self.weight = math.fsum(own for _, own in self._pieces)
-        """That of the whole batch."""
+        """The sum of the pieces' weights."""
         self.share: float | None = None
-        """The share of that weight of the piece that is out, if one is."""
+        """The fraction of `weight` in the piece that the caller has now; None if it has none."""
 
     def scaled(self, parameters: Iterable[Tensor]) -> Iterator[Any]:
-        """Yields the pieces. While one is out, the gradients that reach `parameters` are scaled by its share."""
+        """Yields the pieces. While the caller has one, the gradients of `parameters` are scaled by its share."""
         # A set, so that a tied parameter is scaled once.
         trained = {each for each in parameters if each.requires_grad} if len(self._pieces) > 1 else set()
         for piece, weight in self._pieces:
@@ -125,7 +125,7 @@ def _is_column(node: Any) -> bool:
 
 
 def _map(function: Callable[[Any], Any], batch: Any) -> Any:
-    """`tree_map`, which also enters the mappings that torch does not know."""
+    """Applies `function` to each leaf like `tree_map`, but also within mappings that torch does not know."""
 
     def visit(leaf: Any) -> Any:
         if not isinstance(leaf, Mapping):

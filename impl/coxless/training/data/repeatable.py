@@ -1,4 +1,4 @@
-"""A batch that a failed attempt leaves behind, for the next one."""
+"""Keeps the last batch, so that a retried step need not load it again."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ _CONSTANT = (str, bytes, int, float, type(None))
 
 
 class Repeatable:
-    """Gives a batch again, unless the loop body has written into it.
+    """Keeps a batch for a retry, and detects whether the loop body has written into its tensors.
 
-    What was done to the containers does not matter: they are made anew.
+    Changes to its lists and dictionaries do not matter, since those are rebuilt.
     """
 
     def __init__(self, batch: Any) -> None:
@@ -35,5 +35,5 @@ class Repeatable:
         return leaves if self._structure is None else tree_unflatten(leaves, self._structure)
 
     def _count(self) -> list[int]:
-        """How often each tensor was written to."""
+        """Returns the version counter of each tensor."""
         return [write_count(leaf) for leaf in self._leaves if isinstance(leaf, Tensor)]

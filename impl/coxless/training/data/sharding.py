@@ -1,4 +1,4 @@
-"""Which samples a participant trains on: a function of the data position, never of what happened before."""
+"""Chooses each rank's samples as a pure function of the global step, so that faults do not change the data."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def generator(seed: int, *parts: int | str, device: torch.device | str = "cpu") 
 
 
 def seed_of(seed: int, *parts: int | str) -> int:
-    """A number of 63 bits that depends only on the arguments."""
+    """Returns a 63-bit seed that depends only on the arguments, and is the same in every process."""
     name = repr((seed, *parts)).encode()
     return int.from_bytes(hashlib.sha256(name).digest()[:8], "big") >> 1
 
@@ -37,7 +37,7 @@ def batch_at(position: int, *, samples: int, batch_size: int, seed: int = 0) -> 
 
 
 def numbers_in(places: range, *, samples: int, seed: int) -> list[int]:
-    """The sample numbers at these places of the endless stream that `batch_at` cuts."""
+    """Returns the dataset indices at offsets `places` of the endless shuffled order that `batch_at` slices."""
     numbers: list[int] = []
     while missing := len(places) - len(numbers):
         number, offset = divmod(places.stop - missing, samples)
@@ -46,7 +46,7 @@ def numbers_in(places: range, *, samples: int, seed: int) -> list[int]:
 
 
 def places_of(length: int, index: int, size: int, *, first: int = 0) -> range:
-    """Where the part lies that `shard` takes of a batch. first: the place at which the batch begins."""
+    """Returns the offsets that `shard` gives to rank `index` of `size`, in a batch of `length` starting at `first`."""
     each, longer = divmod(length, size)
     first += index * each + min(index, longer)
     return range(first, first + each + (index < longer))

@@ -1,4 +1,4 @@
-"""How a small tensor gets from a worker to its rank.
+"""Sends small tensors from a DataLoader worker to its rank as bytes, instead of through shared memory.
 
 torch gives each tensor a piece of shared memory, and hands it over on a new connection. That takes a millisecond,
 whatever the size. Labels and tokens are quicker in the DataLoader's message itself.
@@ -14,12 +14,12 @@ import torch
 from torch.multiprocessing.reductions import reduce_storage
 
 SMALL = 16 << 10
-"""The most bytes of a tensor's memory that go in the message."""
+"""The size in bytes up to which a storage is sent in the message."""
 
 
 def send_small_tensors_as_bytes() -> None:
-    """From now on this process sends a copy of a small tensor, over any queue. Call it only in a worker."""
-    # The memory, and not the tensor: torch still sees to types and strides, and views stay views of each other.
+    """Make this process pickle small CPU tensors by value, in every queue. Call it only in a worker."""
+    # Reduce the storage, not the tensor: torch then still handles dtypes and strides, and views stay views.
     ForkingPickler.register(torch.UntypedStorage, _reduce)
 
 

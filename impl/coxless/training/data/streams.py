@@ -1,4 +1,4 @@
-"""A stream as a dataset with numbers: samples that can only be read one after the other."""
+"""Makes an IterableDataset indexable, so that it can be sharded by the global step."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from coxless.training.data.sharding import seed_of
 
 
 class NumberedStream:
-    """Sample `number` is what comes after so many others.
+    """A map-style view of a stream: index n is its n-th sample. The stream repeats when it ends.
 
-    Ranks ask for rising numbers, and go back by a few batches when the participants change. So the last batches are
-    kept. Before these, the stream is read again. Each global batch is read whole, with the same seed on all ranks.
+    Ranks ask for rising indices, and go back a few batches when the ranks change. So the last batches are cached. For
+    earlier ones, the stream is read again. Each global batch is read whole, with the same seed on all ranks.
     """
 
     def __init__(self, stream: Iterable[Any], *, batch_size: int, seed: int, keep: int) -> None:
-        """keep: how many of the last batches can be asked for again at no cost."""
+        """Reads nothing yet. The last `keep` global batches are cached."""
         self.stream, self._batch_size, self._seed = stream, batch_size, seed
         self._kept: deque[tuple[list[Any], int]] = deque(maxlen=keep)
         self._next = 0
@@ -36,10 +36,10 @@ class NumberedStream:
         return self.batch(position)[0][place]
 
     def batch(self, position: int) -> tuple[list[Any], int]:
-        """The samples of all participants, and their checksum."""
+        """Returns the samples of the global batch of this step, and their checksum."""
         if self._samples is None or position < self._next - len(self._kept):
             self._begin(position if self._skips else 0)
-            if self._next and self._draws():  # What it skips would take other random numbers than on the other ranks.
+            if self._next and self._draws():  # a skip would give it other random numbers than on the other ranks
                 self._skips = False
                 self._begin(0)
         while self._next <= position:
@@ -51,7 +51,7 @@ class NumberedStream:
         self._next, self._samples = position, samples_from(self.stream, position * self._batch_size, self._ended)
 
     def _draws(self) -> bool:
-        """Read a batch, and tell whether that takes random numbers."""
+        """Read a batch, and return whether that has drawn from the global random generators."""
         seed_generators(seed_of(self._seed, "read", self._next))
         before = list(map(state_of, of_process().values()))
         self._read()
@@ -70,12 +70,12 @@ class NumberedStream:
 
 
 def samples_from(stream: Any, start: int, ended: Callable[[int], None]) -> Iterator[Any]:
-    """The samples of a stream from number `start` on. When the stream ends, it begins again.
+    """Yields a stream's samples from index `start` on, and repeats the stream when it ends.
 
-    To begin later it needs a method `skip`, as the streams of Hugging Face have.
+    A `start` above 0 needs a method `skip`, as the streams of Hugging Face have.
 
     Args:
-        stream: It can be read again and again.
+        stream: An iterable that can be read several times.
         start: The number of the first sample.
         ended: Called with the number of samples after each pass that was read as a whole.
 

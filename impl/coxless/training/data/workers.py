@@ -1,4 +1,4 @@
-"""How a worker of the DataLoader begins: without the connections of its rank, and not to outlive it."""
+"""Sets a DataLoader worker up so that it holds none of its rank's connections, and exits when the rank dies."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ from coxless.training.data.small_tensors import send_small_tensors_as_bytes
 from coxless.training.data.streams import NumberedStream
 
 WATCH_EVERY = 0.2
-"""Seconds between two looks at whether the rank lives."""
+"""Seconds between checks that the rank is alive."""
 
 
 def begin_worker(then: Callable[[int], None] | None, forked: bool, number: int) -> None:
-    """Prepares a worker.
+    """Initializes a DataLoader worker, as its `worker_init_fn`.
 
     Args:
-        then: What the user wants to be called, with the number of the worker.
+        then: The user's own `worker_init_fn`, which is called last.
         forked: Whether the worker has copies of all open files of its rank.
-        number: Of the worker.
+        number: The worker's id.
     """
     # Ctrl-C in a terminal or a notebook reaches all processes. A rank that goes on after it needs its workers.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     threading.Thread(target=_end_with_rank, args=(os.getppid(),), name="coxless-parent", daemon=True).start()
     if forked:
-        # The garbage of the rank may have a process group. Its end waits for threads that this process does not have.
+        # The rank's garbage may include a process group, whose destructor waits for threads that a fork lacks.
         gc.freeze()
         gc.enable()
         drop_connections()
@@ -48,7 +48,7 @@ def begin_worker(then: Callable[[int], None] | None, forked: bool, number: int) 
 
 
 def _end_with_rank(parent: int) -> None:
-    """Ends this process soon after its rank. The DataLoader's own workers take five seconds and more."""
+    """Exits this worker soon after its rank has died. The DataLoader's own check takes five seconds or more."""
     rank = multiprocessing.parent_process()
     while os.getppid() == parent and (rank is None or rank.is_alive()):
         time.sleep(WATCH_EVERY)
@@ -56,11 +56,11 @@ def _end_with_rank(parent: int) -> None:
 
 
 def drop_connections() -> None:
-    """Closes the copies of all network connections.
+    """Closes a forked process's copies of all IP sockets.
 
-    A connection ends when all processes have closed it. So while a worker had a copy, the store and the other ranks
-    would not notice the death of its rank. In place of each connection there is one whose other side has closed it: a
-    library that used it connects again.
+    A connection ends only when all processes have closed it. So a worker's copy would hide the death of its rank from
+    the store and the other ranks. Each descriptor is replaced by a socket whose peer has closed, so that a library
+    which used it reconnects.
     """
     mine, other = socket.socketpair()
     other.close()

@@ -59,7 +59,7 @@ def compare(
 def first_difference(
     group: EpochGroup, weights: Callable[[], Mapping[str, Tensor]], device: torch.device, one: int, other: int
 ) -> str | None:
-    """Returns the name of the first tensor in which two participants differ, or None. All participants call it."""
+    """Returns the name of the first tensor that differs between two group indices, or None. All ranks call it."""
     own = None
     if group.index in (one, other):  # by torch, since the two may have different kinds of device
         own = {name: weights_digest([each], by_torch=True) for name, each in weights().items()}

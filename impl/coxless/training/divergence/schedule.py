@@ -1,12 +1,12 @@
-"""Which slices of the weights a rank compares in an attempt.
+"""Chooses which slices of the weights the ranks compare in each step, to detect divergence.
 
 A small model is compared whole every `compare_every` positions. A large one is compared in slices that are spread over
 those positions, so that no step waits for all of it. It is compared whole where a checkpoint depends on that, and where
 a loop begins and ends. A rendezvous within a loop compares only a sample.
 
-The ranks do not negotiate. Nearly always they come to the same slices, since those follow from the position. Where they
-do not, all see that by the kinds of their digests, and all compare the whole in the next step. That happens when only
-one rank knows of a checkpoint, or when a rank has joined and does not know the position before.
+The ranks do not negotiate the slices, which nearly always follow from the global step alone. A digest says which slices
+it covers. If those differ, all ranks compare the whole model in the next step. That happens when only one rank knows of
+a checkpoint, or when a rank has joined and does not know the previous step.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from coxless._internal.trees.digests import SLICES, WHOLE, is_by_torch, kind_of
 
 
 class Schedule(NamedTuple):
-    """What a rank remembers of its comparisons."""
+    """One rank's state for choosing which slices of the weights are compared in the present step."""
 
     previous: int = -1
     """The position of the step before. An update may move the position by more than one."""
     position: int = -1
     small: bool | None = None
-    """Whether the model was small when this rank last looked."""
+    """Whether the model was small enough to compare whole, at the last check."""
     owed: bool = False
-    """The whole has to be compared. Until then no checkpoint is written."""
+    """Whether a comparison of the whole model is pending. Until then no checkpoint is written."""
     by_torch: bool = False
-    """Some rank has its weights on a device, so all make their digests as a device does."""
+    """Whether some rank has its weights on a GPU, so that all ranks must use the checksum that runs in torch."""
 
     def at(self, position: int) -> Schedule:
-        """An attempt begins. One that is repeated has the same slices."""
+        """Returns the schedule for an attempt at this global step. A retry gets the same slices."""
         if position == self.position:
             return self
         return self._replace(
@@ -39,11 +39,14 @@ class Schedule(NamedTuple):
         )
 
     def sized(self, *, small: bool, whole: bool) -> Schedule:
-        """The rank has looked at its model. whole: all of a large one is wanted."""
+        """Returns the schedule for a model that is `small` or not.
+
+        `whole` asks for a full comparison of a large one.
+        """
         return self._replace(small=small, owed=self.owed or self.small == (not small) or (whole and not small))
 
     def slices(self, every: int) -> int:
-        """The slices to compare now."""
+        """Returns the slices to compare in this step as a bit mask, given `compare_every`."""
         if self.owed:
             return WHOLE
         if self.small:
@@ -51,15 +54,16 @@ class Schedule(NamedTuple):
         return sum(self._passes(every, number * every // SLICES) << number for number in range(SLICES))
 
     def guards_checkpoint(self, every: int, interval: int) -> bool:
-        """Whether a checkpoint is due now that is the first since a multiple of `every`, with one each `interval`.
+        """Whether the checkpoint that is due now needs a full comparison: it is the first since a multiple of `every`.
 
-        A difference stays unseen for up to `every` positions. Without this, it could get into all that are kept.
+        Checkpoints come each `interval` steps. A divergence stays unseen for up to `every` steps, so without this it
+        could get into all kept checkpoints.
         """
         due = self.position // interval * interval
         return due > 0 and self._passes(interval) and due // every > self.previous // interval * interval // every
 
     def seen(self, digests: Collection[int]) -> Schedule:
-        """The replicas have sent these digests, and those of one kind were equal."""
+        """Returns the schedule after a comparison in which all `digests` that cover the same slices were equal."""
         kinds = set(map(kind_of, digests))
         if kinds == {0}:
             return self
@@ -67,5 +71,5 @@ class Schedule(NamedTuple):
         return self._replace(owed=owed, by_torch=self.by_torch or any(map(is_by_torch, digests)))
 
     def _passes(self, period: int, offset: int = 0) -> bool:
-        """Whether the last update has come to `offset` plus a multiple of `period`, or gone over that."""
+        """Whether the last update has reached or passed a global step of `offset` plus a multiple of `period`."""
         return (self.position - offset) // period > (self.previous - offset) // period

@@ -15,36 +15,36 @@ from coxless._internal.trees.digests import weights_digest
 
 
 class WatchedTensor:
-    """A tensor, with the version and the digest that it had when this was made."""
+    """Detects writes to a tensor, by its version counter and its checksum at the time of construction."""
 
     def __init__(self, tensor: Tensor, *, was_changed: bool = False) -> None:
         """Reads the whole tensor, and so waits for its device."""
         self.tensor = tensor
         self.was_changed = was_changed
-        """Whether it had just been written between two steps."""
+        """Whether it was written between the last two steps."""
         self._version, self._digest = version_of(tensor), weights_digest(_plain(tensor))
 
     def has_new_version(self) -> bool:
-        """Whether torch has counted a write. It costs nothing."""
+        """Whether torch's version counter shows a write. This check is free."""
         return version_of(self.tensor) != self._version
 
     def is_written(self) -> bool:
-        """Whether it was written in any way. It may read the whole tensor."""
+        """Whether the tensor was written in any way. This may hash all of it."""
         return self.has_new_version() or weights_digest(_plain(self.tensor)) != self._digest
 
 
 def can_be_watched(tensor: Tensor) -> bool:
-    """Whether its numbers can be read as bytes, and have an address by which the next step knows them."""
+    """Whether `WatchedTensor` supports a tensor: it is dense, not quantized, and has memory with an address."""
     return all(each.layout is torch.strided and not each.is_quantized and each.data_ptr() for each in _plain(tensor))
 
 
 def key_of(tensor: Tensor) -> tuple[object, ...]:
-    """Equal for the same view of the same memory, such as the tensors of two calls of `state_dict`."""
+    """Returns a key that is equal for the same view of the same memory, as from two calls of `state_dict`."""
     return tuple((each.device, each.data_ptr(), each.dtype, each.shape, each.stride()) for each in _plain(tensor))
 
 
 def _plain(tensor: Tensor) -> list[Tensor]:
-    """The tensors that hold its numbers: a subclass, such as a quantized weight, wraps several."""
+    """Returns the plain tensors that hold its data. A subclass, such as a quantized weight, may wrap several."""
     if not hasattr(tensor, "__tensor_flatten__"):
         return [tensor]
     return [each for name in tensor.__tensor_flatten__()[0] for each in _plain(getattr(tensor, name))]

@@ -4,18 +4,18 @@ That state machine is `training.machine`, and each thing that it asks for is an 
 `coxless.distributed` uses this package too.
 
 driver.py           reports what the script does, and runs the phases
-context.py          the objects that the effects work on
+context.py          the objects that the effects share
 crew_effects.py     vote, rendezvous, wait, sync
 step_effects.py     an update, and the end of a call
 recovery.py         the effects that bring a restarted rank back
-attempt.py          the collectives of a loop body, which a failure suspends
+attempt.py          the collectives of a loop body, and their retry after a failure
 gather.py           the differentiable all-gather of a loop body
-participants.py     rendezvous and transfer
+participants.py     the process group: rendezvous and state transfer
 journal.py          the calls that the script has completed, for a rank that comes back
 storage.py          checkpoints, and the rescue of a state that would be lost
-progress.py         what is published for ranks that come later
-retry_budget.py     when to stop trying
+progress.py         the job's progress, published for ranks that come later
+retry_budget.py     limits failed attempts and skipped updates
 recorded_events.py  logs the state machine's events for `coxless validate`
-evaluation.py       a participant's part of an evaluation
+evaluation.py       one rank's share of `evaluate`
 loop.py             tells `break` from an exception
 """

@@ -1,8 +1,8 @@
-"""One attempt at an update, as its loop body sees it.
+"""One attempt at an optimizer update: the collectives of its loop body, and their retry after a failure.
 
-A `for` loop cannot be unwound, so a collective inside the body must return its true result or not at all. When one
-fails, the body is suspended in it while the crew advances. A rank that comes back begins the same attempt, takes the
-results of the earlier collectives from the log of a suspended rank, and joins the one that failed.
+A `for` body cannot be aborted from outside, so a collective in it must block until it has its true result. When one
+fails, the body is *suspended* in it while the crew advances. A restarted rank begins the same attempt, replays the
+earlier collectives from the log of a suspended rank, and joins the one that failed.
 
 The wait lasts at most `--rejoin-timeout`. Without `coxless run` only sums wait, for a minute. If the rank stays away:
 
@@ -53,7 +53,7 @@ AVERAGE, SUM, BARRIER = "an average of the gradients", "a sum", "the end of an e
 
 
 class Host(Protocol):
-    """What an attempt needs of the driver."""
+    """The interface through which an `Attempt` uses the driver. `Context` implements it."""
 
     crew: CrewLike
     state: TrainingState
@@ -64,34 +64,34 @@ class Host(Protocol):
 
     @property
     def average_needs(self) -> Need | None:
-        """Whom an average inside the loop body waits for."""
+        """The ranks that `step.average()` waits for after a failure; None if it fails without waiting."""
 
     @property
     def plan(self) -> Plan:
         """The outcome of the last rendezvous."""
 
     def suspend(self, error: CollectiveError, need: Need, reach: int) -> None:
-        """Advance the crew until the attempt is resumed or given up."""
+        """Block after the failure of the loop body's collective number `reach`, until it is retried or given up."""
 
     def can_suspend(self) -> bool:
-        """Whether this rank could give the state of the attempt's beginning to one that comes back."""
+        """Return whether this rank can send the state from before the loop body to a restarted rank."""
 
     def seed(self, *place: int | str) -> None:
         """Seed the global RNGs from the script's own seeds, the global step, and labels for a point within it."""
 
     def averaged(self, seconds: float) -> None:
-        """Note that the gradients are averaged."""
+        """Report that the gradient all-reduce has finished, after `seconds`."""
 
     def warn_once(self, message: str, *arguments: object) -> None:
-        """Log a warning, the first time."""
+        """Log a warning, unless the same message was logged before."""
 
 
 class _Unwind(BaseException):
-    """Leaves `with step:`, past the handlers of the loop body."""
+    """Exits a `with step:` block. As a BaseException, it passes the `except Exception` of the loop body."""
 
 
 class Attempt:
-    """What a loop body can do besides computing gradients."""
+    """One run of the loop body. It implements the methods of `Step`, and logs their collectives for a replay."""
 
     def __init__(
         self, host: Host, digest: int | None, on_error: OnError, parcel: dict[str, Any] | None, *, own_buffers: bool
@@ -100,41 +100,41 @@ class Attempt:
 
         Args:
             host: The driver.
-            digest: Of the weights, where they are compared.
+            digest: A checksum of the weights, if the ranks compare them in this step.
             on_error: See `DataParallel`.
-            parcel: From a rank that has suspended this attempt.
-            own_buffers: The buffers are broadcast after the loop body. Otherwise they are with each average.
+            parcel: The result of `parcel` on a rank that is suspended in this attempt, to replay from.
+            own_buffers: If true, the model's buffers are broadcast after the loop body; otherwise with each average.
         """
         self._host, self._digest, self._on_error, self._own_buffers = host, digest, on_error, own_buffers
         iteration = host.crew.iteration
         self.rank: int = iteration.participants[iteration.index].rank
         self.roster: list[int] = parcel["roster"] if parcel else [row.rank for row in host.participants.rows]
-        """The ranks among which the batch is divided. One that has come since takes part with no weight."""
+        """The ranks that share the batch. A rank that joined during the attempt takes part with weight 0."""
         self.first: int = parcel["first"] if parcel else host.plan.first
         self._index = self.roster.index(self.rank) if self.rank in self.roster else 0
         self.step = Step(host.state.position, iteration, _work=self)
         self.unwinds = False
         self.unwound = False
-        """`with step:` was left before its end."""
+        """Whether an exception has exited `with step:`."""
         self.has_ended = False
-        """The loop body has run to its end."""
+        """Whether the loop body has run to its end."""
         self.failure: CollectiveError | None = None
-        """Why this attempt cannot count."""
+        """The error that has failed this attempt, if any."""
         self.update: Update | None = None
         self.reported: Mapping[str, Any] = {}
         """The totals of the ranks' reports, once the gradients are averaged."""
         self._buffers_from: int | None = None
-        """The rank whose buffers all take after the loop body, unless they have come with the gradients."""
+        """The rank that broadcasts its buffers after the loop body; None if they were sent with the gradients."""
         self.pending_buffers = PendingBuffers(host.state.contents, {})
         self._said: tuple[float, float | None, int] | None = None
-        """Weight, metric and the number of reports, once the gradients are averaged."""
+        """The weight, the metric and the number of reports at the time of the gradient average; None before it."""
         self._report = OwnReport()
         self._pieces: MicroBatches | None = None
         self._rows: list[float] = []
         """The lengths of the batches whose micro-batches were weighted by their rows."""
         self._gathers: Gathers | None = None
         self._log: list[tuple[str, Any]] = []
-        """The name and the result of each collective so far; None for one that has failed."""
+        """The name and the result of each collective so far. The result of a failed one is None."""
         self._means: list[Tensor | None] = []
         self._pending, self._agreed, self._connected = "", False, True
         self._parcel: dict[str, Any] = {"log": []}
@@ -146,35 +146,35 @@ class Attempt:
 
     @property
     def place(self) -> tuple[int, int, bool]:
-        """Index, size, and whether this rank is the first."""
+        """This rank's index among the step's ranks, their number, and whether it is the one that writes logs."""
         return self._index, len(self.roster), self.first == self.rank
 
     @property
     def collectives(self) -> int:
-        """How many the loop body has come through."""
+        """The number of collectives that the loop body has finished, including failed ones."""
         return len(self._log)
 
     @property
     def reach(self) -> int:
-        """How many collectives the loop body has come to before any of them failed, the one at its end included."""
+        """How far the loop body got: the number of its first failed collective, or else of the one at its end."""
         failed = [number for number, (_, result) in enumerate(self._log, start=1) if result is None]
         return failed[0] if failed else len(self._log) + (not self.unwound)
 
     @property
     def waited(self) -> float:
-        """For how long (s) the loop body has waited in collectives, since it began or was resumed."""
+        """The seconds that the loop body has spent waiting in collectives, since it began or was resumed."""
         return max(0.0, self._host.participants.waited - self._waited_before)
 
     # -- suspension
 
     def parcel(self) -> dict[str, Any]:
-        """What other ranks need to come to the collective in which this one is suspended."""
+        """Return what a restarted rank needs to replay this attempt up to the failed collective."""
         buffers = self.pending_buffers.values if self._own_buffers else self._host.state.contents.buffers()
         buffers = {} if self._pending == AVERAGE else buffers
         return {"log": self._log, "means": self._means, "buffers": buffers, "roster": self.roster, "first": self.first}
 
     def resume(self, parcel: dict[str, Any]) -> None:
-        """Go on in a new process group, with the log of the rank that is furthest."""
+        """Continue this attempt in a new process group. `parcel` has the collectives of the rank that got furthest."""
         self._parcel, self._connected, self.step.iteration = parcel, True, self._host.crew.iteration
         self._waited_before = self._host.participants.waited
         if missing := self._missing():
@@ -184,7 +184,13 @@ class Attempt:
         return sorted({*self.roster} - {row.rank for row in self._host.participants.rows})
 
     def collective(self, name: str, perform: Callable[[], Any], need: Need | None) -> Any:
-        """The result of a collective, or None if it cannot be had. need: whom to wait for; None: nobody."""
+        """Run a collective of the loop body, or replay its logged result. Return None if it fails for good.
+
+        Args:
+            name: Identifies it in the log and in errors.
+            perform: Runs it. It is called again for each retry.
+            need: The ranks to wait for after a failure; None to fail at once.
+        """
         while len(self._log) >= len(self._parcel["log"]):
             try:
                 if not self._connected or (need is Need.ROSTER and self.failure and self._missing()):
@@ -199,7 +205,7 @@ class Attempt:
                 self._fail(error)
                 result = None
             else:
-                self.first = self._host.plan.first  # until here a rank that came back has played its old part
+                self.first = self._host.plan.first  # during the replay, a restarted rank has kept its old role
                 self._show_buffers()
             self._log.append((name, result))
             # A body whose changes cannot be rolled back has to go on, and undo them itself.
@@ -218,7 +224,7 @@ class Attempt:
         self._log.append((name, result))
         if name == AVERAGE:  # the others have compared their weights there
             self._digest = self._begun = None
-            if result is not None and Update(*result[0]).total == 0:  # as the others have, for a skipped batch
+            if result is not None and Update(*result[0]).total == 0:  # the others have done so for a skipped batch
                 self._host.snapshot.buffers.roll_back()
         if result is None:
             self.failure = CollectiveError(Elsewhere(f"{name} has failed on another rank"))
@@ -243,12 +249,12 @@ class Attempt:
 
     def _fail(self, error: CollectiveError) -> None:
         self.failure, self._connected = error, False
-        self._host.participants.close_group()  # the others need not wait for anything
+        self._host.participants.close_group()  # so that the collectives of the other ranks fail at once
 
     # -- the collectives
 
     def average(self, *, again: bool = False, early: bool = True) -> None:
-        """Averages the gradients, unless that was done. See `Step.average`."""
+        """All-reduces the gradients, unless that was done. `early` is false after the loop body. See `Step.average`."""
         if self._said is not None and not again:
             return
         if self.rank not in self.roster:
@@ -263,7 +269,7 @@ class Attempt:
         self.update = None if fields is None else Update(*fields)
         self._show_buffers()
         if early and self._own_buffers:
-            self._host.seed("averaged", self.collectives)  # the ranks have drawn different amounts
+            self._host.seed("averaged", self.collectives)  # the ranks have drawn different amounts of random numbers
 
     def _saying(self) -> tuple[float, float | None, int]:
         return self.step.weight, self.step.metric, self._report.calls
@@ -294,7 +300,7 @@ class Attempt:
         try:
             settings = host.snapshot.settings_digest()
             update = averager.average(early=early, settings=settings, report=report, own_buffers=self._own_buffers)
-        finally:  # where a rank has died, the others have waited longest
+        finally:  # also after a failure, which is when ranks wait longest
             host.crew.waited(group.waited - waited)
         self._means, self._digest = averager.means() if early else [], None
         if update.total == 0:
@@ -307,7 +313,7 @@ class Attempt:
         return update, averager.reported, averager.buffers_from
 
     def all_reduce(self, tensor: Tensor, need: Need | None) -> Tensor | None:
-        """The sum of a tensor over the roster, or None if it cannot be had."""
+        """Sum a tensor over the ranks that share the batch; None on failure. `need` is as for `collective`."""
         if self._said is None:
             raise RuntimeError("call step.average() first: until then the gradients are on their way")
         participants = self._host.participants
@@ -321,7 +327,7 @@ class Attempt:
         return None if total is None else total.to(tensor.device, copy=True)
 
     def sum(self, tensor: Tensor) -> Tensor:
-        """The sum of a tensor over the roster. Raises IncompleteSumError."""
+        """Sum a tensor over the ranks that share the batch, and wait for dead ones. Raises IncompleteSumError."""
         self._host.cadence = self._host.cadence.after(self.step.position)
         total = self.all_reduce(tensor, Need.ROSTER)
         if total is None and (self._host.crew.iteration.rejoined or self._host.plan.verdict is Verdict.CATCH_UP):
@@ -334,7 +340,10 @@ class Attempt:
         return total
 
     def between_passes(self, name: str, perform: Callable[[], Any]) -> Any:
-        """A collective that any participants can complete; None if there are none."""
+        """Run `perform` for an `evaluate` or `once` in the loop body, and retry it on the survivors of a failure.
+
+        Return its result, or None if it fails for good. Raises RuntimeError between `backward` and `step.average()`.
+        """
         if self._said is None and self._has_gradients():
             raise RuntimeError(
                 f"{name} comes while the gradients are on their way: call it before the forward pass, or after "
@@ -344,7 +353,7 @@ class Attempt:
         return self.collective(name, partial(self._on_shared_buffers, perform) if is_late else perform, Need.ANYBODY)
 
     def _on_shared_buffers(self, perform: Callable[[], Any]) -> Any:
-        """Calls a function while all ranks have the same buffers, and gives this rank its own back."""
+        """Call `perform` with the source rank's model buffers on all ranks, and restore this rank's afterwards."""
         own, replaced = Snapshot(self._host.state.contents), set[str]()
         try:
             self._sync_buffers()
@@ -354,7 +363,7 @@ class Attempt:
             put_buffers(self._host.state.model, {name: each for name, each in own.values().items() if name in replaced})
 
     def _sync_buffers(self) -> bool:
-        """Returns whether all ranks have the same settings, which are compared on the way."""
+        """Broadcast the model's buffers. Return whether all ranks have equal hyperparameters and kept values."""
         participants, snapshot, source = self._host.participants, self._host.snapshot, self._buffers_from
         ranks = [row.rank for row in participants.rows]
         index = next((ranks.index(rank) for rank in (source, *self.roster) if rank in ranks), 0)
@@ -362,7 +371,7 @@ class Attempt:
         return participants.averager.sync_buffers(self.step.iteration, snapshot.buffers.kept, index, settings)
 
     def all_gather(self, tensor: Tensor) -> Tensor:
-        """See `Step.all_gather`."""
+        """Concatenate the tensors of all ranks along dimension 0, differentiably. See `Step.all_gather`."""
         if self._pieces is not None and self._pieces.share is not None:
             raise RuntimeError(
                 "step.all_gather() is called within a micro-batch, and the ranks can have different numbers of those: "
@@ -374,7 +383,7 @@ class Attempt:
                     "step.all_gather() comes while the gradients are on their way: call it before the first backward "
                     "pass"
                 )
-            if self._begun is not None:  # a hook must not start a bucket before a gather on one rank, after on another
+            if self._begun is not None:  # or hooks could order buckets and gathers differently on two ranks
                 self._begun.stop_overlap()
             rank = self.rank if self.rank in self.roster else None
             self._gathers = Gathers(self.step, self._host.participants, rank, self._or_unwind)
@@ -395,14 +404,14 @@ class Attempt:
         return any(each.grad is not None for each in self._host.state.parameters())
 
     def barrier(self) -> bool:
-        """Wait until all have come to the end of the loop body. Returns whether they have."""
-        self._log += self._parcel["log"][len(self._log) :]  # a rank that was here before skips to it
+        """Wait until all ranks have reached the end of the loop body. Return False if that fails."""
+        self._log += self._parcel["log"][len(self._log) :]  # skip the collectives that the others have finished
         return self.collective(BARRIER, lambda: barrier(self._host.participants), Need.ANYBODY) is not None
 
     def agree(self, need: Need | None) -> None:
-        """Give all the hyperparameters and kept values of the first, where they may differ."""
+        """Copy the first rank's hyperparameters and kept values to all ranks, if they may differ."""
         host, update, done, self._agreed = self._host, self.update, self._agreed, True
-        # What is set after the average has not been compared. It differs most easily on a rank that came back.
+        # Values that are set after the average were not compared. They differ most often on a restarted rank.
         if done or self.failure or update is None or (update.agreed and not (update.early and host.plan.juniors)):
             return
 
@@ -421,10 +430,10 @@ class Attempt:
 
         self.collective("a comparison of the settings", perform, need)
 
-    # -- the rest of what a step offers
+    # -- the other methods of `Step`
 
     def micro_batches(self, batch: Any, max_samples: int, weight: Callable[[Any], Any] | None) -> Iterator[Any]:
-        """See `Step.micro_batches`."""
+        """Split this rank's batch for gradient accumulation. See `Step.micro_batches`."""
         self._pieces = pieces = MicroBatches(batch, max_samples, weight)
         if weight is None:
             self._rows.append(pieces.weight)
@@ -433,13 +442,13 @@ class Attempt:
         return pieces.scaled(self._host.state.parameters())
 
     def report(self, numbers: Mapping[str, Any]) -> None:
-        """See `Step.report`."""
+        """Record named numbers, to be sent with the gradients. See `Step.report`."""
         share = None if self._pieces is None else self._pieces.share
         self._host.report_names.reported.update(numbers)
         self._report.add(numbers, 1.0 if share is None else share)
 
     def failed(self, error: BaseException) -> bool:
-        """Handles an error that leaves `with step:`. Returns whether the loop goes on."""
+        """Handles an exception that exits `with step:`. Returns True to suppress it and retry the step."""
         self.unwound = True
         if isinstance(error, _Unwind):
             return True
@@ -447,8 +456,8 @@ class Attempt:
             return False
         told = f"rank {self.rank} at position {self.step.position}: {type(error).__name__}: {first_line(error)}"
         self._host.crew.publish(RAISED, encode_text(told))
-        # As text. With the error itself all that the loop body had in memory would live on, and the next attempt would
-        # run out of memory again.
+        # Log text, not the exception: its traceback would keep the loop body's tensors alive, and the next attempt
+        # would run out of memory again.
         logger.warning(
             "an error in the loop body, and the attempt fails: %s", "".join(traceback.format_exception(error))
         )
@@ -483,9 +492,9 @@ class Attempt:
 
 
 def _drain(parameters: Sequence[Tensor]) -> None:
-    """Wait until the GPU has made the backward pass. That time is this rank's own, and no wait for the others.
+    """Wait until the GPU has finished the backward pass, so that this time does not count as waiting for peers.
 
-    Only for its stream: the whole device would include the collectives.
+    Only the current stream is synchronized, since the whole device would include the collectives.
     """
     if parameters and not parameters[0].is_cpu:
         device = parameters[0].device
@@ -494,7 +503,7 @@ def _drain(parameters: Sequence[Tensor]) -> None:
 
 
 def incomplete_sum(position: int, reason: str) -> IncompleteSumError:
-    """The error of a sum that lacks a part."""
+    """Return the error for a sum at global step `position` that lacks the input of a dead rank."""
     return IncompleteSumError(
         f"position {position}: a sum over the ranks lacks the part of one that has not come back ({reason}). To go on "
         "without such a rank, use step.report() or evaluate(), or put the loop body into `with step:` (on "

@@ -1,4 +1,4 @@
-"""What the effects of one rank work on."""
+"""The objects and the helper methods that the driver's effects share on one rank."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ from coxless.training.machine.state import Event, Kind, Need, Phase, Plan, Repli
 from coxless.training.machine.steps import has_result, may_save, transition
 from coxless.training.recorded_steps import RecordedSteps
 from coxless.training.reports import Names, without_flags
-from coxless.training.requirements import OwnSteps
+from coxless.training.requirements import LoopBodyGuard
 from coxless.training.restart.termination import Terminated
 from coxless.training.state.delta import Base
 from coxless.training.state.delta.replica import SizeHints, base_of
@@ -66,13 +66,13 @@ from coxless.training.update import Update
 logger = logging.getLogger(__name__)
 
 REJOIN_PATIENCE = timedelta(minutes=1)
-"""How long a sum waits for a missing rank, where no launcher says it."""
+"""How long a sum waits for a dead rank, unless the launcher sets `--rejoin-timeout`."""
 FLUSH = 1.0
-"""How long (s) the end of a call waits for keys to be deleted, should the store not answer."""
+"""The longest wait, in seconds, at the end of a call for the process group's store keys to be deleted."""
 _ENDS_ONE = (StateMismatchError, StateTransferError, SupersededError)
-"""The errors of ours after which the other ranks go on."""
+"""The errors of coxless that end only this rank, while the others continue."""
 _HIDES_OTHERS = (CorruptStoreError, DivergedError, OtherRunError, ReleaseMismatchError, StoreUnreachableError)
-"""The errors after which a holder cannot know whether another one lives, and has the same state."""
+"""The errors after which this rank cannot know whether another live rank has the same state."""
 _JOINING = (Phase.VOTE, Phase.RESTORE, Phase.RENDEZVOUS, Phase.WAIT, Phase.CATCH_UP, Phase.SYNC)
 CALLS = {
     Kind.LOOP: "a training loop",
@@ -84,21 +84,22 @@ CALLS = {
 
 
 class Policy(NamedTuple):
-    """What a front end chooses: see the arguments of `DataParallel`."""
+    """The options for retries and checks. Most are arguments of `DataParallel`, which explains them."""
 
     max_attempts: int
     compare_every: int
     start_over_until: float
-    """Without a holder or a checkpoint, the job begins again if it had not come beyond this position."""
+    """A job that has lost its state and has no checkpoint restarts from scratch, unless it had passed this step."""
     on_error: OnError
     check_finite: bool
     seeds: bool
     keeps_ranks: bool = False
-    """The participants always wait for a rank that is being restarted, and repeat no committed attempt."""
+    """Whether the ranks always wait for a restarting rank, and never repeat a committed attempt. The deprecated
+    `coxless.distributed` sets it."""
 
 
 class Context(ABC):
-    """The machine, the replica and the connections of one rank, with what several effects do to them."""
+    """One rank's state machine, training state, process group and storage, with the operations that effects share."""
 
     def __init__(
         self,
@@ -107,12 +108,12 @@ class Context(ABC):
         transport: Transport,
         policy: Policy,
         storage: Storage,
-        own_steps: OwnSteps,
+        body_guard: LoopBodyGuard,
         observer: Observer,
         recorded_steps: RecordedSteps,
     ) -> None:
         self.crew, self.state, self.policy = crew, state, policy
-        self.storage, self.own_steps, self.observer = storage, own_steps, observer
+        self.storage, self.body_guard, self.observer = storage, body_guard, observer
         self.termination = storage.termination
         self.health: Monitor | None = None
         """None in a crew of hosts."""
@@ -120,21 +121,21 @@ class Context(ABC):
             gloo, seconds = transport.backend == "gloo", transport.timeout.total_seconds()
             self.health = Monitor(crew, gloo=gloo, timeout=seconds, max_attempts=policy.max_attempts)
         self.watch = self.termination.or_trouble((self.health or crew).trouble)
-        """Says why a collective cannot complete, or None."""
+        """Returns the reason to abort the present collective, or None."""
         waits = Waits(crew, self.watch, partial(getattr, self.termination, "asked"))
         self.participants = Participants(crew, state, transport, observer, waits)
         links_work = self.health.links_work if self.health else lambda: None
         self.keep_alive = KeepAlive(crew, self.termination.or_trouble(lambda: None), links_work)
         self.size_hints = SizeHints(crew)
         self.prepared: Base | None = None
-        """The replica, hashed before this rank was admitted. Void once anything may have written into it."""
+        """Checksums of this rank's state, computed before it joined. Dropped once that state may have changed."""
         self.snapshot = StepSnapshot(state)
         self.journal = Journal()
         self.report_names = Names()
         self.attempt: Attempt | None = None
-        """The latest one."""
+        """The present or latest run of the loop body."""
         self.cadence = SumCadence()
-        """Where the loop bodies sum numbers of their own, which depend on the average before them."""
+        """Tracks at which global steps the loop body calls `sum`. Its inputs depend on the gradient average."""
         self.machine = machine.State(rank=-1)
         self.recorded_steps = recorded_steps
         self.recorded_events: RecordedEvents | None = None
@@ -142,16 +143,16 @@ class Context(ABC):
         self.budget = RetryBudget(policy.max_attempts, transport.timeout)
         self.progress = Progress(crew)
         self.generators: Generators | None = None
-        self.iteration: IterationLike | None = None  # the one that the machine knows
-        self.broke = False  # a `for` has left it, and somebody holds its iterator
-        self.parcel: dict[str, Any] | None = None  # of an attempt that others have suspended
+        self.iteration: IterationLike | None = None  # the last one that the machine was told of
+        self.broke = False  # whether a `break` has left the loop, whose iterator is still alive
+        self.parcel: dict[str, Any] | None = None  # the replay data of an attempt that others have suspended
         self.work: Callable[[], Any] = type(None)
         self.result: Any = None
-        self.optimizer_states: list[object] = []  # when the attempt began
+        self.optimizer_states: list[object] = []  # each optimizer's `state` when the attempt began
         self.at_break: dict[int, FinalState] = {}  # by position: the checkpoint that another rank is writing
-        self.unmet: frozenset[int] = frozenset()  # ranks to wait for, should nobody hold the state
-        self.trained = False  # this rank has applied an update
-        self.undone: tuple[int, set[str]] = -1, set()  # a position, and the `changes` that its rollback has undone
+        self.unmet: frozenset[int] = frozenset()  # ranks to wait for if no rank holds the state
+        self.trained = False  # whether this process has applied an update
+        self.undone: tuple[int, set[str]] = -1, set()  # a global step, and the changes that its rollback undid
         self._warned: set[str] = set()
         if storage.saver is not None:
             weak = weakref.ref(self)
@@ -159,13 +160,13 @@ class Context(ABC):
         self.since = 0.0  # when the last effect or the loop body began
 
     def serve(self, values: Values, *, start_over_until: float) -> None:
-        """Prepare for a front end whose script has these values, and counts on a fixed set of ranks."""
+        """Set this up for `coxless.distributed`, which needs a fixed set of ranks. `values` become the kept values."""
         until = max(start_over_until, self.policy.start_over_until)
         self.state.values, self.policy = values, self.policy._replace(start_over_until=until, keeps_ranks=True)
         self.snapshot = StepSnapshot(self.state, copies_averages=True)
 
     def state_dict(self) -> dict[str, Any]:
-        """The state; within an attempt as it was before. Raises RuntimeError for one that is torn."""
+        """Return the training state; in a loop body, as it was before. Raises RuntimeError if it is half updated."""
         if self.machine.replica is Replica.TORN and not self.machine.behind:
             position = self.state.position
             raise RuntimeError(
@@ -177,7 +178,13 @@ class Context(ABC):
         return state
 
     def load(self, state: Mapping[str, Any], *, holds: bool = False, resumes: bool = False) -> None:
-        """Overwrite the replica. holds: it is the crew's afterwards. resumes: it comes from a checkpoint."""
+        """Load `state` into the model, the optimizer and the rest of the training state.
+
+        Args:
+            state: A result of `state_dict`.
+            holds: Whether it counts as the job's current state afterwards.
+            resumes: Whether it comes from a checkpoint.
+        """
         if resumes:
             state = self.storage.set_up.resumed(state, trained=self.trained)
         elif not self.trained:
@@ -192,7 +199,7 @@ class Context(ABC):
             self.snapshot.snapshot()
 
     def base(self) -> Base:
-        """What this rank has of the state that it is about to receive."""
+        """Return this rank's tensors and their checksums, so that a state transfer can skip those that are equal."""
         base, self.prepared = self.prepared or base_of(self.state), None
         if may_overwrite(self.machine, self.participants.rows, self.policy.start_over_until):
             base.before_write = partial(self.feed, machine.Loading())
@@ -204,13 +211,13 @@ class Context(ABC):
             self.generators.seed(self.state.position, *place)
 
     def seed_update(self) -> None:
-        """Seed the global generators alike on all ranks, whatever their loop bodies have drawn."""
-        # With `keeps_ranks` the script goes on to load its next batch from them.
+        """Seed the global RNGs equally on all ranks before the optimizer's step, whatever the loop body has drawn."""
+        # With `keeps_ranks` the script still needs these RNGs to load its next batch.
         if self.generators is not None and self.state.seed is not None and not self.policy.keeps_ranks:
             self.generators.seed_alike(self.state.seed, self.state.position, "update")
 
     def warn_once(self, message: str, *arguments: object) -> None:
-        """Log a warning, the first time."""
+        """Log a warning, unless the same message was logged before."""
         if message not in self._warned:
             self._warned.add(message)
             logger.warning(message, *arguments)
@@ -228,27 +235,27 @@ class Context(ABC):
 
     @property
     def update(self) -> Update | None:
-        """What the latest attempt has come to."""
+        """The outcome of the latest attempt's gradient average; None if there is none."""
         return None if self.attempt is None else self.attempt.update
 
     @property
     def average_needs(self) -> Need | None:
-        """Whom an average inside the loop body waits for."""
+        """The ranks that `step.average()` waits for after a failure; None if it fails without waiting."""
         waiting, sums = self.machine.waiting, self.cadence.last is not None
         return Need.ROSTER if waiting is Waiting.ALWAYS or (sums and waiting is not Waiting.NEVER) else None
 
     def can_suspend(self) -> bool:
-        """Whether this rank could give the state of the attempt's beginning to one that comes back."""
+        """Return whether this rank can send the state from before the loop body to a restarted rank."""
         return self.policy.keeps_ranks or self.snapshot.is_complete()
 
     def averaged(self, seconds: float) -> None:
-        """Note that the gradients are averaged."""
+        """Tell the observers that the gradient all-reduce took `seconds`, and start a pending checkpoint write."""
         self.tell("averaged", seconds=seconds)
         if self.storage.saver is not None and not self.state.schedule.owed:
-            self.storage.saver.write()  # only now: the ranks may just have found that their weights differ
+            self.storage.saver.write()  # not earlier: the average also checks that the ranks' weights are equal
 
     def feed(self, event: Event) -> None:
-        """Let the machine take an event."""
+        """Apply an event to the state machine, record it, and free what the new state no longer needs."""
         before = self.machine
         self.machine = transition(before, event)
         if before.dirty and not self.machine.dirty:
@@ -259,19 +266,19 @@ class Context(ABC):
             self.recorded_events = None
 
     def tell(self, name: str, **details: object) -> None:
-        """Tell the observers."""
+        """Call the observers with the event `name`, the present iteration and `details`."""
         self.observer(name, self.crew.iteration, details)
 
-    def spend(self) -> None:
-        """An iteration is about to be used."""
+    def count_attempt(self) -> None:
+        """Start the clock of an attempt, and count it. Raises Terminated after SIGTERM, or AttemptsFailedError."""
         if self.termination.asked:
             raise Terminated
         self.since = time.monotonic()
         self.budget.begins(self.state.position, self.crew.iteration, self.crew.published)
 
     def await_ranks(self, ranks: frozenset[int]) -> frozenset[int]:
-        """Wait for ranks that are being restarted. Returns those that have not come."""
-        # A quarantine has no known end. Only a sum, or the code after the last call, cannot do without the rank.
+        """Wait up to `rejoin_timeout` for these ranks to be restarted. Return those that are still absent."""
+        # A quarantine has no known end, so only a sum or the code after the last call waits for such a rank.
         now = self.machine
         needed = now.kind is Kind.SUM or (now.need is Need.ROSTER and self.cadence.expects(now.position))
         quarantined = frozenset() if needed or self.health is None else self.health.in_quarantine(ranks)
@@ -292,10 +299,10 @@ class Context(ABC):
         return away | quarantined
 
     def keep_final(self) -> None:
-        """Keep the state with which a call ends."""
+        """Keep the training state at the end of a trainer call, for a rank that dies in the code after it."""
         self.journal.final = None
         if self.machine.holds:
-            with suppress(Exception):  # a state that cannot be sent was told after its update
+            with suppress(Exception):  # a state that cannot be serialized was reported after its update
                 self.journal.final = FinalState(self.state.state_dict())
             if self.machine.kind is Kind.LOOP:
                 self.journal.keep_weights(self.state.contents)
@@ -308,7 +315,7 @@ class Context(ABC):
             saver.copy(state.position, self.checkpoint, state.structure().fixed)
 
     def save_at_break(self) -> None:
-        """Begin to write the checkpoint of a `break`. The other holders keep it, since that rank may die meanwhile."""
+        """Start a checkpoint after a `break`. The ranks that do not write it keep a copy, in case the writer dies."""
         now, self.at_break = self.machine, {}
         # After `trainer.load_state_dict(best); break` the optimizer's state of this position is gone.
         if self.storage.saver is None or not now.holds or (now.dirty and self._has_loaded_optimizer()):
@@ -339,15 +346,16 @@ class Context(ABC):
             self.progress.keep_result(Ending(now.position, now.total, first, now.roster), now.number)
 
     def checkpoint(self) -> dict[str, Any]:
-        """What a checkpoint holds. Raises RuntimeError if the committed state is not at hand."""
+        """Return the contents of a checkpoint. Raises RuntimeError if the last committed state cannot be restored."""
         if self.machine.dirty and not self.broke and not self.can_suspend():
             raise RuntimeError("the loop body has changed tensors that have no copy, so the committed state is gone")
         return self.storage.set_up.beside(self.journal.beside(self.state_dict()))
 
     def rescue(self, error: BaseException | None = None) -> None:
-        """Save the state, if this rank is one to do that: all holders may end now. error: what ends this one.
+        """Save the state before this process ends, if it is this rank's duty: all other copies may vanish too.
 
-        After an error of ours it is saved even without a checkpoint folder or a launcher, and the log says where.
+        `error` is the exception that ends the process. After an error of coxless the state is saved even without a
+        checkpoint folder or a launcher, and the log says where.
         """
         now, storage = self.machine, self.storage
         ends_all = isinstance(error, CoxlessError) and not isinstance(error, _ENDS_ONE)
@@ -361,7 +369,7 @@ class Context(ABC):
         state = self.checkpoint if final is None else partial(dict, final)
         folder = None
         if isinstance(error, DivergedError) or is_last_copy or (final is None and self.journal.final is not None):
-            pass  # no job may resume from it unasked
+            pass  # no job may resume from this state automatically
         elif is_chosen:
             folder = storage.rescue(state, final=final is not None)
         elif storage.has_launcher and variable("LOCAL_RANK", os.environ) != "0":
@@ -374,14 +382,14 @@ class Context(ABC):
             storage.set_aside(state, now.rank)
 
     def _is_deputy(self, error: BaseException) -> bool:
-        """Whether this rank is the lowest holder that is left, where the first participant may not be."""
+        """Return whether this rank saves instead of the first participant: that may be gone, and this is the lowest."""
         iteration, now = self.crew.iteration, self.machine
         if not now.holds or now.plan is None:
             return False
         holders = {
             member.rank for member, holds in zip(iteration.participants, iteration.holders, strict=True) if holds
         }
-        holders = (holders or set(now.ranks)) | {now.rank}  # the list is of before the state was handed over
+        holders = (holders or set(now.ranks)) | {now.rank}  # the crew's list predates the state transfer
         if isinstance(error, StoreUnreachableError):
             holders.discard(now.plan.first)
         elif isinstance(self.crew, Crew) and (driver := driver_of(self.crew)).unfinished:
@@ -390,4 +398,4 @@ class Context(ABC):
 
     @abstractmethod
     def suspend(self, error: CollectiveError, need: Need, reach: int) -> None:
-        """Advance the crew until the attempt is resumed or given up."""
+        """Block after the failure of the loop body's collective number `reach`, until it is retried or given up."""

@@ -25,24 +25,24 @@ from coxless.training.state.delta.replica import prepared
 logger = logging.getLogger(__name__)
 
 LONGEST_BACKOFF = 5.0
-"""Seconds, for a crew that does not tell its heartbeat interval."""
+"""The longest pause between failed attempts, in seconds, if the crew has no heartbeat interval."""
 
 
-def vote(rank: Context) -> Event:
-    """Advance the crew."""
-    now, before = rank.machine, rank.iteration
-    iteration = rank.crew.iteration
+def vote(context: Context) -> Event:
+    """Vote on this iteration, wait for the crew's decision on the next one, and return that as an event."""
+    now, before = context.machine, context.iteration
+    iteration = context.crew.iteration
     if iteration is None and not now.holds:
-        rank.prepared = prepared(rank.state, rank.size_hints)
-        if getattr(getattr(rank.crew, "world", None), "world_size", 1) > 1:
-            rank.participants.reserve_buckets()
-    if iteration is None or iteration.number == now.number:  # else an interrupted call has the decision already
+        context.prepared = prepared(context.state, context.size_hints)
+        if getattr(getattr(context.crew, "world", None), "world_size", 1) > 1:
+            context.participants.reserve_buckets()
+    if iteration is None or iteration.number == now.number:  # else an interrupted call has advanced already
         try:
-            iteration = _advance(rank)
+            iteration = _advance(context)
         except CrewEndedError:
             if now.holds or now.kind is Kind.CLOSE:
                 raise
-            return recovery.too_late(rank)
+            return recovery.too_late(context)
     ranks = [member.rank for member in iteration.participants]
     stayed = () if before is None else {*before.participants} & {*iteration.participants}
     decided = machine.Decided(
@@ -55,70 +55,71 @@ def vote(rank: Context) -> Event:
         same_epoch=before is not None and before.epoch == iteration.epoch,
     )
     if iteration.rejoined:
-        rank.budget.forget()
+        context.budget.forget()
     if not counts(now, decided):
-        rank.budget.failed()
-        if now.dirty and now.need is None and rank.policy.keeps_ranks:
-            rank.snapshot.secure()
-    rank.tell("decided", committed=counts(now, decided) and now.ballot is Ballot.UPDATE, ready=now.ready)
-    rank.iteration = iteration
+        context.budget.failed()
+        if now.dirty and now.need is None and context.policy.keeps_ranks:
+            context.snapshot.secure()
+    context.tell("decided", committed=counts(now, decided) and now.ballot is Ballot.UPDATE, ready=now.ready)
+    context.iteration = iteration
     return decided
 
 
-def _advance(rank: Context) -> IterationLike:
-    now, saver = rank.machine, rank.storage.saver
+def _advance(context: Context) -> IterationLike:
+    now, saver = context.machine, context.storage.saver
     if now.holds and now.first:
-        rank.size_hints.publish(rank.state)
-    # A vote that was cast stands, so the others may make an update that the checkpoint of this rank would lack.
-    with rank.termination.waiting(patient=now.ballot is Ballot.UPDATE and saver is not None and may_checkpoint(now)):
+        context.size_hints.publish(context.state)
+    # A vote cannot be withdrawn, so finish it despite SIGTERM: the checkpoint would lack the update of the others.
+    with context.termination.waiting(patient=now.ballot is Ballot.UPDATE and saver is not None and may_checkpoint(now)):
         if now.ballot is Ballot.UPDATE and saver is not None:
-            assert rank.update is not None
+            assert context.update is not None
             if saver.takes_over(now.position, first=may_save(now)):  # the writer has died while this step was suspended
-                rank.copy_if_due()
-            saver.keep_up(rank.state.position + rank.update.positions)
-        if now.stopped and now.gap and hasattr(rank.crew, "expect_no_update"):
-            rank.crew.expect_no_update()
+                context.copy_if_due()
+            saver.keep_up(context.state.position + context.update.positions)
+        if now.stopped and now.gap and hasattr(context.crew, "expect_no_update"):
+            context.crew.expect_no_update()
         yes = now.ready
-        advance: Callable[[], Iteration] = partial(rank.crew.advance, yes, holds=yes or now.holds)
-        health, budget = rank.health, rank.budget
-        if health is not None and rank.iteration is not None:
+        advance: Callable[[], Iteration] = partial(context.crew.advance, yes, holds=yes or now.holds)
+        health, budget = context.health, context.budget
+        if health is not None and context.iteration is not None:
             health.before_vote(Standing(now.position, _stake(now), budget.attempt))
         if not yes:
-            _back_off(rank)
-        if health is None or now.kind is Kind.CLOSE:  # what a script does after its last call has no limit
+            _back_off(context)
+        if health is None or now.kind is Kind.CLOSE:  # the code after the script's last call has no time limit
             return advance()
         return health.advance(advance, in_loop=now.kind is Kind.LOOP and not now.gap)
 
 
 def _stake(now: machine.State) -> int:
+    """Return what an eviction of this rank would lose: its global step, plus 1 if it has to write the results."""
     brings = now.position if now.replica in (Replica.STALE, Replica.CURRENT) else 0
     return brings + (now.kind is Kind.CLOSE and now.owner == now.rank)
 
 
-def _back_off(rank: Context) -> None:
-    timing = getattr(rank.crew, "timing", None)
+def _back_off(context: Context) -> None:
+    timing = getattr(context.crew, "timing", None)
     longest = LONGEST_BACKOFF if timing is None else timing.heartbeat_interval.total_seconds()
-    if seconds := rank.budget.pause(longest):
+    if seconds := context.budget.pause(longest):
         time.sleep(seconds)
-        rank.crew.waited(seconds)
+        context.crew.waited(seconds)
 
 
-def meet(rank: Context) -> Event:
-    """Make a new process group, and exchange the status."""
-    now = rank.machine
-    rank.spend()
+def meet(context: Context) -> Event:
+    """Create a new process group, and all-gather the ranks' statuses in it."""
+    now = context.machine
+    context.count_attempt()
     if now.kind is not Kind.CLOSE:
-        rank.storage.join(begins=False)
+        context.storage.join(begins=False)
     compares = now.holds and now.kind is not Kind.CLOSE
-    if rank.health is not None:
-        rank.health.meets(_stake(now))
-    rows = rank.participants.rendezvous(rank.crew.iteration, rendezvous.status(now), compares=compares)
-    rank.participants.group.progressed = rank.keep_alive
-    if rank.health is not None:
-        rank.health.connected()
+    if context.health is not None:
+        context.health.meets(_stake(now))
+    rows = context.participants.rendezvous(context.crew.iteration, rendezvous.status(now), compares=compares)
+    context.participants.group.progressed = context.keep_alive
+    if context.health is not None:
+        context.health.connected()
     source = rendezvous.plan(rows).source
     if alone := [row.rank for row in rows if row.stopped and row.call > source.call]:
-        rank.warn_once(
+        context.warn_once(
             "ranks %s have left the loop at position %d, and the others train on. To stop the job, break on all ranks "
             "in the same step: decide it by a sum over the ranks, not by one rank's clock or loss",
             *(alone, source.position),
@@ -126,63 +127,64 @@ def meet(rank: Context) -> Event:
     return machine.Met(rows)
 
 
-def wait(rank: Context) -> Event:
-    """Wait for the ranks that this one misses."""
-    rank.budget.excuse()
-    if hasattr(rank.crew, "expect_no_update"):
-        rank.crew.expect_no_update()
-    return machine.Waited(rank.await_ranks(rendezvous.awaited(rank.machine)))
+def wait(context: Context) -> Event:
+    """Wait for the absent ranks to be restarted. This iteration does not count as a failed attempt."""
+    context.budget.excuse()
+    if hasattr(context.crew, "expect_no_update"):
+        context.crew.expect_no_update()
+    return machine.Waited(context.await_ranks(rendezvous.awaited(context.machine)))
 
 
-def sync(rank: Context) -> Event:
-    """Bring all to the source's state, and into the attempt that it has suspended."""
-    now, plan = rank.machine, rank.plan
+def sync(context: Context) -> Event:
+    """Send the source rank's training state to the ranks that lack it, and the replay data of a suspended attempt."""
+    now, plan = context.machine, context.plan
 
     def enter_call() -> None:
-        del rank.journal.entries[plan.source.call :]  # it has left a loop that the others have not
+        del context.journal.entries[plan.source.call :]  # this rank may have left a loop that the others have not
         if now.kind not in (Kind.SUM, Kind.CLOSE):
-            rank.journal.final = None
+            context.journal.final = None
         if now.kind is Kind.LOOP:
-            rank.journal.drop_weights()
+            context.journal.drop_weights()
 
     def load(state: dict[str, Any]) -> None:
         enter_call()
-        rank.load(state)
+        context.load(state)
 
-    rank.parcel = None
-    if now.call == plan.source.call:  # else it goes back only with the source's state
+    context.parcel = None
+    if now.call == plan.source.call:  # else it returns to that call only once it has the source's state
         enter_call()
     if now.kind is Kind.CLOSE:
         return machine.Done()
-    _tell_of_losses(rank)
-    rank.participants.sync(rank.crew.iteration, plan, rank.state_dict, load, rank.base)
+    _tell_of_losses(context)
+    context.participants.sync(context.crew.iteration, plan, context.state_dict, load, context.base)
     if plan.source.suspended:
-        source = rank.participants.index_of(plan.source.rank)
-        others = [index for index in range(len(rank.participants.rows)) if index != source]
-        own = rank.attempt.parcel() if rank.attempt is not None and now.rank == plan.source.rank else None
-        rank.parcel = rank.participants.send(lambda: own, [source], others) or own
-        rank.since = time.monotonic()
-        if now.need is not None and rank.attempt is not None and rank.parcel is not None:
-            rank.attempt.resume(rank.parcel)
-            rank.parcel = None
+        source = context.participants.index_of(plan.source.rank)
+        others = [index for index in range(len(context.participants.rows)) if index != source]
+        own = context.attempt.parcel() if context.attempt is not None and now.rank == plan.source.rank else None
+        context.parcel = context.participants.send(lambda: own, [source], others) or own
+        context.since = time.monotonic()
+        if now.need is not None and context.attempt is not None and context.parcel is not None:
+            context.attempt.resume(context.parcel)
+            context.parcel = None
     enter_call()
     return machine.Done()
 
 
-def _tell_of_losses(rank: Context) -> None:
-    now, source = rank.machine, rank.plan.source
-    if source.replica != Replica.CURRENT and (reached := rank.progress.furthest()):
+def _tell_of_losses(context: Context) -> None:
+    """Warn if steps were lost, if some ranks end their loop early, or if the first rank's variables were reset."""
+    now, source = context.machine, context.plan.source
+    if source.replica != Replica.CURRENT and (reached := context.progress.furthest()):
         logger.warning(
             "nobody holds the state any more, which had come to position %d or further; going on from position %d, "
             "which rank %d brings",
             *(max(reached, source.position), source.position, source.rank),
         )
-    if now.kind is Kind.LOOP and rank.plan.uneven:
-        ended = [row.rank for row in rank.participants.rows if source.position >= row.total]
-        rank.warn_once("ranks %s made all updates that were asked for, and leave", ended)
-    anew = not now.holds and not rank.state.values.state_dict()
+    if now.kind is Kind.LOOP and context.plan.uneven:
+        ended = [row.rank for row in context.participants.rows if source.position >= row.total]
+        context.warn_once("ranks %s made all updates that were asked for, and leave", ended)
+    anew = not now.holds and not context.state.values.state_dict()
     if source.position and now.first and anew:
-        rank.warn_once(
+        context.warn_once(
             "this rank is the first participant from position %d on, and the variables of its script have begun "
             "anew. Give those that last, such as the best score or a patience, to keep()",
             source.position,

@@ -35,7 +35,7 @@ from coxless.training.step import Step
 logger = logging.getLogger(__name__)
 
 INTERRUPTED_FLUSH = 0.3
-"""How long (s) an error or Ctrl-C waits for keys to be deleted, should the store not answer."""
+"""The longest wait, in seconds, after an error or Ctrl-C for the process group's store keys to be deleted."""
 _UNREACHABLE = (IterationTimeoutError, StoreUnreachableError, CrewEndedError)
 _EFFECTS: dict[Phase, Callable[[Context], Event]] = {
     Phase.VOTE: crew_effects.vote,
@@ -54,21 +54,24 @@ _EFFECTS: dict[Phase, Callable[[Context], Event]] = {
     Phase.COMPLETE: step_effects.complete,
     Phase.FAIL: recovery.fail,
 }
-"""What the driver does in each phase. In any other, the front end gets control."""
+"""The function that performs each phase. In any other phase, the user's script runs."""
 
 
 class Driver(Context):
-    """Runs one rank's machine. A front end reports what the script does, and gets control back when it may go on."""
+    """Runs one rank's training machine. `DataParallel` reports what the script does, and this performs the effects."""
 
-    _loop: object = None  # the one that the script is in
+    _loop: object = None  # the token of the loop that the script is in
 
     def turns(self, total: int, token: object) -> Generator[Step | None, None, None]:
-        """Yields each attempt of a loop, and None after each decision on one. token: for `leave`."""
+        """Runs a loop up to global step `total`. Yields a `Step` for each attempt, and None once that is decided.
+
+        `token` identifies this loop in `leave`.
+        """
         self._begin_call()
         self._loop, phase = token, self._run(machine.Called(Kind.LOOP, total))
         while phase is not Phase.SCRIPT:
             assert self.attempt is not None
-            self.own_steps.watch(first=phase is Phase.COMPUTE and not self.trained)
+            self.body_guard.watch(first=phase is Phase.COMPUTE and not self.trained)
             try:
                 yield self.attempt.step if phase is Phase.COMPUTE else None
             except GeneratorExit:
@@ -80,10 +83,10 @@ class Driver(Context):
                 raise RuntimeError("steps() was called again while this call of it went on")
             if self.broke:  # the script goes on with the same iterator
                 self.broke = False
-                self.termination.watch()
-            self.own_steps.release()
+                self.termination.install()
+            self.body_guard.release()
             try:
-                self.own_steps.check()
+                self.body_guard.check()
             except RuntimeError:
                 self.settle(by_error=True)
                 raise
@@ -91,7 +94,10 @@ class Driver(Context):
         self._loop = None
 
     def leave(self, token: object, by_error: bool) -> None:
-        """A `for` has left this loop. Without an error the script may still go on with the same iterator."""
+        """Handle the exit of a `for` from the loop `token`.
+
+        After a `break`, the script may still reuse its iterator.
+        """
         if self._loop is token and by_error:
             self.settle(by_error=True)
         elif self._loop is token and not self.broke:
@@ -99,15 +105,15 @@ class Driver(Context):
                 self.attempt.pending_buffers.take()
             self.save_at_break()
             self.broke = True
-            self.own_steps.release()
-            self.termination.ignore()
+            self.body_guard.release()
+            self.termination.uninstall()
             self.result = scalars(self.state.values.state_dict())
             self.keep_final()
 
     def settle(self, *, by_error: bool = False) -> None:
-        """End a loop that the script has left, and whatever an interrupt has left half done."""
+        """Tell the machine that the script has left its loop, or that an interrupt has cut an effect short."""
         self._loop = None
-        self.own_steps.release()
+        self.body_guard.release()
         if self.machine.phase in (Phase.COMPUTE, Phase.SETTLED):
             if by_error and not self.broke:
                 self._note_half_an_update()
@@ -118,7 +124,7 @@ class Driver(Context):
         self.broke = False
 
     def in_body(self) -> Attempt | None:
-        """The attempt whose loop body runs now."""
+        """Return the attempt whose loop body is running; None outside a loop. Raises RuntimeError between attempts."""
         if self.broke:
             self.settle()
         if self.machine.phase is Phase.SETTLED:
@@ -126,7 +132,7 @@ class Driver(Context):
         return self.attempt if self.machine.phase is Phase.COMPUTE else None
 
     def place(self) -> tuple[int, int, bool]:
-        """Index, size, and whether this rank is the first: in the attempt, or at the end of the last call."""
+        """Return this rank's index, the number of ranks, and whether it writes logs: in this step, or the last call."""
         if self.attempt is not None and self.machine.phase in (Phase.COMPUTE, Phase.APPLIED, Phase.SETTLED):
             return self.attempt.place
         now = self.machine
@@ -136,10 +142,13 @@ class Driver(Context):
         return ranks.index(now.rank), len(ranks), now.owner == now.rank
 
     def together(self, kind: Kind, work: Callable[[], Any]) -> Any:
-        """Do some work with any participants, and return its result; in a loop body None if there are none."""
+        """Run `work` on all ranks as a trainer call, retry it on the survivors of a failure, and return its result.
+
+        In a loop body, the result is None if it fails for good.
+        """
         if (attempt := self.in_body()) is not None:
             result = attempt.between_passes(CALLS[kind], work)
-            self.seed(attempt.collectives)  # the ranks have drawn different amounts
+            self.seed(attempt.collectives)  # the ranks have drawn different amounts of random numbers
             return result
         self._begin_call()
         self.work = work
@@ -147,15 +156,15 @@ class Driver(Context):
         return self.result
 
     def suspend(self, error: CollectiveError, need: Need, reach: int) -> None:
-        """Advance the crew until the attempt is resumed or given up."""
+        """Block after the failure of the loop body's collective number `reach`, until it is retried or given up."""
         self._note_failure(error)
         self._run(machine.Suspended(need, reach))
 
     def close(self, error: BaseException | None) -> None:
-        """The script leaves the crew: wait until all have come through theirs, or else save what would be lost."""
+        """Shut down as the script leaves the crew: wait for the other ranks to end, or save the state on an error."""
         clean = False
         try:
-            self.settle(by_error=True)  # within a loop body this rank leaves, and decides nothing
+            self.settle(by_error=True)  # inside a loop body only this rank leaves: it is no `break`
             if error is None and not self._advanced_outside():
                 self.publish_result()
                 self._run(machine.Called(Kind.CLOSE))
@@ -167,10 +176,10 @@ class Driver(Context):
             self.storage.close(clean=clean)
 
     def waiting(self) -> Waiting:
-        """Where this rank waits for one that is being restarted."""
+        """Return at which points this rank waits for the restart of a dead rank, given the launcher's settings."""
         if not (self.rejoin_timeout and hasattr(self.crew, "await_return")):
             return Waiting.NEVER
-        if variable(REJOIN_TIMEOUT, os.environ) is None:  # nobody has promised a restart
+        if variable(REJOIN_TIMEOUT, os.environ) is None:  # no launcher restarts ranks
             return Waiting.IN_COLLECTIVES
         return Waiting.ALWAYS if self.policy.keeps_ranks else Waiting.BETWEEN_CALLS
 
@@ -185,7 +194,7 @@ class Driver(Context):
         rank = crew.rank if crew.iteration is None else crew.iteration.participants[crew.iteration.index].rank
         waiting = self.waiting()
         self.machine = self.machine._replace(rank=rank, waiting=waiting)
-        if hasattr(crew, "member"):  # a rank of a crew of hosts is none, and has no rank file with these decisions
+        if hasattr(crew, "member"):  # not in a crew of hosts, whose recordings lack these decisions
             self.recorded_events = RecordedEvents(self, self.recorded_steps)
         if waiting is Waiting.ALWAYS:
             self.unmet = frozenset(range(crew.world.world_size))
@@ -197,7 +206,7 @@ class Driver(Context):
             crew.before_leave(self.close)
 
     def _note_half_an_update(self) -> None:
-        """An error has ended code that follows an update. What it was to change, such as a moving average, is torn."""
+        """Mark the state as torn after an error in the code that follows an update, such as that of an EMA."""
         own = self.policy.keeps_ranks + (self.state.scaler is not None)  # the data cursor and the scaler
         changes = len(self.state.registered) > own or self.state.values.state_dict()
         if changes and not self.machine.dirty:
@@ -210,10 +219,10 @@ class Driver(Context):
         return self.machine.ballot is Ballot.UNUSED and self.crew.iteration.number != self.machine.number
 
     def _run(self, event: Event) -> Phase:
-        """Perform effects until the script's code is due."""
+        """Feed `event` to the machine, perform effects until the script has to run, and return that phase."""
         self.feed(event)
         if isinstance(event, machine.Called) and event.kind is Kind.LOOP:
-            self.termination.watch()
+            self.termination.install()
         while effect := _EFFECTS.get(self.machine.phase):
             try:
                 try:
@@ -225,10 +234,11 @@ class Driver(Context):
                 if not self._goes_on_after(error):
                     raise
         if self.machine.kind is None:
-            self.termination.ignore()
+            self.termination.uninstall()
         return self.machine.phase
 
     def _goes_on_after(self, error: BaseException) -> bool:
+        """Clean up after an exception in an effect. Return True to suppress it, since the training is complete."""
         before = self.machine
         if before.phase is Phase.APPLIED:
             self._note_half_an_update()
@@ -239,7 +249,7 @@ class Driver(Context):
             else:
                 self.rescue()
         elif before.kind is Kind.CLOSE and isinstance(error, CoxlessError):
-            self.rescue(None if isinstance(error, _UNREACHABLE) else error)  # after those the script ends with 0
+            self.rescue(None if isinstance(error, _UNREACHABLE) else error)  # after those, the script exits with 0
         self.feed(machine.Raised(unreachable=isinstance(error, _UNREACHABLE)))
         if self.machine.phase in (Phase.COMPLETE, Phase.EXITED):
             logger.warning("all %d updates are made, and this rank ends without the others: %s", before.position, error)
@@ -249,8 +259,8 @@ class Driver(Context):
         if self.machine.phase is Phase.ROLL_BACK:
             self._run(step_effects.roll_back(self))
         if self.machine.kind is None:
-            self.termination.ignore()
-        if before.phase is not Phase.VOTE:  # a vote that was stopped leaves the group as it is, as the others do
+            self.termination.uninstall()
+        if before.phase is not Phase.VOTE:  # an interrupted vote keeps the process group, as the other ranks do
             self.participants.part(self.crew.iteration, flush=INTERRUPTED_FLUSH)
         return False
 

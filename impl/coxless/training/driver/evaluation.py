@@ -1,4 +1,4 @@
-"""A participant's part of an evaluation."""
+"""One rank's share of `DataParallel.evaluate`."""
 
 from collections.abc import Callable
 from typing import Any
@@ -23,7 +23,7 @@ class Evaluation:
         seed: Callable[[int], None],
         options: dict[str, Any],
     ) -> None:
-        """See `DataParallel.evaluate`. seed: seeds the generators for the batch of this number."""
+        """Takes the arguments of `DataParallel.evaluate`. `seed(n)` seeds the RNGs for batch number n."""
         if batch_size < 1:
             raise ValueError(f"batch_size is {batch_size}: a batch has at least 1 sample")
         if not (hasattr(dataset, "__len__") and hasattr(dataset, "__getitem__")):
@@ -38,7 +38,10 @@ class Evaluation:
         self._batches = [samples[start : start + batch_size] for start in samples[::batch_size]]
 
     def total(self, group: EpochGroup | None, device: torch.device) -> Any:
-        """Compute this participant's batches and all-reduce; without a group, all batches. Raises CollectiveError."""
+        """Evaluate this rank's batches, and all-reduce the sums on `device`. Without a group, evaluate all batches.
+
+        Raises CollectiveError if a rank is gone.
+        """
         numbers = range(len(self._batches))
         mine = numbers if group is None else numbers[group.index :: group.size]
         sums, structure = self._sums(mine or numbers[:1])  # a rank without a batch has to learn the shapes

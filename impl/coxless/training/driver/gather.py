@@ -32,13 +32,20 @@ class Gathers:
         rank: int | None,
         collective: Callable[[str, Callable[[], Any]], Any],
     ) -> None:
-        """rank: None if it has no part of the batch. collective: gets a name and a function, and returns its result."""
+        """Prepares the all-gathers of one step.
+
+        Args:
+            step: Gives this rank's weight in the gradient average.
+            participants: Has the process group.
+            rank: This rank; None if it has no part of the batch.
+            collective: Runs a function as a named collective of the loop body, and returns its result.
+        """
         self._step, self._participants, self._rank, self._collective = step, participants, rank, collective
         self.weights: set[float] = set()
         """The values of `step.weight` that the backward passes have used."""
 
     def gather(self, tensor: Tensor) -> Tensor:
-        """See `Step.all_gather`."""
+        """Concatenates the tensors of all ranks along dimension 0, differentiably. See `Step.all_gather`."""
         if not isinstance(tensor, Tensor) or not tensor.dim():
             told = "a tensor without dimensions" if isinstance(tensor, Tensor) else f"a {type(tensor).__name__}"
             raise ValueError(f"step.all_gather() got {told}: give a tensor with one row for each sample")
@@ -53,7 +60,7 @@ class Gathers:
     def _own_gradient(self, rows: slice | None, shape: torch.Size, gradient: Tensor) -> Tensor:
         """All-reduces the gradient of a gathered tensor, and returns that of this rank's input, which has `shape`.
 
-        rows: where that input lies in the gathered tensor. None if it was left out, and then its gradient is zero.
+        `rows` locates that input in the gathered tensor. With None it was left out, and its gradient is zero.
         """
         weight = 0.0 if rows is None else checked_weight(self._step.weight)
         self.weights.add(weight)
@@ -71,7 +78,9 @@ class Gathers:
 
 
 def _gather_rows(participants: Participants, tensor: Tensor, *, counts: bool) -> tuple[dict[int, int], Tensor]:
-    """All-gathers along dimension 0. Returns where each rank's rows start, and the result. counts: this rank has any.
+    """All-gathers along dimension 0. Returns each rank's first row, and the result.
+
+    If `counts` is false, this rank contributes no rows.
 
     Raises:
         StateMismatchError: The ranks' tensors differ in more than their length.
@@ -98,11 +107,11 @@ def _gather_rows(participants: Participants, tensor: Tensor, *, counts: bool) ->
 
 
 class _Gathered(torch.autograd.Function):  # type: ignore[misc]  # torch's types are not followed
-    """Ties the result of `_gather_rows` to this rank's part in the autograd graph."""
+    """The autograd node that connects the gathered tensor to this rank's input."""
 
     @staticmethod
     def forward(context: Any, own: Tensor, whole: Tensor, backward: Callable[[Tensor], Tensor]) -> Tensor:
-        """Returns a copy of `whole` on the device of `own`. backward: turns its gradient into that of `own`."""
+        """Returns a copy of `whole` on the device of `own`. `backward` maps its gradient to that of `own`."""
         context.own_gradient = backward
         return whole.to(own.device, copy=True)
 

@@ -1,8 +1,8 @@
-"""The calls that a script has completed.
+"""The journal of the trainer calls (loops, `evaluate`, `once`, sums) that a script has completed.
 
-A rank that comes back runs its script from the top. The journal answers each call that the crew has completed, until
-the script reaches the one that the crew is in. There the rank receives the state. The journal comes from a peer or from
-a checkpoint.
+A restarted rank runs its script from the top. It skips each call that the job has completed, with the result from the
+journal, until it reaches the call that the other ranks are in. There it receives the state. The journal comes from a
+peer or from a checkpoint.
 
 Between two loops a script may swap other weights into the model, and back after an `evaluate` or a `once`. So the
 journal keeps the weights with which the last loop has ended. What is sent or saved has those as its "model", and the
@@ -25,22 +25,22 @@ from coxless.training.state.contents import Contents
 from coxless.training.state.rollback import FROZEN_BODY
 
 COPIED_BYTES = 256 << 20
-"""A final state up to this size is copied. A larger one serves only while the script does not write into it."""
+"""A `FinalState` up to this size is copied. A larger one is usable only until the script writes into it."""
 CHANGED = "changed_after_loop"
 """The key of the model's tensors that the script has changed since its last loop."""
 
 
 class Entry(NamedTuple):
-    """One completed call."""
+    """The journal's record of one completed trainer call, such as a loop or an `evaluate`."""
 
     kind: int
     total: int
     position: int
     stopped: bool
     result: Any
-    """Of a loop, the `scalars` of its kept values."""
+    """What the call returned. For a loop, the `scalars` of the kept values at its end."""
     reported: Mapping[str, Any] | None = None
-    """What the ranks had reported in the last update before its end."""
+    """The totals of `Step.report` in the last update before the call ended."""
 
 
 def as_in_the_script(state: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -52,41 +52,44 @@ def as_in_the_script(state: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def scalars(values: Mapping[str, Any]) -> dict[str, Any]:
-    """The kept values that are small enough to be recorded with each loop."""
+    """Return the values that are numbers, strings or None: those are small enough to be recorded with each loop."""
     return {name: each for name, each in values.items() if isinstance(each, int | float | str | None)}
 
 
 class FinalState:
-    """The state at the end of a call, kept while the script goes on: a rank that dies there has to begin from it."""
+    """The training state at the end of a trainer call, kept for a rank that dies in the code after that call."""
 
     def __init__(self, state: Mapping[str, Any]) -> None:
-        """Raises TypeError for a state that cannot be sent."""
+        """Keeps `state`, as a copy on the CPU if it is small. Raises TypeError if it cannot be serialized."""
         self._shape, tensors = pack(state)
         self.copied = sum(tensor.nbytes for tensor in tensors) <= COPIED_BYTES
         self._tensors = [tensor.to("cpu", copy=True) for tensor in tensors] if self.copied else tensors
         self._versions = self._versions_now()
 
     def _versions_now(self) -> list[int]:
-        # Torch counts no write through `.data`. A sample shows it, if it has replaced whole tensors.
+        # Torch's version counter misses writes through `.data`. A sampled checksum finds those to whole tensors.
         return [] if self.copied else [*map(version_of, self._tensors), sampled_digest(self._tensors)]
 
     def state_dict(self) -> dict[str, Any] | None:
-        """The state; None if the script has changed it."""
+        """Return the kept state; None if it was too large to copy, and the script has changed it since."""
         return unpack(self._shape, self._tensors) if self._versions_now() == self._versions else None
 
 
 class Journal:
-    """The entries, and what came with them."""
+    """The trainer calls that the script has completed, with the states that a restarted rank needs to skip them."""
 
     def __init__(self) -> None:
         self.entries: list[Entry] = []
         self.final: FinalState | None = None
         self.pending: dict[str, Any] = {}
-        """What `read` was given, until the script has caught up."""
+        """The argument of `read`, kept until the script has caught up."""
         self._after_loop: dict[str, tuple[Tensor, Tensor]] = {}  # by name: the tensor, and its backup
 
     def keep_weights(self, contents: Contents) -> None:
-        """Backs up the model at the end of a training loop, whose gradients make room. A large frozen body is left."""
+        """Backs up the model's tensors at the end of a training loop, except for large frozen weights.
+
+        The backup fits into the memory that the gradients have freed.
+        """
         self.drop_weights()
         parameters = contents.parameters()
         is_large = sum(each.nbytes for each in parameters.values() if not each.requires_grad) > FROZEN_BODY
@@ -101,7 +104,7 @@ class Journal:
         end_copy_on_write(held)
 
     def find(self, call: int, kind: Kind, total: int) -> int | None:
-        """The index of the entry that answers a script's call, after it has completed `call` others.
+        """Return the index of the entry for a script's next call, after it has completed `call` others; None if none.
 
         A loop is found by its total, since a script that has loaded a checkpoint of its own may leave out earlier ones.
         """
@@ -109,7 +112,7 @@ class Journal:
         return next((call + at for at, each in enumerate(ahead) if (each.kind, each.total) == (kind, total)), None)
 
     def beside(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Returns a state with the entries added, and with the weights of the last loop's end as its "model"."""
+        """Returns `state` with the journal's entries added, and with the weights at the last loop's end as "model"."""
         if not self.entries:
             return dict(state)
         model, whole = state["model"], {**state, "calls": [tuple(entry) for entry in self.entries]}
@@ -123,11 +126,11 @@ class Journal:
         return whole | {"model": {**model, **earlier}, CHANGED: {name: model[name] for name in earlier}}
 
     def at_last_call(self) -> dict[str, Any] | None:
-        """The final state together with the entries, if there is one."""
+        """Return the state at the end of the last call together with the entries; None if that state is gone."""
         state = None if self.final is None else self.final.state_dict()
         return None if state is None else self.beside(state | {"final": True})
 
     def read(self, parcel: dict[str, Any]) -> None:
-        """Take over the entries of what `beside` or `at_last_call` has returned."""
+        """Replace the entries by those in `parcel`, a result of `beside` or `at_last_call` from a peer or a file."""
         self.entries = [Entry(*entry) for entry in parcel.get("calls", ())]
         self.pending, self.final = parcel, None

@@ -1,4 +1,4 @@
-"""An iterator that tells when a `for` loop leaves it, and whether an exception did that."""
+"""An iterator that reports when a `for` loop exits early, and whether by `break` or by an exception."""
 
 import sys
 from collections.abc import Callable, Generator, Iterator
@@ -10,10 +10,10 @@ T = TypeVar("T")
 
 
 class Loop(Iterator[T]):
-    """Wraps a generator, which learns of a `break` only when its last reference goes: a progress bar keeps one."""
+    """Wraps a generator to notice a `break` at once, even if a progress bar keeps the generator alive."""
 
     def __init__(self, items: Generator[T, None, None], left: Callable[[bool], None]) -> None:
-        """left: called with whether an exception has left the loop."""
+        """Wraps `items`. On an early exit `left` is called, with True if an exception has caused it."""
         self._items, self._left = items, left
 
     def __next__(self) -> T:
@@ -28,7 +28,7 @@ class Loop(Iterator[T]):
                 raise
 
     def close(self) -> None:
-        """Leave the loop."""
+        """Report an early exit if the loop is unfinished, and close the generator."""
         if self._items.gi_suspended:  # type: ignore[attr-defined]
             self._left(sys.exception() is not None)
         self._items.close()

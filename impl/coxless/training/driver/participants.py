@@ -1,4 +1,4 @@
-"""The participants of an epoch: their rendezvous, and the transfer between them."""
+"""The process group of the ranks that train together: their rendezvous, and the state transfer between them."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ logger = logging.getLogger(__name__)
 
 
 class Transport(NamedTuple):
-    """How the participants talk: see the arguments of `DataParallel`."""
+    """The options for collectives. They are arguments of `DataParallel`, which explains them."""
 
     backend: str | MakeBackend
     timeout: timedelta
@@ -52,12 +52,12 @@ class _Digests(NamedTuple):
 
 
 class Participants:
-    """Those that train together now, as seen by one of them. Its collectives raise CollectiveError."""
+    """One rank's process group with the other participants, and its collectives. These raise CollectiveError."""
 
     def __init__(
         self, crew: CrewLike, state: TrainingState, transport: Transport, observer: Observer, waits: Waits
     ) -> None:
-        """waits: says why a collective cannot complete, and when to ask."""
+        """Makes no process group yet. `waits` is polled during a collective for a reason to abort it."""
         self._crew, self._state, self._transport, self._observer = crew, state, transport, observer
         elsewhere: Watch | None = None
         if transport.backend != "gloo" and hasattr(crew, "timing"):
@@ -73,7 +73,7 @@ class Participants:
             is_calm=waits.is_calm,
         )
         self.rows: tuple[Status, ...] = ()
-        """What they said at their rendezvous, by index."""
+        """The status of each rank at the last rendezvous, by its index in the group."""
         self._digests: list[_Digests] = []
         self._averager: Averager | None = None
         self._pool = BucketPool()
@@ -82,24 +82,24 @@ class Participants:
 
     @property
     def group(self) -> EpochGroup:
-        """Their process group. Raises CollectiveError if there is none: it could not be made, or they have parted."""
+        """The present process group. Raises CollectiveError if it could not be created, or was dropped."""
         if self._current.group is None:
             raise CollectiveError(Elsewhere("the process group is gone"))
         return self._current.group
 
     @property
     def waited(self) -> float:
-        """For how long (s) this rank has waited in the collectives of the present group."""
+        """The seconds that this rank has spent waiting in the collectives of the present group."""
         return 0.0 if self._current.group is None else self._current.group.waited
 
     def close_group(self) -> None:
-        """Give up their collectives, if there is a group."""
+        """Close the process group, if there is one, so that its collectives fail on all ranks."""
         if self._current.group is not None:
             self._current.group.close()
 
     @property
     def averager(self) -> Averager:
-        """Averages their gradients. They hold the same state."""
+        """The gradient averager of the present group, created on first use. All ranks must have the same state then."""
         if self._averager is None:
             crew, observer = self._crew, self._observer
             self._averager = Averager(
@@ -117,18 +117,21 @@ class Participants:
 
     @property
     def device(self) -> torch.device:
-        """Where tensors must lie to be sent."""
+        """The device of the tensors in collectives: the CPU for Gloo, otherwise the model's."""
         if self._transport.backend == "gloo":
             return torch.device("cpu")
         return self._state.device
 
     def rendezvous(self, iteration: IterationLike, mine: Status, *, compares: bool) -> tuple[Status, ...]:
-        """Make a new process group, and return the status of all. compares: whether to send a digest of the weights."""
+        """Create a new process group, all-gather the status `mine` in it, and return the status of each rank.
+
+        With `compares`, a checksum of this rank's weights is sent along.
+        """
         started = time.monotonic()
-        self._close_averager()  # the next one takes the memory of its buckets
+        self._close_averager()  # the next averager reuses the memory of its buckets
         self._current.part(iteration)
         group = self._current.meet(iteration, self.device)
-        self._state.look_again()
+        self._state.invalidate_structure()
         weights = (self._state.sampled_digest(), not is_small(self._state.weights())) if compares else (0, False)
         digests = (*self._state.fingerprints(), *weights)
         table, _ = exchange_rows(group, [*mine, *(n for each in digests for n in halves(each))], device=self.device)
@@ -139,11 +142,11 @@ class Participants:
         return self.rows
 
     def index_of(self, rank: int) -> int:
-        """The place of a participant in the process group."""
+        """Return the index of a global rank in the process group."""
         return [row.rank for row in self.rows].index(rank)
 
     def broadcast(self, tree: Callable[[], object], rank: int) -> Any:
-        """What `tree` returns on the participant of this rank."""
+        """Call `tree` on the given rank, and return its result, a nested structure of tensors, on all ranks."""
         source = self.index_of(rank)
         sent = tree() if source == self.group.index else None
         return broadcast_state(self.group, sent, source, device=self.device, home=self._state.device)
@@ -151,7 +154,10 @@ class Participants:
     def send(
         self, tree: Callable[[], object], sources: Sequence[int], receivers: Sequence[int], base: Base | None = None
     ) -> Any:
-        """As `broadcast` for a large tree, between indices: see `synchronize`. A failure ends no holder."""
+        """Send the large result of `tree` from the group indices `sources` to `receivers`, by `synchronize`.
+
+        If the transfer fails, only a receiver without the current state gets that error. Others get CollectiveError.
+        """
         group, device = self.group, self.device
         try:
             return synchronize(
@@ -172,7 +178,7 @@ class Participants:
             raise CollectiveError(str(error)) from None
 
     def weights(self, plan: Plan) -> list[tuple[int, tuple[int, int]]]:
-        """Position and digest of each participant. Within a loop a sample has to do, since all wait meanwhile."""
+        """Return each rank's global step and weight checksum. Inside a loop only a sample is hashed, to save time."""
         digests = [each.weights for each in self._digests]
         holders = [index for index, each in enumerate(self._digests) if any(each.is_sample)]
         within = not (plan.gap or plan.overwrite or any(plan.source.position >= row.total for row in self.rows))
@@ -190,15 +196,18 @@ class Participants:
         load: Callable[[dict[str, Any]], None],
         base: Callable[[], Base] = Base,
     ) -> None:
-        """Bring all to the state of the plan's source. base: returns what this rank has, if it lacks the state.
+        """Check that the ranks train the same model, and send the state of `plan.source` to those that lack it.
 
-        Raises StateMismatchError on the ranks that train something else than most holders, DivergedError on all when
-        holders hold different states, and what `hand_over` does.
+        `give` returns the state to send, and `load` loads a received one. `base` returns the tensors that a receiver
+        has already, so that they are not sent.
+
+        Raises StateMismatchError on ranks whose set-up differs from that of most holders, DivergedError on all ranks if
+        the holders have different weights, and the errors of `hand_over`.
         """
         started = time.monotonic()
         rows, digests, source = self.rows, self._digests, self.index_of(plan.source.rank)
         holders = [index for index, row in enumerate(rows) if row.replica == Replica.CURRENT]
-        is_in_body = any(row.suspended for row in rows)  # which may have changed buffers, also their shapes
+        is_in_body = any(row.suspended for row in rows)  # a suspended body may have changed buffers, even their shapes
         # A failed loop body may have frozen a layer on some ranks only. The next average compares that.
         is_in_loop = is_in_body or not (plan.gap or plan.overwrite)
         self._is_agreed = not is_in_body and len({digests[index].carried for index in holders}) <= 1
@@ -248,11 +257,11 @@ class Participants:
         self._observer("shared", iteration, {"seconds": time.monotonic() - started})
 
     def reserve_buckets(self) -> None:
-        """Touch their memory before this rank is admitted, when nobody waits for it."""
+        """Allocate the gradient buckets and touch their pages before this rank joins, while no peer waits for it."""
         self._pool.reserve(self._state.parameters(), self._transport.bucket_bytes, self._transport.reduce_dtype)
 
     def drop_averager(self) -> None:
-        """Take its hooks off the model, and free its buckets."""
+        """Remove the gradient averager's hooks from the model, and free its buckets."""
         self._close_averager()
         self._pool.trim()
 
@@ -263,7 +272,10 @@ class Participants:
         self._averager = None
 
     def part(self, successor: IterationLike | None, *, flush: float = 0.0) -> None:
-        """Drop the group, and wait `flush` seconds at most for its keys to go. successor: whose participants stay."""
+        """Drop the averager and the process group, and wait up to `flush` seconds for its store keys to be deleted.
+
+        `successor` is the crew's present iteration, which says which ranks are still there.
+        """
         self.drop_averager()
         if flush and successor is not None and self._current.group is not None:
             self._current.group.close(last=True)
@@ -274,13 +286,13 @@ class Participants:
 
 
 def sum_of(participants: Participants, tensor: torch.Tensor, *, counts: bool) -> torch.Tensor:
-    """All-reduce a copy of a tensor; zeros in its place if this rank's part does not count."""
+    """Return the sum of a tensor over the ranks, in a new tensor. If `counts` is false, this rank adds zeros."""
     total = tensor.detach().to(participants.device, copy=True, memory_format=torch.contiguous_format)
     participants.group.all_reduce(total if counts else total.zero_())
     return total
 
 
 def barrier(participants: Participants) -> bool:
-    """Return True once all participants have come here."""
+    """Wait until all ranks of the process group have called this, and return True."""
     participants.group.all_reduce(torch.zeros((), device=participants.device))
     return True

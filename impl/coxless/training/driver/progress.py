@@ -1,4 +1,4 @@
-"""How far the job has come, as it is published in the store for ranks that come later."""
+"""Publishes the job's global step and its end in the store, for ranks that start later."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from coxless.training.machine.restore import Ending
 TELL_EVERY = 5.0
 """Minimum interval between progress reports, in seconds."""
 WRITTEN_WITHIN = 1.0
-"""How long (s) the training waits, once, until the store has the report that forbids beginning again."""
+"""The longest wait, in seconds, until the store has a report that forbids a restart from scratch."""
 
 
 class Progress:
-    """Publishes and reads it. Reading raises CollectiveError while the store does not answer."""
+    """Publishes and reads the job's progress. A read raises CollectiveError while the store does not answer."""
 
     def __init__(self, crew: CrewLike) -> None:
         self._crew = crew
         self._told, self._told_at = 0, -TELL_EVERY
 
     def reached(self, position: int, mark: float) -> None:
-        """Publish the position now and then, and as soon as it has passed a mark."""
+        """Publish the global step every few seconds. When it first exceeds `mark`, publish it at once, and wait."""
         now = time.monotonic()
         passed = self._told <= mark < position
         if now - self._told_at >= TELL_EVERY or passed:
@@ -49,7 +49,7 @@ class Progress:
             self._await_write(LOOP_ENDED, _text_of(ending))
 
     def furthest(self) -> int:
-        """How far the training had come at least; 0 if nothing was published."""
+        """Return the highest published global step, a lower bound of the job's progress; 0 if there is none."""
         return max(self._number(REACHED), self._number(FINISHED))
 
     def ended(self, ending: Ending, iteration: int) -> None:

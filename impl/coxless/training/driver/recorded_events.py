@@ -1,4 +1,4 @@
-"""Records the events of the machine, and what has really happened to the replica between them.
+"""Records the training machine's events, and the observed changes of the training state between them.
 
 An event is written with the phase that it leads to: "Applied 6 APPLIED". The entries in lower case are observations
 that do not come from the machine, such as a hook on the optimizer. docs/reference/schemas/recording.schema.json lists
@@ -22,11 +22,11 @@ from coxless.training.state.training_state import TrainingState
 from coxless.training.update import Update
 
 _BEFORE_AN_UPDATE = {Phase.SETTLED, Phase.BEGIN, Phase.COMPUTE, Phase.REDUCE, Phase.VOTE, Phase.APPLY}
-"""The line goes on in these phases. Any other writes it, so no rank gets a state whose update is not in the file."""
+"""In these phases entries are buffered. Any other flushes them, so an update is on file before a peer receives it."""
 
 
 class Observed(Protocol):
-    """What is read of the driver."""
+    """The attributes of the driver that the recording reads."""
 
     crew: CrewLike
     state: TrainingState
@@ -35,7 +35,7 @@ class Observed(Protocol):
 
     @property
     def update(self) -> Update | None:
-        """What the latest attempt has come to."""
+        """The outcome of the latest attempt's gradient average; None if there is none."""
 
 
 class _StepCounts:
@@ -52,45 +52,45 @@ class _StepCounts:
         self._counts[index] += not self._depth[index]  # torch calls the hooks again for the step of a base class
 
     def take(self) -> list[int]:
-        """Those since the last call."""
+        """Return each optimizer's number of steps since the last call, and reset the counts."""
         counts = self._counts
-        self._counts, self._depth = [0] * len(counts), [0] * len(counts)  # a step that raises has no end
+        self._counts, self._depth = [0] * len(counts), [0] * len(counts)  # a step that raises never calls `ends`
         return counts
 
 
 class RecordedEvents:
-    """Writes one line for each update, from the first call of the script on."""
+    """Writes the training machine's events to the recording, one line for each update, for `coxless validate`."""
 
-    def __init__(self, rank: Observed, file: RecordedSteps) -> None:
+    def __init__(self, driver: Observed, file: RecordedSteps) -> None:
         self._file = file
         self._recorder: Recorder | None = None
-        self._state: State | None = rank.machine
-        """After the last event; None while one is being noted."""
+        self._state: State | None = driver.machine
+        """The machine's state after the last recorded event; None while one is being recorded."""
         self._entries: list[str] = []
-        self._position, self._restores, self._epoch = rank.state.position, rank.snapshot.restores, ""
+        self._position, self._restores, self._epoch = driver.state.position, driver.snapshot.restores, ""
         self._start = {
             "version": text.VERSION,
-            "rank": rank.machine.rank,
-            "waiting": rank.machine.waiting.name,
-            "replica": rank.machine.replica.name,
+            "rank": driver.machine.rank,
+            "waiting": driver.machine.waiting.name,
+            "replica": driver.machine.replica.name,
             "position": self._position,
-            "optimizers": len(optimizers_of(rank.state.optimizer)),
-            "scaler": rank.state.scaler is not None,
+            "optimizers": len(optimizers_of(driver.state.optimizer)),
+            "scaler": driver.state.scaler is not None,
         }
-        self._steps = _StepCounts(len(optimizers_of(rank.state.optimizer)))
+        self._steps = _StepCounts(len(optimizers_of(driver.state.optimizer)))
 
-    def take(self, rank: Observed, before: State, event: Event) -> bool:
-        """Note the event that has led to the present state. Returns whether to go on recording."""
-        intact, self._state, after = before is self._state, None, rank.machine
-        if not intact:  # an exception from a signal handler has struck in here: what follows would be misread
+    def take(self, driver: Observed, before: State, event: Event) -> bool:
+        """Record `event`, which led from `before` to the machine's present state. Return False to end the recording."""
+        intact, self._state, after = before is self._state, None, driver.machine
+        if not intact:  # a signal handler raised inside the last call, so later entries would be misread
             if self._recorder is not None:
                 self._recorder.write("events", events=["interrupted"])
             return False
-        if self._recorder is None and isinstance(event, Decided) and not self._begin(rank):
+        if self._recorder is None and isinstance(event, Decided) and not self._begin(driver):
             return False
-        self._observe(rank, event)
+        self._observe(driver, event)
         self._entries.append(f"{text.words_of(event)} {after.phase.name}")
-        iteration = rank.crew.iteration
+        iteration = driver.crew.iteration
         if after.phase is Phase.VOTE and iteration is not None and iteration.number != after.number:
             self._entries.append("advanced")
         if self._recorder is not None and (after.phase not in _BEFORE_AN_UPDATE or isinstance(event, Loaded)):
@@ -99,14 +99,14 @@ class RecordedEvents:
         self._state = after
         return True
 
-    def _begin(self, rank: Observed) -> bool:
-        """The first decision is there, and with it the name of this member."""
+    def _begin(self, driver: Observed) -> bool:
+        """Write the header and hook the optimizers, once this rank has joined. Return False if nothing is recorded."""
         self._recorder = self._file.recorder
         if self._recorder is None:
             return False
-        iteration = rank.crew.iteration
+        iteration = driver.crew.iteration
         self._recorder.write("machine", nonce=iteration.participants[iteration.index].nonce, **self._start)
-        for index, optimizer in enumerate(optimizers_of(rank.state.optimizer)):
+        for index, optimizer in enumerate(optimizers_of(driver.state.optimizer)):
             for hook in (
                 optimizer.register_step_pre_hook(partial(self._steps.begins, index)),
                 optimizer.register_step_post_hook(partial(self._steps.ends, index)),
@@ -114,18 +114,18 @@ class RecordedEvents:
                 weakref.finalize(self, hook.remove).atexit = False
         return True
 
-    def _observe(self, rank: Observed, event: Event) -> None:
+    def _observe(self, driver: Observed, event: Event) -> None:
         entries = self._entries
         if any(counts := self._steps.take()):
             entries.append(f"stepped {' '.join(map(str, counts))}")
-        if rank.snapshot.restores != self._restores:
-            entries.append(f"restored {rank.snapshot.restores - self._restores}")
-            self._restores = rank.snapshot.restores
-        if rank.state.position != self._position:
-            self._position = rank.state.position
+        if driver.snapshot.restores != self._restores:
+            entries.append(f"restored {driver.snapshot.restores - self._restores}")
+            self._restores = driver.snapshot.restores
+        if driver.state.position != self._position:
+            self._position = driver.state.position
             entries.append(f"position {int(self._position)}")
-        if isinstance(event, Decided) and rank.crew.iteration.epoch != self._epoch:
-            self._epoch = rank.crew.iteration.epoch
+        if isinstance(event, Decided) and driver.crew.iteration.epoch != self._epoch:
+            self._epoch = driver.crew.iteration.epoch
             entries.append(f"epoch {self._epoch}")
-        if isinstance(event, Reduced) and (update := rank.update) is not None:
+        if isinstance(event, Reduced) and (update := driver.update) is not None:
             entries.append(f"{'update' if update.total > 0 else 'void'} {int(update.positions)}")

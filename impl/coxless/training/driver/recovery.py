@@ -1,4 +1,4 @@
-"""The effects by which a rank without the state comes back, or learns that it cannot."""
+"""The effects that recover a rank without the training state, or raise the error that says why it cannot."""
 
 from __future__ import annotations
 
@@ -28,95 +28,101 @@ from coxless.training.state.buffers import put_buffers
 logger = logging.getLogger(__name__)
 
 
-def restore(rank: Context) -> Event:
-    """Load the furthest checkpoint, and find out how far the job had come."""
-    rank.storage.join(begins=True)
-    if (published := rank.progress.ending()) is None:
-        rank.progress.resumed(rank.machine.number)
-    ending = binding(published, rank.machine)
-    if (behind := _take_checkpoint(rank, ending)) is not None:
+def restore(context: Context) -> Event:
+    """Load the most advanced checkpoint, and read from the store how far the job had come. No rank has the state."""
+    context.storage.join(begins=True)
+    if (published := context.progress.ending()) is None:
+        context.progress.resumed(context.machine.number)
+    ending = binding(published, context.machine)
+    if (behind := _take_checkpoint(context, ending)) is not None:
         return behind
     if ending is not None:
-        # A rank that comes out of quarantine has a state of the end, and must not do what the others have done since.
-        # It ends before the rendezvous, where it would fail a rank that has to run its code after the loop.
-        outlived = rank.health is not None and rank.health.was_in_quarantine and rank.machine.kind is not Kind.CLOSE
-        if outlived and not ending.is_owed_by(rank.machine.rank):
-            _late(rank, ending)
+        # A rank that returns from quarantine may have the final state, but must not repeat what the others have done
+        # since. It exits before the rendezvous, where it would fail a rank that has to run the code after the loop.
+        outlived = (
+            context.health is not None and context.health.was_in_quarantine and context.machine.kind is not Kind.CLOSE
+        )
+        if outlived and not ending.is_owed_by(context.machine.rank):
+            _late(context, ending)
         return machine.Restored(ending.floor)
-    finished = rank.progress.loop_ending(rank.machine.total) is not None
-    floor = int(finished or rank.progress.furthest() > rank.policy.start_over_until)
-    restarting, rank.unmet = rank.unmet, frozenset()
+    finished = context.progress.loop_ending(context.machine.total) is not None
+    floor = int(finished or context.progress.furthest() > context.policy.start_over_until)
+    restarting, context.unmet = context.unmet, frozenset()
     return machine.Restored(floor, restarting)
 
 
-def _ending(rank: Context) -> Ending | None:
-    return binding(rank.progress.ending(), rank.machine)
+def _ending(context: Context) -> Ending | None:
+    return binding(context.progress.ending(), context.machine)
 
 
-def _take_checkpoint(rank: Context, ending: Ending | None) -> Event | None:
-    now = rank.machine
-    found = rank.storage.furthest(beyond(now, ending), begins=now.phase is Phase.RESTORE)
+def _take_checkpoint(context: Context, ending: Ending | None) -> Event | None:
+    now = context.machine
+    found = context.storage.furthest(beyond(now, ending), begins=now.phase is Phase.RESTORE)
     if found is None or (ahead := calls_ahead(now, len(found.get("calls", ())))) < 0:
         return None
     position = found["position"]
     message = "this rank brings the checkpoint of position %d"
     happened("checkpoint_loaded", logger, logging.INFO, message, position, position=position)
     if not ahead:
-        rank.load(as_in_the_script(found), resumes=True)
+        context.load(as_in_the_script(found), resumes=True)
         return None
     ended = ending is not None and ending.is_final_at(position, final="final" in found)
     owner, roster = ending[2:] if ending is not None and ended else (heir(now), now.ranks)
-    rank.journal.read(found | {"owner": owner, "roster": roster})
+    context.journal.read(found | {"owner": owner, "roster": roster})
     return machine.Behind(detached=ended)
 
 
-def too_late(rank: Context) -> Event:
-    """The crew has ended, and this rank has no state. Called while the CrewEndedError is handled."""
+def too_late(context: Context) -> Event:
+    """Finish the script from a final checkpoint, or raise, on a rank that starts after the job has ended.
+
+    Call it inside the `except` block for CrewEndedError, which it may raise again.
+    """
     with suppress(CollectiveError):
-        if ending := _ending(rank) or rank.progress.loop_ending(rank.machine.total):
-            behind = _take_checkpoint(rank, ending)
-            return behind if isinstance(behind, machine.Behind) and behind.detached else _late(rank, ending)
+        if ending := _ending(context) or context.progress.loop_ending(context.machine.total):
+            behind = _take_checkpoint(context, ending)
+            return behind if isinstance(behind, machine.Behind) and behind.detached else _late(context, ending)
     raise
 
 
-def _late(rank: Context, ending: Ending) -> NoReturn:
+def _late(context: Context, ending: Ending) -> NoReturn:
+    """End a rank that came after the job's end: with an error if it still has to run the code after the loop."""
     told = f"the others have made all {ending.position} updates and are gone"
-    if ending.is_owed_by(rank.machine.rank):
+    if ending.is_owed_by(context.machine.rank):
         raise UnfinishedJobError(
-            f"{told}, but rank {rank.machine.rank} has not come through its code after the loop, and nobody has "
+            f"{told}, but rank {context.machine.rank} has not come through its code after the loop, and nobody has "
             "the trained state. Check the files that it should have written. Code inside of the crew's `with` "
             "block is run again, and so is all code with a checkpoint folder. To train anew, take another run id"
         )
-    logger.warning("%s: this rank ends without a trained model", told)  # the error ends the process without a word
+    logger.warning("%s: this rank ends without a trained model", told)  # the error below exits silently
     raise TrainingFinishedError(told)
 
 
-def catch_up(rank: Context) -> Event:
-    """Send the journal from the source to those whose script is at an earlier call."""
-    rank.budget.excuse()
-    now, source = rank.machine, rank.plan.source
-    participants, rows = rank.participants, rank.participants.rows
+def catch_up(context: Context) -> Event:
+    """Send the journal of completed trainer calls from the source rank to the ranks whose script is behind."""
+    context.budget.excuse()
+    now, source = context.machine, context.plan.source
+    participants, rows = context.participants, context.participants.rows
 
     def parcel() -> dict[str, Any]:
-        if (state := rank.journal.at_last_call()) is None:
-            committed = rank.state_dict()
-            state = rank.journal.beside({"model": committed["model"], "values": committed.get("values", {})})
+        if (state := context.journal.at_last_call()) is None:
+            committed = context.state_dict()
+            state = context.journal.beside({"model": committed["model"], "values": committed.get("values", {})})
             state.pop(CHANGED, None)  # the state follows when the script has caught up
-        if (kept := rank.at_break.get(rank.state.position)) is not None and kept.copied and now.stopped:
-            state["at_break"] = kept.state_dict()  # this rank may die before the job ends, too
+        if (kept := context.at_break.get(context.state.position)) is not None and kept.copied and now.stopped:
+            state["at_break"] = kept.state_dict()  # the sender may die before the job ends, too
         return state | {"owner": now.owner, "roster": sorted(now.roster), "closing": now.kind is Kind.CLOSE}
 
-    is_final = participants.broadcast(lambda: rank.journal.at_last_call() is not None, source.rank)
+    is_final = participants.broadcast(lambda: context.journal.at_last_call() is not None, source.rank)
     sources = [participants.index_of(source.rank)]
-    if not (is_final or rank.plan.overwrite):
+    if not (is_final or context.plan.overwrite):
         peers = (row for row in rows if row.replica == Replica.CURRENT and row.call == source.call and row != source)
         sources += [participants.index_of(row.rank) for row in peers]
-    base = rank.base() if now.call < source.call else None
-    if base is not None and is_final:  # the script runs on this replica until it has come to the last call
+    base = context.base() if now.call < source.call else None
+    if base is not None and is_final:  # the script keeps using its own tensors until it reaches the last call
         base.writable = lambda path: False
     came = participants.send(parcel, sources, [at for at, row in enumerate(rows) if row.call < source.call], base)
-    if hasattr(rank.crew, "expect_no_update"):
-        rank.crew.expect_no_update()
+    if hasattr(context.crew, "expect_no_update"):
+        context.crew.expect_no_update()
     if now.call >= source.call:
         return machine.Done()
     if now.holds and source.stopped:
@@ -126,14 +132,14 @@ def catch_up(rank: Context) -> Event:
             *(source.rank, source.position),
         )
     if (at_break := came.pop("at_break", None)) is not None:
-        rank.at_break = {at_break["position"]: FinalState(at_break)}
-    rank.journal.read(came)
+        context.at_break = {at_break["position"]: FinalState(at_break)}
+    context.journal.read(came)
     return machine.Behind()
 
 
-def skip(rank: Context) -> Event:
-    """Answer the script's call from the journal."""
-    now, journal = rank.machine, rank.journal
+def skip(context: Context) -> Event:
+    """Skip a trainer call that the job has already completed, and restore its result from the journal."""
+    now, journal = context.machine, context.journal
     assert now.kind is not None
     pending, index = journal.pending, journal.find(now.call, now.kind, now.total)
     if index is None:
@@ -144,42 +150,43 @@ def skip(rank: Context) -> Event:
                 "another script, take another checkpoint folder"
             )
         if "position" in pending:
-            rank.load(as_in_the_script(pending), resumes="format" in pending)  # only a checkpoint has one
+            context.load(as_in_the_script(pending), resumes="format" in pending)  # only a checkpoint has "format"
         journal.pending = {}
         return machine.CaughtUp(len(journal.entries))
     entry, last = journal.entries[index], index == len(journal.entries) - 1
     exact = last and "final" in pending
     is_last_loop = now.kind is Kind.LOOP and all(each.kind != Kind.LOOP for each in journal.entries[index + 1 :])
     if exact:
-        rank.load(as_in_the_script(pending), resumes="format" in pending)
-        journal.pending, journal.final = {}, FinalState(rank.state.state_dict())
+        context.load(as_in_the_script(pending), resumes="format" in pending)
+        journal.pending, journal.final = {}, FinalState(context.state.state_dict())
     elif last and pending.get("closing") and pending["owner"] == now.rank:
         raise UnfinishedJobError(
             "this rank has to run its code after the loop again, and the others have changed their models in "
             "theirs. Save the model with once(), or give a checkpoint folder"
         )
     else:
-        _show(rank, entry.result if now.kind is Kind.LOOP else {}, again=is_last_loop)
+        _show(context, entry.result if now.kind is Kind.LOOP else {}, again=is_last_loop)
     if is_last_loop:
-        journal.keep_weights(rank.state.contents)
-    rank.state.position, rank.result = entry.position, entry.result
-    rank.state.reported = entry.reported or {}
-    rank.seed("after", index + 1)
+        journal.keep_weights(context.state.contents)
+    context.state.position, context.result = entry.position, entry.result
+    context.state.reported = entry.reported or {}
+    context.seed("after", index + 1)
     owner = pending["owner"] if exact else None
     return machine.Skipped(index + 1, entry.position, entry.stopped, owner, frozenset(pending["roster"]))
 
 
-def _show(rank: Context, recorded: dict[str, Any], *, again: bool) -> None:
-    """Give the code after a skipped call what is known of the state then, and else the crew's present one.
+def _show(context: Context, recorded: dict[str, Any], *, again: bool) -> None:
+    """Set the kept values and the model for the code after a skipped call, whose exact state is gone.
 
-    The model is loaded at the first call, and if `again`.
+    `recorded` has the scalar values of that time. Other values and the weights are the job's present ones. The weights
+    are loaded only at the first skipped call, and if `again` is true.
     """
-    pending, values = rank.journal.pending, rank.state.values
+    pending, values = context.journal.pending, context.state.values
     present = pending.get("values", {})
     others = {name: present[name] for name in present.keys() - scalars(present)}
     values.load_state_dict(values.state_dict() | copy.deepcopy(others) | recorded)
     if again or not pending.get("shown"):
-        model, buffers, pending["shown"] = rank.state.model, rank.state.contents.buffers(), True
+        model, buffers, pending["shown"] = context.state.model, context.state.contents.buffers(), True
         came = {name: each for name, each in pending["model"].items() if name in buffers}
         put_buffers(model, came)  # they may have grown
         own = model.state_dict()
@@ -187,40 +194,40 @@ def _show(rank: Context, recorded: dict[str, Any], *, again: bool) -> None:
         model.load_state_dict(fitting, strict=False)
 
 
-def fail(rank: Context) -> NoReturn:
-    """Raise the error for the machine's failure."""
-    now = rank.machine
+def fail(context: Context) -> NoReturn:
+    """Raise the exception that explains the machine's `failure` to the user."""
+    now = context.machine
     if now.failure is Failure.PART_MISSING:
         raise incomplete_sum(now.position, f"ranks {sorted(now.roster - now.ranks)}")
     if now.failure is Failure.FIRST_LOST:
         with suppress(CollectiveError):
-            if (ending := rank.progress.ending()) and ending.is_left_by_owner(now):
+            if (ending := context.progress.ending()) and ending.is_left_by_owner(now):
                 raise CrewEndedError("the first participant has come through its script, and has left")
         raise UnfinishedJobError(
             f"rank {now.owner}, the first participant, has ended before its script did, and has not come back: "
             "what it does after the loop, such as saving the model, may be missing. With once() another rank "
             "takes that over. To wait longer, raise --rejoin-timeout"
         )
-    if now.failure is Failure.OTHER_CALL and not now.holds and now.call > rank.plan.source.call:
+    if now.failure is Failure.OTHER_CALL and not now.holds and now.call > context.plan.source.call:
         raise StateLostError(
-            f"this rank has no state, and its script is at a later call than that of rank {rank.plan.source.rank}, "
-            f"which goes on from position {rank.plan.source.position}: start this rank again"
+            f"this rank has no state, and its script is at a later call than that of rank {context.plan.source.rank}, "
+            f"which goes on from position {context.plan.source.position}: start this rank again"
         )
     if now.failure is Failure.OTHER_CALL:
         assert now.kind is not None
         raise StateMismatchError(
-            f"this rank has come to {CALLS[now.kind]}, and rank {rank.plan.source.rank} to "
-            f"{CALLS[Kind(rank.plan.source.kind)]}: make these calls on all ranks, in the same order"
+            f"this rank has come to {CALLS[now.kind]}, and rank {context.plan.source.rank} to "
+            f"{CALLS[Kind(context.plan.source.kind)]}: make these calls on all ranks, in the same order"
         )
-    if ending := _ending(rank) or rank.progress.loop_ending(now.total):
-        _late(rank, ending)
-    if rank.plan.source.replica == Replica.TORN:
+    if ending := _ending(context) or context.progress.loop_ending(now.total):
+        _late(context, ending)
+    if context.plan.source.replica == Replica.TORN:
         raise StateLostError(
             "an update was interrupted half-way and nobody holds the state: load_state_dict a checkpoint"
         )
     raise StateLostError(
         "every rank that held the state is gone. The training had come to position "
-        f"{rank.progress.furthest()} or further. Start the job with a checkpoint folder (coxless run "
+        f"{context.progress.furthest()} or further. Start the job with a checkpoint folder (coxless run "
         "--checkpoint), or give a checkpoint to load_state_dict, before steps, on one rank at least; or pass "
         "start_over=True to begin again from nothing"
     )

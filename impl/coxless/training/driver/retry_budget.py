@@ -1,4 +1,4 @@
-"""Counts failed attempts and void updates, and ends the training after too many."""
+"""Counts failed attempts and skipped updates, and ends the training after too many."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from coxless.training.health.verdict import backoff
 logger = logging.getLogger(__name__)
 
 TOLERATED = 3
-"""The first failed attempts at a position are logged as information. From this one on, each is a warning."""
+"""From this failed attempt at one global step on, each is logged as a warning instead of as information."""
 
 
 def first_line(error: Exception) -> str:
@@ -26,7 +26,7 @@ def first_line(error: Exception) -> str:
 
 
 class RetryBudget:
-    """Counts the failed attempts at one position with the same participants.
+    """Counts the failed attempts at one global step with the same ranks, and the skipped updates in a row.
 
     A change of the participants resets the count, since training is made to survive that. If attempts fail again and
     again with the same participants, another attempt will not help. One example is an evaluation that takes longer
@@ -52,7 +52,7 @@ class RetryBudget:
         self._void = 0
 
     def took(self, position: int, iteration: IterationLike, seconds: float) -> tuple[str, str] | None:
-        """Checks how long the loop body took. Returns the name and the text to publish if the others had to give up."""
+        """Warns if the loop body has outlasted the collective timeout, and then returns a key and text to publish."""
         limit = self._timeout.total_seconds()
         if seconds <= limit:
             return None
@@ -84,42 +84,42 @@ class RetryBudget:
         )
 
     def failed(self) -> None:
-        """Counts the attempt that has begun, unless it was excused."""
+        """Counts the present attempt as failed, unless `excuse` was called for it."""
         self._count += self._pending
         self._pending = False
 
     @property
     def attempt(self) -> int:
-        """The number of the present attempt with these participants at this position, from 1 on."""
+        """The number of the present attempt with these ranks at this global step, counted from 1."""
         return self._count + 1
 
     def pause(self, longest: float) -> float:
-        """How long (s) to back off before the vote on the present attempt, which has failed. None follows the last."""
+        """Returns the seconds to back off after the present attempt has failed, at most `longest`; 0 after the last."""
         return backoff(self.attempt, longest) if self._pending and self.attempt < self._most else 0.0
 
     def forget(self) -> None:
-        """The others have gone on without this rank, and count anew when it is back."""
+        """Resets the count at the next attempt. Call it when this rank rejoins, since the others reset theirs then."""
         self._participants = ()
 
     def excuse(self) -> None:
-        """This iteration is spent on ranks that come back, and is no attempt."""
+        """Exempts the present iteration from the count, since it is spent on ranks that restart."""
         self._pending = False
 
     def retries(self, position: int) -> bool:
-        """Whether a void update is tried again: once at each position, since its cause may have passed."""
+        """Returns True at the first call for each global step: an update with NaN gradients is retried once."""
         retries, self._retried_at = self._retried_at != position, position
         return retries
 
     @property
     def is_void(self) -> bool:
-        """Whether the last update has trained nothing."""
+        """Whether the last update was skipped."""
         return self._void > 0
 
     def void(self, position: int, reason: str | None, advice: str = "") -> None:
-        """Counts an update that trains nothing, for this reason; None: one that trains. advice: ends the error.
+        """Counts and logs an update that is skipped for `reason`. None stands for a good one, and resets the count.
 
         Raises:
-            NoProgressError: There were too many in a row.
+            NoProgressError: Too many updates in a row were skipped. The message ends with `advice`.
         """
         self._void = 0 if reason is None else self._void + 1
         if self._void >= self._most:
@@ -131,7 +131,7 @@ class RetryBudget:
             happened("update_skipped", logger, logging.WARNING, message, position, reason, position=position)
 
     def begins(self, position: int, iteration: IterationLike, published: Callable[[str], str | None]) -> None:
-        """Begins another attempt.
+        """Notes the start of an attempt. `published` reads other ranks' reports from the store, for the error message.
 
         Raises:
             AttemptsFailedError: Too many attempts at this position have failed.

@@ -1,4 +1,4 @@
-"""Where the state goes to disk: the user's checkpoints, and the launcher's rescue folder."""
+"""Saves and loads the training state on disk: in the user's checkpoint folder, or the launcher's rescue folder."""
 
 from __future__ import annotations
 
@@ -47,9 +47,9 @@ _named: Counter[str] = Counter()
 
 
 class Storage:
-    """Saves and finds states. A save that fails ends no training. No call waits for ever for a folder.
+    """One rank's checkpoints and emergency saves. A failed save never ends the training, and each wait is bounded.
 
-    The job does not end with 0 unless the folder has confirmed the last checkpoint: see `close`.
+    The job exits with 0 only if the folder has confirmed the last checkpoint: see `close`.
     """
 
     def __init__(self, state: TrainingState, saver: Saver | None, crew: CrewLike) -> None:
@@ -61,8 +61,8 @@ class Storage:
         self._kept: int | None = None
         """The global step of the state that was written to `_refuge`."""
         self._is_marked = self._has_ended = False
-        self._crew = weak = weakref.ref(crew)  # a write that hangs keeps the saver, but not the crew's connection
-        # Waiting for a disk is bounded, and no hang of the loop for which the others should evict this rank.
+        self._crew = weak = weakref.ref(crew)  # weak, so that a hung write does not keep the crew's connection open
+        # A wait for the disk is bounded, so send heartbeats meanwhile: the others must not evict this rank as hung.
         self._waiting: Callable[[], object] = lambda: getattr(weak(), "send_heartbeat", lambda: None)()
         if saver is not None:
             saver.report, saver.waiting = lambda trouble: _publish(weak(), trouble), self._waiting
@@ -71,7 +71,7 @@ class Storage:
                 logger.warning("DataParallel ignores the --checkpoint-* flags: use its arguments `every` and `keep`")
 
     def _belong_to(self, crew: CrewLike) -> None:
-        """Set all that depends on the name of the crew's run."""
+        """Set the attributes that depend on the crew's run id, such as the rescue folder."""
         self.set_up.run = crew.run_id
         rescue = path_variable(RESCUE, os.environ)
         self._rescue = Checkpoints(Path(rescue, _name_of(crew)), keep=1) if rescue else None
@@ -86,7 +86,7 @@ class Storage:
 
         If the job `begins`, also acquire the checkpoint folder, which blocks and may raise: see `Saver.open`.
         """
-        if (crew := self._crew()) is not None and crew.run_id != self.set_up.run:  # it has followed another run
+        if (crew := self._crew()) is not None and crew.run_id != self.set_up.run:  # the crew has moved to another run
             self._belong_to(crew)
         if self.saver is not None:
             self.saver.join(_job_of(self._crew()), begins=begins)
@@ -99,7 +99,10 @@ class Storage:
         self._waiting()
 
     def save(self, state: Callable[[], Mapping[str, Any]], *, wait: bool = True) -> None:
-        """Write a checkpoint that may be the job's last, or else rescue the state. Does nothing without a folder."""
+        """Write a checkpoint that may be the job's last; if that fails, write the state to the rescue folder.
+
+        Does nothing without a checkpoint folder. Without `wait`, a local folder is written in the background.
+        """
         if (saver := self.saver) is None:
             return
         position, self._kept = self._state.position, None
@@ -114,7 +117,7 @@ class Storage:
             saver.write_last(position, lambda copy: self._keep(position, partial(_write_copy, copy, lambda: None)))
 
     def _await_upload(self, saver: Saver, state: Callable[[], Mapping[str, Any]]) -> None:
-        """Rescue the state meanwhile: the grace period may end first."""
+        """Write the state to the rescue folder while the last upload runs, since the grace period may end first."""
         rescue, position = self._rescue, self._state.position
         if rescue is None or not self._write(rescue, state):
             self._settle(saver.finish(), state)
@@ -122,7 +125,7 @@ class Storage:
         self._mark(position)
         self._kept = position
         self._settle(saver.finish(), state)
-        if saver.lacks is None:
+        if saver.unsaved_position is None:
             with suppress(OSError):
                 Path(str(rescue.folder), f"position-{position:09d}.pt").unlink()
 
@@ -164,7 +167,7 @@ class Storage:
             return
         saver.checkpoints.lease.stage = lambda: Stage.STOPPING  # a write may outlast the crew
         try:
-            if clean and saver.lacks is not None and not saver.finish():
+            if clean and saver.unsaved_position is not None and not saver.finish():
                 self._complete(saver)
             if self._kept is not None and self._unsaved is not None and saver.has_written(self._kept):
                 self._unsaved.withdraw(self._kept)  # a write that hung may have ended just before the mark was made
@@ -172,7 +175,7 @@ class Storage:
             saver.close(ended=self._has_ended)
 
     def _complete(self, saver: Saver) -> None:
-        position, crew = saver.lacks, self._crew()
+        position, crew = saver.unsaved_position, self._crew()
         if position is None:
             return
         if self._kept != position:
@@ -207,9 +210,14 @@ class Storage:
     def save_if_missing(self, position: int, kept: Callable[[], Mapping[str, Any] | None]) -> None:
         """Write the checkpoint of step `position` if the folder lacks it: the rank that was to write it may have died.
 
-        kept: returns that state. If it returns None, there is only a warning.
+        `kept` returns the state to write. If it returns None, there is only a warning.
         """
-        if (saver := self.saver) is None or saver.was_first or saver.has_written(position) or saver.lacks is not None:
+        if (
+            (saver := self.saver) is None
+            or saver.was_first
+            or saver.has_written(position)
+            or saver.unsaved_position is not None
+        ):
             return
         with suppress(OSError, CheckpointError):
             newest = max(saver.mount.call(saver.checkpoints.positions, grace=0.0, waiting=self._waiting), default=0)
@@ -223,22 +231,23 @@ class Storage:
                 )
 
     def rescue(self, state: Callable[[], Mapping[str, Any]], *, final: bool) -> object | None:
-        """Save a state whose holders may all end now. Several ranks may do that at once.
+        """Save the state because all ranks that hold it may end now. Return the folder that has it, or None.
 
-        final: it is that after a call. Such a state is no checkpoint: the script may have changed it before a `break`,
-        and a later run that is to train on must not find its loop ended.
-
-        Returns the folder that has the state now, if there is one.
+        Several ranks may call this at once. `final` marks the state after a trainer call, which goes only to the rescue
+        folder: the script may have changed it before a `break`, and a later run must not find its loop ended.
         """
         if self.saver is not None and not final:
             self.save(state)
-            if self.saver.lacks is None:
+            if self.saver.unsaved_position is None:
                 return self.saver.checkpoints.folder
             return self._refuge.folder if self._refuge is not None and self._kept is not None else None
         return self.rescue_for_launcher(state)
 
     def rescue_for_launcher(self, state: Callable[[], Mapping[str, Any]]) -> object | None:
-        """Save a state where the restarted ranks of this machine find it. Returns that folder, if it has the state."""
+        """Save the state in the launcher's rescue folder, for restarted ranks.
+
+        Return that folder, or None on failure.
+        """
         return self._rescue.folder if self._rescue is not None and self._write(self._rescue, state) else None
 
     @property
@@ -247,7 +256,7 @@ class Storage:
         return self._rescue is not None
 
     def set_aside(self, state: Callable[[], Mapping[str, Any]], rank: int) -> None:
-        """Save the state of this `rank` in a temporary folder, which no job reads by itself, and log that.
+        """Save this rank's state in a temporary folder from which no job resumes automatically, and log its path.
 
         The ranks of one machine that have the same state choose the same folder, and only the first of them writes.
         """
@@ -257,7 +266,7 @@ class Storage:
             members = None if crew is None else (_place_of(crew), crew.iteration.participants)
             weights = digest_of([whole.get(part) for part in ("model", "buffers", "parameters")])
             name = hashlib.sha256(ascii((members, position, weights)).encode()).hexdigest()[:12]
-            # A launcher names what lies in its rescue folder when the job fails.
+            # When the job fails, the launcher lists the contents of its rescue folder.
             folder = Path(path_variable(RESCUE, os.environ) or tempfile.gettempdir(), f"coxless-rescue-{name}")
             folder.mkdir(mode=0o700, parents=True)
         except FileExistsError:
@@ -348,7 +357,7 @@ def _job_of(crew: Any) -> Job:
     job = Job(crew.run_id, f"run {crew.run_id}", place=crew.iteration.index)
     if (timing := _timing_of(crew)) is not None:
         job = job._replace(silence=timing.heartbeat_timeout.total_seconds())
-    if not isinstance(crew, Crew):  # it tells no generation
+    if not isinstance(crew, Crew):  # a crew of hosts has no generation
         return job
     host = socket.gethostname() if is_local(address(crew.store)) else ""
     name = hashlib.sha256(f"{_place_of(crew)} {host}".encode(errors="replace")).hexdigest()[:16]
@@ -360,7 +369,7 @@ def _place_of(crew: CrewLike) -> str:
 
 
 def _publish(crew: Any, trouble: str) -> None:
-    """Tell `coxless status`. An empty text also replaces what an earlier process of this rank has left."""
+    """Publish this rank's storage problem for `coxless status`. An empty text clears that of an earlier process."""
     iteration = None if crew is None else crew.iteration
     if iteration is not None:
         rank = iteration.participants[iteration.index].rank
@@ -368,7 +377,7 @@ def _publish(crew: Any, trouble: str) -> None:
 
 
 def _name_of(crew: CrewLike) -> str:
-    """Tells the crews of one script apart, and is the same in each of its processes."""
+    """Return the name of a crew's rescue folder: unique among the crews of one script, and equal on all ranks."""
     name = _place_of(crew)
     _named[name] += 1
     return f"{zlib.crc32(name.encode()):08x}-{_named[name]}"

@@ -1,8 +1,7 @@
-"""What the participants tell each other before they exchange anything whose size depends on what they train.
+"""Exchanges a fixed-size row of numbers between the ranks, so that they can check that they train the same model.
 
-Gloo ends the process that receives more than it has room for, and that may be the healthy one. So what is compared
-here has the same size on all, whatever they hold: a row of numbers each, and the row of everybody is then known to
-all, to the bit.
+Gloo aborts a process that receives more bytes than it expects, and that may be the healthy one. So this check precedes
+each collective whose size depends on the model. Afterwards all ranks have every row, bit for bit.
 """
 
 from __future__ import annotations
@@ -20,9 +19,9 @@ _HALF = 1 << 32
 def exchange_rows(
     group: EpochGroup, row: Sequence[float], flags: Sequence[bool] = (), *, device: torch.device | str = "cpu"
 ) -> tuple[list[list[float]], list[int]]:
-    """The rows of all participants by index, and for each flag how many have it. One collective.
+    """All-gathers `row` and sums `flags` in one collective. Returns each rank's row, and each flag's count.
 
-    Everybody has to give as many numbers, and as many flags. Integers below 2**53 are exact. Raises `CollectiveError`.
+    All ranks must give equally many numbers and flags. Integers below 2**53 are exact. Raises `CollectiveError`.
     """
     width = len(row)
     table = torch.zeros(group.size * width + len(flags), dtype=torch.float64)
@@ -41,7 +40,7 @@ def exchange_rows(
 
 
 def halves(number: int) -> tuple[int, int]:
-    """A number of 64 bits as two that a row carries exactly."""
+    """Splits a 64-bit integer into its high and low 32 bits, each of which a float64 holds exactly."""
     return divmod(number % (_HALF * _HALF), _HALF)
 
 
@@ -53,7 +52,8 @@ def odd_ones(values: Sequence[Hashable], indices: Sequence[int]) -> tuple[int, l
         indices: The participants to compare.
 
     Returns:
-        One participant that has the most frequent value, and those that have another one. When two values are equally
+        The index of one participant with the most frequent value, and the indices of those with another. In a tie, the
+        earliest of `indices` wins.
         frequent, the first participant is right.
     """
     counts = Counter(values[index] for index in indices)

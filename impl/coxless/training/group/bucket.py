@@ -1,4 +1,4 @@
-"""Buckets: gradients that are averaged in one collective, and that stay where the collective has left them."""
+"""Gradient buckets: flat buffers in which the gradients of several parameters are all-reduced together."""
 
 from __future__ import annotations
 
@@ -16,18 +16,17 @@ from coxless.training.group.direct_sum import DirectSum
 from coxless.training.group.epoch_group import EpochGroup
 
 BUCKET_BYTES = 25 << 20
-"""As in torch's DistributedDataParallel."""
+"""The default size of a bucket, as in torch's DistributedDataParallel."""
 _SMALL = 8192
-"""Elements: where tensors are smaller on average, one call for all is faster than one pass less over the memory."""
+"""If a bucket's tensors have fewer elements than this on average, one batched copy beats scaling each by itself."""
 
 
 class Bucket:
-    """Some parameters, and room in one piece for their gradients and a few more numbers.
+    """A flat buffer for all-reducing the gradients of some parameters, with space for a few extra numbers.
 
-    Until `take`, each parameter keeps this rank's own gradient. So a loop body that reads a gradient never sees a sum
-    that is still on its way, and nothing is lost when the gradients have to be sent again. From `take` on the gradient
-    is a view of that room, if both have the same type and strides. The room is row-major, so that the participants need
-    not agree on a memory layout.
+    Until `take`, each parameter keeps this rank's own gradient. So the loop body never reads a partial sum, and the
+    gradients can be sent again. After `take`, a gradient is a view of the buffer, if dtype and strides match. The
+    buffer is row-major, so the ranks need not agree on a memory layout.
     """
 
     def __init__(
@@ -39,22 +38,22 @@ class Bucket:
         extra: int = 0,
         lend: Callable[[int, torch.dtype, torch.device], Tensor] | None = None,
     ) -> None:
-        """Make the room.
+        """Allocate the buffer.
 
         Args:
-            parameters: Of one type, on one device.
-            like: Whose type and device the room has.
-            dtype: Another type for the room, unless the numbers are complex.
-            extra: How many more numbers there is room for.
-            lend: Returns a flat tensor of this length, type and device, with any content. None: a new one is made.
+            parameters: All of one dtype, on one device.
+            like: A tensor with the dtype and the device of the gradients.
+            dtype: The dtype in which they are sent, if it is not their own. Complex gradients keep theirs.
+            extra: The number of additional elements at the end of the buffer.
+            lend: Allocates the buffer, given its length, dtype and device. By default torch does.
         """
         self.parameters = list(parameters)
         sizes = [parameter.numel() for parameter in parameters]
-        dtype, length = room_dtype(like, dtype), sum(sizes) + extra
-        self._room = like.detach().new_empty(length, dtype=dtype) if lend is None else lend(length, dtype, like.device)
+        dtype, length = bucket_dtype(like, dtype), sum(sizes) + extra
+        self._flat = like.detach().new_empty(length, dtype=dtype) if lend is None else lend(length, dtype, like.device)
         self._dtype = like.dtype
         self._wider = dtype.itemsize > like.dtype.itemsize
-        self._sums, self.extra = torch.split(self._room, [sum(sizes), extra])
+        self._sums, self.extra = torch.split(self._flat, [sum(sizes), extra])
         self.extra.zero_()  # the rest is written whenever the bucket is sent
         parts = torch.split(self._sums, sizes)
         self._small = sum(sizes) < _SMALL * len(sizes) and dtype.itemsize >= like.dtype.itemsize
@@ -71,9 +70,9 @@ class Bucket:
         return len(self.parameters)
 
     def look(self, weight: float) -> list[bool]:
-        """Whether this participant has a gradient of each parameter.
+        """Notes and returns for each parameter whether this rank contributes a gradient; with `weight` 0, none.
 
-        Raises TypeError for one that cannot be averaged.
+        Raises TypeError for a sparse gradient.
         """
         if not self.started:
             self._present = [has_gradient(parameter, weight) for parameter in self.parameters]
@@ -81,7 +80,7 @@ class Bucket:
 
     @torch.no_grad()  # type: ignore[untyped-decorator]  # torch's types are not followed
     def start(self, group: EpochGroup, scale: float) -> None:
-        """Begins to sum the gradients that `look` has found, each times `scale`, over the participants."""
+        """Starts the asynchronous all-reduce of the gradients that `look` has found, each multiplied by `scale`."""
         # Scaled before the sum, which keeps half precision from overflowing.
         if self._small and all(self._present):
             copy_each(self._views, [parameter.grad for parameter in self.parameters])
@@ -99,18 +98,18 @@ class Bucket:
 
     @torch.no_grad()  # type: ignore[untyped-decorator]  # torch's types are not followed
     def start_without(self, group: EpochGroup) -> None:
-        """Takes part with nothing, and leaves the gradients alone."""
+        """Starts the asynchronous all-reduce with zeros in place of this rank's gradients, which stay untouched."""
         for view in self._views:
             view.zero_()
         self._send(group)
 
     def sum_directly(self, group: EpochGroup) -> None:
-        """Takes the quickest way from now on, which needs more memory. All participants have to call this."""
-        self._direct = group.direct_sum(self._room)
+        """Switches a small bucket to `DirectSum`, which is faster but needs more memory. All ranks must call this."""
+        self._direct = group.direct_sum(self._flat)
 
     def _send(self, group: EpochGroup) -> None:
         if self._direct is None:
-            group.start_all_reduce(self._room)
+            group.start_all_reduce(self._flat)
         else:
             group.start_direct(self._direct)
 
@@ -121,11 +120,11 @@ class Bucket:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Within it the gradients can be read, although backward passes go on. `disturbed` tells of later changes."""
+        """A context for reading the gradients during a backward pass. Afterwards `disturbed` detects changes."""
         gradients = [parameter.grad for parameter in self.parameters]
-        # Before they are read: another thread may accumulate meanwhile.
+        # Note the versions before the gradients are read, since another thread may accumulate meanwhile.
         self._sent = [(gradient, -1 if gradient is None else write_count(gradient)) for gradient in gradients]
-        current: Any = _current_stream(self._room.device) if self._streams else None
+        current: Any = _current_stream(self._flat.device) if self._streams else None
         others = {key: stream for key, stream in self._streams.items() if stream != current}
         for stream in set(others.values()):
             current.wait_stream(stream)
@@ -135,27 +134,30 @@ class Bucket:
         self._marked = all(marks)
 
     def disturbed(self) -> bool:
-        """Whether a gradient has changed since `watching`."""
+        """Whether a gradient may have changed since `watching`."""
         return any(
             parameter.grad is not sent or (sent is not None and _written(sent, version))
             for parameter, (sent, version) in zip(self.parameters, self._sent, strict=True)
         )
 
     def disturbed_only_by_writes(self) -> bool:
-        """Whether `disturbed` has no false alarms. The gradients of stacked weights share a storage, and a version."""
+        """Whether `disturbed` is exact. It has false alarms if gradients share a storage, as for stacked weights."""
         sent = [gradient for gradient, _ in self._sent if gradient is not None]
         return self._marked and all(gradient.nbytes == gradient.untyped_storage().nbytes() for gradient in sent)
 
     def take(self, flags: Iterable[bool]) -> None:
-        """Gives each parameter with a flag the sum as its gradient, and the others none."""
+        """Makes the all-reduced sums the gradients, as views if possible. A parameter with a false flag gets None."""
         self.reset()
-        # One after the other: with each that comes, the memory of an own gradient is free.
-        sums = self._views if self._room.dtype == self._dtype else (view.to(self._dtype) for view in self._views)
+        # One at a time, so that each replaced gradient is freed before the next is converted.
+        sums = self._views if self._flat.dtype == self._dtype else (view.to(self._dtype) for view in self._views)
         for parameter, gradient, flag in zip(self.parameters, sums, flags, strict=True):
             parameter.grad = with_strides_of(parameter, gradient) if flag else None
 
     def copy_out(self, flags: Sequence[bool]) -> None:
-        """As `take`, but copies the sums into the parameters' own gradients. The room keeps them."""
+        """Copies the all-reduced sums into the gradients, and keeps them here.
+
+        A false flag gives None, as in `take`.
+        """
         self.reset()
         for parameter, flag in zip(self.parameters, flags, strict=True):
             own = parameter.grad
@@ -168,32 +170,32 @@ class Bucket:
             copy_each(gradients, list(compress(self._views, flags)))
 
     def sums(self) -> list[Tensor]:
-        """The sum for each parameter, in its type and strides. A view of the room where that is possible."""
+        """Returns each parameter's all-reduced sum, in its dtype and strides; a view of the buffer if possible."""
         return [with_strides_of(p, view.to(self._dtype)) for p, view in zip(self.parameters, self._views, strict=True)]
 
     def gradients(self) -> list[Tensor | None]:
-        """The gradients that the parameters have now: as one tensor, if all are views of the room."""
+        """Returns the parameters' gradients, or just the flat buffer if all of them are views of it."""
         gradients = [parameter.grad for parameter in self.parameters]
         return [self._sums] if all(map(operator.is_, gradients, self._views)) else gradients
 
     def reclaim(self) -> None:
-        """Moves gradients that were not dropped since `take` out of the room, where the next sum would replace them."""
+        """Clones the gradients that are still views of the buffer, since the next all-reduce overwrites it."""
         for parameter, view in zip(self.parameters, self._views, strict=True):
             if parameter.grad is view:
                 parameter.grad = view.clone()
 
     def reset(self) -> None:
-        """Forgets what was sent."""
+        """Marks the bucket as not started, ready for the next all-reduce."""
         self.started, self._sent, self._streams = False, [], {}
 
     @torch.no_grad()  # type: ignore[untyped-decorator]  # torch's types are not followed
     def scale(self, assumed: float, total: float) -> None:
-        """Corrects the sums, where the weights come to another total than was assumed."""
-        self._room.mul_(assumed / total)
+        """Rescales the sums, which were divided by the `assumed` sum of the ranks' weights, to the actual `total`."""
+        self._flat.mul_(assumed / total)
 
 
-def room_dtype(like: Tensor, dtype: torch.dtype | None) -> torch.dtype:
-    """The type in which gradients such as this tensor are sent, where `dtype` is asked for."""
+def bucket_dtype(like: Tensor, dtype: torch.dtype | None) -> torch.dtype:
+    """Returns the dtype in which gradients like `like` are sent: `dtype` if given, unless they are complex."""
     return dtype if dtype is not None and like.is_floating_point() else like.dtype
 
 
@@ -208,7 +210,7 @@ def _mark(gradient: Tensor, stream: Any) -> bool:
 
     A write through `.data` or numpy leaves the version as it is, but ends that state.
 
-    stream: the gradient's, unless it is the current one. torch 2.16 marks a tensor only on its own stream.
+    `stream` is the gradient's, or None for the current one. torch 2.16 marks a tensor only on its own stream.
     """
     try:
         if stream is None:
@@ -222,7 +224,7 @@ def _mark(gradient: Tensor, stream: Any) -> bool:
 
 
 def _written(gradient: Tensor, version: int) -> bool:
-    """Whether a gradient may have changed since it had this version, and was marked."""
+    """Whether a gradient may have changed since it had this version, and `_mark` made it copy-on-write."""
     return write_count(gradient) != version or not is_copy_on_write(gradient)
 
 
@@ -234,9 +236,9 @@ def with_strides_of(parameter: Tensor, tensor: Tensor) -> Tensor:
 
 
 def has_gradient(parameter: Tensor, weight: float) -> bool:
-    """Whether a participant of this weight has a gradient with samples behind it.
+    """Whether this rank contributes a gradient of `parameter`: it has one, and the rank's `weight` is not 0.
 
-    Raises TypeError for one that cannot be averaged.
+    Raises TypeError for a sparse gradient.
     """
     gradient = parameter.grad
     if gradient is None or weight == 0:
@@ -250,7 +252,7 @@ def has_gradient(parameter: Tensor, weight: float) -> bool:
 
 
 def buckets(tensors: Sequence[Tensor], limit: int) -> Iterator[list[Tensor]]:
-    """Consecutive tensors of one type and device, together at most `limit` bytes (or a single one that is larger)."""
+    """Groups consecutive tensors of one dtype and device into lists of at most `limit` bytes, or of one tensor."""
     bucket: list[Tensor] = []
     size = 0
     for tensor in tensors:

@@ -1,4 +1,4 @@
-"""What training needs of a crew and of an iteration. `coxless.Crew` and `coxless.Iteration` have it."""
+"""The parts of `coxless.Crew` and `coxless.Iteration` that the training uses, as protocols for other crews."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class IterationLike(Protocol):
 
     @property
     def epoch(self) -> str:
-        """The name of the membership list."""
+        """The id of the membership view. It changes with the participants, and after a failed step."""
 
     @property
     def participants(self) -> tuple[Any, ...]:
@@ -24,19 +24,19 @@ class IterationLike(Protocol):
 
     @property
     def index(self) -> int:
-        """The place of this rank among the participants."""
+        """This rank's index in `participants`."""
 
     @property
     def holders(self) -> tuple[bool, ...]:
-        """For each participant, whether it holds the state."""
+        """For each participant, whether it has the current training state."""
 
     @property
     def committed(self) -> bool:
-        """Whether the update of the iteration before counts."""
+        """Whether the previous iteration was committed, so that its update is applied."""
 
     @property
     def rejoined(self) -> bool:
-        """Whether this rank did not take part in the iteration before."""
+        """Whether this rank was absent from the previous iteration."""
 
 
 class CrewLike(Protocol):
@@ -44,7 +44,7 @@ class CrewLike(Protocol):
 
     @property
     def store(self) -> Store:
-        """The store, for process groups."""
+        """The key-value store in which process groups rendezvous."""
 
     @property
     def run_id(self) -> str:
@@ -58,13 +58,13 @@ class CrewLike(Protocol):
         """Votes, and returns the next iteration."""
 
     def trouble(self) -> str | None:
-        """Says why the iteration cannot complete."""
+        """Returns the reason why the present iteration cannot complete, such as a dead rank; otherwise None."""
 
     def waited(self, seconds: float) -> None:
-        """Notes that this rank has waited for the others."""
+        """Records that this rank has waited `seconds` for the others."""
 
     def publish(self, name: str, value: str) -> None:
-        """Leaves a word in the store."""
+        """Writes a named text to the store, for other ranks to read."""
 
     def published(self, name: str) -> str | None:
-        """Reads a word from the store."""
+        """Returns the text that was published under `name`, or None."""

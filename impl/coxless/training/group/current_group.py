@@ -1,4 +1,4 @@
-"""The process group of the present epoch: made when its participants meet, dropped when they part."""
+"""The crew's present process group, which is replaced at each rendezvous."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ RECONNECT_LIMIT = 5.0  # seconds
 
 
 class CurrentGroup:
-    """Makes and drops the process groups of a crew, one after the other."""
+    """Creates and drops a crew's process groups, one at a time, and deletes their keys from the store."""
 
     def __init__(
         self,
@@ -33,20 +33,20 @@ class CurrentGroup:
         lookout: Watch | None = None,
         is_calm: IsCalm = lambda waited, usual: False,
     ) -> None:
-        """Nothing is made yet.
+        """Keeps the options. `meet` creates the first group.
 
         Args:
-            crew: The ranks that meet.
+            crew: The ranks that form the groups.
             backend: See `open_group`.
             timeout: How long a collective may take.
-            watch: Says why a collective cannot complete, or None.
-            lookout: The same for another thread: see `EpochGroup`.
+            watch: Returns the reason to abort a collective, or None.
+            lookout: As `watch`, but called from another thread: see `EpochGroup`.
             is_calm: See `open_group`.
         """
         self.group: EpochGroup | None = None
-        """None before the first meeting, and after the participants have parted."""
+        """None before the first `meet`, and after `part`."""
         self.met: IterationLike | None = None
-        """The iteration in which the group was made, or was meant to be."""
+        """The iteration of the last `meet`, even if that failed."""
         self._crew = crew
         self._backend = backend
         self._timeout = timeout
@@ -54,12 +54,12 @@ class CurrentGroup:
         self._background = Background()
         self._cleaner = Cleaner(crew.store)
         weakref.finalize(self, self._background.end, self._cleaner.close).atexit = False
-        self._tried = False  # the backend
+        self._tried = False  # whether the backend was used once
         self._lookout, self._is_calm = lookout, is_calm
         self._spares = Spares()
 
     def meet(self, iteration: IterationLike, device: torch.device | None = None) -> EpochGroup:
-        """Makes the group of an iteration's participants. device: see `open_group`. Raises CollectiveError."""
+        """Creates the process group of an iteration's participants, by `open_group`. Raises CollectiveError."""
         self.met = iteration
         # The last survivor needs no backend, and must not wait for one.
         needless, self._tried = self._tried and len(iteration.participants) == 1, True
@@ -80,7 +80,7 @@ class CurrentGroup:
         return self.group
 
     def part(self, successor: IterationLike) -> None:
-        """Drops the group, and deletes what it left in the store."""
+        """Closes the group, and deletes its store keys in the background. `successor` says which ranks remain."""
         if self.group is not None:
             self.group.close()
         self.group, met, self.met = None, self.met, None
@@ -94,14 +94,14 @@ class CurrentGroup:
         self._background.call(lambda: self._cleaner.delete(name, gone, backend=self._backend))
 
     def flush(self, timeout: float) -> None:
-        """Waits until the keys are deleted, at most so long (s)."""
+        """Waits up to `timeout` seconds until the keys of dropped groups are deleted."""
         self._background.flush(timeout=timeout)
 
 
 class Cleaner:
-    """Deletes what the meetings of participants have left in the store; for the background thread.
+    """Deletes the store keys of dropped process groups. It runs on the background thread.
 
-    Over a connection of its own, since the crew's may be blocked in a wait, which is made at first use.
+    It opens its own connection at first use, since the crew's may be blocked in a wait.
     """
 
     def __init__(self, store: Store) -> None:
@@ -109,16 +109,15 @@ class Cleaner:
         self._connection = LazyConnection(partial(quiet_connection, store), RECONNECT_LIMIT)
 
     def delete(self, epoch: str, indices: Iterable[int], *, backend: str | MakeBackend = "gloo") -> None:
-        """Delete what these participants of `epoch` have left. Raises CoxlessError or ConnectionBroken; it may be left.
+        """Delete the keys that the ranks with these group indices wrote in the rendezvous named `epoch`.
 
-        Gloo leaves one address for each of them, under a known name. Of other backends all that is under the epoch's
-        prefix goes. A participant deletes its own; those of the dead are deleted by one of the living. Nobody reads
-        them after the epoch.
+        Gloo writes one address for each rank. For other backends, all keys of the rendezvous are deleted. Nobody reads
+        them afterwards, so the caller may ignore the CoxlessError or ConnectionBroken that this raises.
         """
         mine = list(indices)
         try:
             self._delete(epoch, mine, backend)
-        except ConnectionBroken:  # that shows only when it is used
+        except ConnectionBroken:  # a cut connection shows only when it is used
             self._delete(epoch, mine, backend)
 
     def close(self) -> None:
@@ -134,8 +133,8 @@ class Cleaner:
 
 
 def _meeting(iteration: IterationLike) -> str:
-    """The name under which the participants of an iteration meet.
+    """Return the name of an iteration's rendezvous in the store.
 
-    They may meet again in the same epoch, for another call of `steps`. Then they must not find the old addresses.
+    The epoch alone is not enough: another call of `steps` meets in the same one, and must not find old addresses.
     """
     return f"{iteration.epoch}:{iteration.number}"

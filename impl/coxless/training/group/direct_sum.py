@@ -1,4 +1,4 @@
-"""A sum over few participants in one round of messages: each sends its numbers to each, and each adds them up.
+"""An all-reduce in one round of messages: each rank sends its tensor to all others, and adds them up locally.
 
 For a small tensor this takes half as long as Gloo's ring. For a large one the ring is quicker.
 """
@@ -9,20 +9,20 @@ import torch
 from torch import Tensor
 
 MOST_BYTES = 512 << 10
-"""Of all participants together."""
+"""The limit for the tensor's size times the number of ranks."""
 MOST_PARTICIPANTS = 8
 
 
 def suits(tensor: Tensor, size: int) -> bool:
-    """Whether so many participants sum this tensor directly. All of them come to the same answer."""
+    """Whether `size` ranks should all-reduce this tensor with `DirectSum`. All ranks get the same answer."""
     return bool(1 < size <= MOST_PARTICIPANTS and size * tensor.nbytes <= MOST_BYTES)
 
 
 class DirectSum:
-    """Room for the sum of one flat tensor, step after step."""
+    """The send and receive buffers for the one-round all-reduce of a flat tensor. They are reused in each step."""
 
     def __init__(self, tensor: Tensor, index: int, size: int) -> None:
-        """For participant `index` of `size`."""
+        """Allocates the buffers for the rank with this `index`, in a group of `size` ranks."""
         self._tensor = tensor
         # On the CPU wherever the tensor lies, so that all round in the same way.
         rows = torch.empty(size - 1, len(tensor), dtype=tensor.dtype, device="cpu")
@@ -31,12 +31,12 @@ class DirectSum:
         in_order: list[Tensor] = [*rows[:index], sent[0], *rows[index:]]
         self._first, *self._between, self._last = in_order
         self.sent, self.came = sent.view(torch.uint8), rows.view(torch.uint8)
-        """A row of bytes for each other participant, and one from each."""
+        """The send and the receive buffer, as bytes, with one row for each other rank."""
         self.rows = [int(other != index) for other in range(size)]
-        """How many rows go to each participant, and come from it."""
+        """The split sizes of the all-to-all: one row for each other rank, and none for this one."""
 
     def fill(self) -> None:
-        """Has the tensor in each row of `sent`."""
+        """Copies the tensor into each row of the send buffer."""
         if self._copies is not None:
             self._copies.copy_(self._tensor)
 

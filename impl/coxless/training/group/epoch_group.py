@@ -1,9 +1,8 @@
-"""Process groups that live as long as an epoch, and collectives that give up together.
+"""Abortable process groups: each lasts for one membership epoch, and a failed collective fails on all ranks.
 
-A collective of Gloo does not notice every crash: the neighbours of a killed rank get an error, the others hang until
-the group's timeout. So nothing here blocks in the backend for long. After a short while the crew is asked whether the
-step can still complete (`watch`). Whoever gets an error drops the group, which closes its sockets and so frees those
-still in it.
+Gloo does not notice every crash: the neighbours of a killed rank get an error, and the others hang until the timeout.
+So no wait blocks in the backend for long. It regularly asks the crew whether the step can still complete (`watch`). A
+rank that gets an error closes the group, and its closed sockets release the ranks that still wait.
 
 Any other backend is taken for NCCL, which reports no death at all, and has to be aborted (`sentinel.py`). After an
 abort its collectives complete with stale numbers, on the other ranks too. So a result counts only once it is confirmed.
@@ -51,7 +50,7 @@ MakeBackend = Callable[[Store, int, int, timedelta], Any]
 
 
 def make_gloo(store: Store, rank: int, size: int, timeout: timedelta) -> Any:
-    """A Gloo group whose connections are kept alive.
+    """Creates a Gloo process group with TCP keep-alive, whose addresses in the store carry a checksum.
 
     The interface is chosen as everywhere in torch: GLOO_SOCKET_IFNAME, else the one of the host name.
     """
@@ -97,27 +96,27 @@ class EpochGroup:
         lookout: Watch | None = None,
         name: str = "",
     ) -> None:
-        """Take over a backend. The arguments from `timeout` on matter only if it is not Gloo.
+        """Wrap a connected backend. The arguments from `timeout` on matter only if it is not Gloo.
 
         Args:
             backend: Has `allreduce` and `broadcast` as torch's backends do, and `abort` if it needs that.
-            index: The place of this participant.
+            index: This rank's index in the group.
             size: The number of participants.
             watch: Says why a collective cannot complete, or None. Called regularly by the thread that waits for one.
-            background: Holds the work that is given up.
+            background: Keeps abandoned collectives alive until they end.
             timeout: How long a collective may take.
-            device: Where tensors must lie to be sent.
+            device: The device on which the backend takes tensors.
             lookout: As `watch`, for another thread, while work is pending and nobody waits for it.
-            name: Of the meeting, the same on all participants.
+            name: The name of the rendezvous, the same on all participants.
         """
         self.index = index
         self.size = size
         self.waited = 0.0
-        """For how long (s) `finish` has waited so far."""
+        """The seconds spent so far in waiting for collectives."""
         self.progressed: Callable[[], object] = lambda: None
         """A callback that a state transfer calls between its collectives, to show that this rank does not hang."""
         self._is_calm: IsCalm = _never
-        self._backend = backend  # None when closed, or when there is nobody to talk to
+        self._backend = backend  # None when closed, or in a group of one
         self._watch, self._schedule, self._background = watch, WatchSchedule(size), background
         self._timeout, self._device, self._name = timeout.total_seconds(), device, name
         self._closed = False
@@ -125,7 +124,7 @@ class EpochGroup:
         self._sentinel: Sentinel | None = None
         self._confirmations = 0
         self._unconfirmed = False
-        self._used = torch.device("cpu")  # by the latest collective
+        self._used = torch.device("cpu")  # the device of the latest collective
         if backend is not None and type(backend) is not dist.ProcessGroupGloo:
             self._sentinel = Sentinel(backend, self._timeout, lookout, device)
         self._park = partial(_park, self._pending, background, self._sentinel)
@@ -147,7 +146,7 @@ class EpochGroup:
 
     @property
     def timeout(self) -> float:
-        """How long (s) a collective may take."""
+        """The longest time that a collective may take, in seconds."""
         return self._timeout
 
     @property
@@ -157,7 +156,7 @@ class EpochGroup:
 
     @property
     def closed(self) -> bool:
-        """Whether no collective is possible any more."""
+        """Whether the group is closed, so that each collective raises `CollectiveError`."""
         return self._closed
 
     def all_reduce(self, tensor: torch.Tensor) -> None:
@@ -283,7 +282,7 @@ class EpochGroup:
             drop_gloo(owned, self._background, abort=abort)
 
     def _connect(self, *, guess: bool) -> None:
-        """Makes a first collective, in which a backend such as NCCL connects. guess: nobody has named the device."""
+        """Runs a first collective, in which a backend such as NCCL connects. With `guess`, it tries the CPU first."""
         if self._sentinel is None:
             return
         device, cpu = self._device, torch.device("cpu")
@@ -301,7 +300,7 @@ class EpochGroup:
         )
 
     def _start_in_place(self, launch: Callable[[Any, torch.Tensor], Any], tensor: torch.Tensor) -> None:
-        """NCCL takes only contiguous tensors on its device. Another one travels as a copy."""
+        """Starts an in-place collective. NCCL needs a contiguous tensor on its device, so any other goes by a copy."""
         device = (self._device or tensor.device) if tensor.is_cpu else tensor.device
         if self._sentinel is None or (tensor.is_contiguous() and tensor.device == device):
             self._start(lambda backend: launch(backend, tensor), tensor)
@@ -360,9 +359,9 @@ class EpochGroup:
             self._sentinel.rest()
 
     def _wait(self, work: Any) -> str | None:
-        """Returns None when the work has completed well, or why it has not or will not."""
-        # Gloo's own wait wakes this thread at once, and nothing happens to the work when it returns too early. Other
-        # backends abort it.
+        """Waits for a collective. Returns None if it succeeds, or the reason why it has failed or cannot complete."""
+        # Gloo's own timed wait returns at once on completion, and its timeout is harmless. Other backends abort the
+        # work at a timeout, so they are polled.
         wait = wait_in_gloo if self._sentinel is None else poll
         began = time.monotonic()
         deadline = began + self._timeout
@@ -388,13 +387,13 @@ class EpochGroup:
 
 
 class _Pending(NamedTuple):
-    """Work that was started, and what has to live as long as it."""
+    """A started collective, with the objects that must stay alive until it ends."""
 
     work: Any
     backend: Any
     tensor: torch.Tensor
     then: Callable[[], object]
-    """What is left to do when it has completed."""
+    """Called once it has completed."""
 
 
 def _park(pending: deque[_Pending], background: Background, sentinel: Sentinel | None) -> None:
@@ -478,7 +477,7 @@ def open_group(
         waited_in.clear()
         met.set()
 
-    # When it is left behind, `made` dies with this thread: an unused group without work is destroyed without waiting.
+    # If this call gives up, `made` dies with the thread: a group without pending work is destroyed without blocking.
     start_in_torch(meet, f"coxless-group-{epoch}", timeout.total_seconds())
     try:
         _await_meeting(met, failures, watch, is_calm, timeout.total_seconds())
@@ -496,7 +495,7 @@ def open_group(
         while made:
             made.pop().close()
         return EpochGroup(None, index, size, watch=watch, background=background)
-    made[0]._watch, made[0]._is_calm = watch, is_calm  # only now: they belong to this thread
+    made[0]._watch, made[0]._is_calm = watch, is_calm  # only now, since they may be called only from this thread
     return made.pop()
 
 
@@ -518,7 +517,7 @@ def _await_meeting(
             raise CollectiveError(Elsewhere(f"while the group was made: {trouble}"))
         wait = WATCH_EVERY
     if failures:
-        # No network's doing: another attempt would end in the same way.
+        # Not a network error, so a retry would fail in the same way.
         if not is_transient(failures[0]) and not isinstance(failures[0], CollectiveError):
             raise failures[0]
         kind = Elsewhere if isinstance(reason_in(failures[0]), Elsewhere) else str
@@ -526,10 +525,10 @@ def _await_meeting(
 
 
 def prefix_of_meeting(epoch: str) -> str:
-    """Under this prefix a meeting has its keys in the store."""
+    """Returns the prefix of the store keys of the rendezvous named `epoch`."""
     return f"process_group:{epoch}"
 
 
 def _as_real(tensor: torch.Tensor) -> torch.Tensor:
-    """The same memory. The Gloo of torch 2.6 takes no complex numbers."""
+    """Returns a complex tensor as a real view, since the Gloo of torch 2.6 takes no complex numbers."""
     return torch.view_as_real(tensor) if tensor.is_complex() and not tensor.is_conj() else tensor

@@ -75,14 +75,14 @@ def average_gradients(
 
 
 def checked_weight(weight: float) -> float:
-    """The weight of a participant. Raises ValueError for one that is none."""
+    """Returns a rank's weight in the gradient average as a float. Raises ValueError if negative or not finite."""
     if not (math.isfinite(weight) and weight >= 0):
         raise ValueError(f"weight {weight} is not a finite number of 0 or more")
     return float(weight)
 
 
 def all_finite(gradients: Iterable[Tensor | None]) -> bool:
-    """Whether no value is NaN or infinite. If so, it nearly always waits for the device only once."""
+    """Whether no gradient has a NaN or an infinity. Finite gradients nearly always cost one device sync."""
     dense = [sparse_parts(each)[1] if each.is_sparse else each for each in gradients if each is not None]
     # Small tensors are joined, which saves calls.
     sums = [(part[0] if len(part) == 1 else flattened(part)).sum() for part in buckets(dense, _JOINED_BYTES)]

@@ -1,4 +1,4 @@
-"""What NCCL needs before a group is made, so that the death of one rank does not end the others."""
+"""Sets NCCL up for aborts, so that the death of one rank does not end the others."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ from coxless._internal.pytorch.private import custom_device_type
 from coxless.protocol.variables import set_default, variable
 
 ALIASES = {"nccl-legacy": "nccl"}
-"""From torch 2.15 on, that is the name of the backend that `make_nccl` makes, and "nccl" that of a new one."""
+"""From torch 2.15 on, "nccl-legacy" names the backend that `make_nccl` creates, and "nccl" a new one."""
 _NONBLOCKING = "TORCH_NCCL_USE_COMM_NONBLOCKING"
 _HANGS_WHEN_NONBLOCKING = (2, 26)
-"""This version of NCCL does, at random: pytorch/pytorch#153960."""
+"""The version of NCCL that hangs at random in non-blocking mode: pytorch/pytorch#153960."""
 
 
 def prepare_environment(timeout: timedelta) -> None:
-    """Set what torch and NCCL read when a group is made. So it holds for a user's own function, too.
+    """Set the environment variables that make NCCL abortable. They also apply to a backend that the user creates.
 
-    The variables stay set: a meeting that was left may still read them.
+    They stay set, since the thread of an abandoned rendezvous may still read them.
     """
-    # No watchdog starts then. It would end this process for a collective that another rank's death has held up.
+    # This disables torch's watchdog, which would kill this process when a dead peer holds up a collective.
     os.environ["TORCH_NCCL_BLOCKING_WAIT"] = "1"
     # A blocking communicator may wait for ever, and cannot be aborted safely meanwhile.
     set_default(os.environ, _NONBLOCKING, str(int(_version()[:2] != _HANGS_WHEN_NONBLOCKING)))
     # While torch waits for a communicator it holds a lock that an abort needs, by default for half an hour.
     set_default(os.environ, "TORCH_NCCL_NONBLOCKING_TIMEOUT", str(math.ceil(timeout.total_seconds())))
-    # All links are made in the meeting, and none by a later collective on the training thread.
+    # Connect all links in the rendezvous, and none in a later collective on the training thread.
     set_default(os.environ, "NCCL_RUNTIME_CONNECT", "0")
     # NVIDIA's own in-process restart requires this, and sums that the switch makes may differ from run to run.
     set_default(os.environ, "NCCL_NVLS_ENABLE", "0")
@@ -48,7 +48,7 @@ def _version() -> tuple[int, ...]:
 
 
 def make_nccl(store: Store, rank: int, size: int, timeout: timedelta) -> Any:
-    """An NCCL group. It connects in its first collective. Raises ValueError if this torch has no NCCL."""
+    """Create an NCCL process group, which connects in its first collective. Raises ValueError without NCCL."""
     if not hasattr(dist, "ProcessGroupNCCL"):
         raise ValueError(
             f'the backend is "nccl", and torch {torch.__version__} was built without it: install a torch for CUDA, or '
@@ -70,12 +70,12 @@ def current_accelerator() -> torch.device | None:
 
 
 def make_current(device: torch.device | None) -> None:
-    """Have this thread compute on a device. A new thread has device 0, whatever the script has chosen."""
+    """Make `device` this thread's current one. A new thread starts on device 0, whatever the script has set."""
     if device is not None and device.index is not None and device.type != "cpu":
         getattr(getattr(torch, device.type, None), "set_device", int)(device.index)
 
 
 def on_device(device: torch.device) -> AbstractContextManager[object]:
-    """Within it this thread computes on the device. Unlike `set_device`, its end makes no context on the former one."""
+    """Return a context that makes `device` current. Unlike `set_device`, it initializes no other GPU at its exit."""
     select = getattr(getattr(torch, device.type, None), "device", None)
     return nullcontext() if select is None else select(device)

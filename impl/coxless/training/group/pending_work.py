@@ -1,4 +1,4 @@
-"""Pending work: short waits for it, and a thread for what the training thread must not wait for."""
+"""Short waits for pending collectives, and a background thread for those that were abandoned."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ logger = logging.getLogger(__name__)
 _Parked = tuple[Work, tuple[object, ...]]
 
 POLL_INTERVAL = 0.02
-"""Seconds between two looks at the pending work. The others wait until the group of it is dropped."""
+"""Seconds between polls of abandoned collectives. Peers may stay blocked until the group of one is dropped."""
 IDLE = 1.0
-"""Seconds between two looks for work when there is none."""
+"""The longest wait for a job, in seconds, while no collective is held."""
 FIRST_NAP, LONGEST_NAP = 50e-6, 1e-3  # seconds between two looks at pending work; grows by half each time
 LAST_WORK = 1.0
-"""Seconds in which work that was cut off ends."""
+"""Seconds to wait for aborted collectives to end."""
 _UNUSED_TAG = 0x7FFF0000
 _MOST_INTERFACES = 8
 
@@ -118,15 +118,15 @@ class Background:
 
 
 def drop_gloo(owned: list[Any], background: Background, *, abort: bool) -> None:
-    """Takes the one backend out of the list, and lets go of it on a thread: Gloo takes 10 ms for each connection.
+    """Destroys the Gloo backend in the list `owned` on another thread, since that takes 10 ms for each connection.
 
-    abort: `background` holds work of it, which keeps its tensors in use and peers waiting.
+    `abort` first closes its connections. Set it if collectives are pending, which block tensors and peers.
     """
 
     def drop() -> None:
         if abort:
             disconnect(owned[0])
-            background.settle(LAST_WORK)  # the process waits for this thread at its end, and not for that one
+            background.settle(LAST_WORK)  # the process joins this thread at exit, but not the background thread
         owned.clear()
         background.flush(LAST_WORK / 4)  # it now closes the group's connection to the store
 
@@ -137,7 +137,7 @@ def drop_gloo(owned: list[Any], background: Background, *, abort: bool) -> None:
 
 
 def disconnect(backend: Any) -> None:
-    """Fails what is pending, here and on the peers: Gloo closes all connections when a receive times out."""
+    """Makes a Gloo backend's pending collectives fail on all ranks: a receive that times out closes its sockets."""
     if backend.size() > 1:
         for interface in range(min(interfaces_of(backend), _MOST_INTERFACES)):  # the tag chooses it
             with suppress(RuntimeError):
@@ -147,7 +147,7 @@ def disconnect(backend: Any) -> None:
 
 
 def wait_in_gloo(work: Any, seconds: float) -> bool:
-    """Waits so long for the work; says whether it has ended."""
+    """Waits up to `seconds` for a Gloo collective. Returns whether it has ended, with or without an error."""
     try:
         work.wait(timedelta(seconds=seconds))
     except CoxlessError:
@@ -158,7 +158,7 @@ def wait_in_gloo(work: Any, seconds: float) -> bool:
 
 
 def poll(work: Any, seconds: float) -> bool:
-    """As `wait_in_gloo`, for every backend."""
+    """Polls a collective of any backend for up to `seconds`. Returns whether it has ended."""
     deadline = time.monotonic() + seconds
     nap = FIRST_NAP
     while not work.is_completed():

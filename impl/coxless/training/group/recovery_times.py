@@ -1,4 +1,4 @@
-"""Tells how long the parts of a recovery took, from the events that an observer of `DataParallel` sees."""
+"""Logs how long each part of a recovery took, from the events of `DataParallel`."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ class RecoveryTimes:
 
     def __init__(self) -> None:
         self._last = time.monotonic()
-        """When the last event was."""
+        """The time of the last event."""
         self._iteration: IterationLike | None = None
-        """The last one that was decided."""
+        """The last iteration that was decided."""
         self._parts: dict[str, float] | None = None
-        """The seconds of each part so far; None: no recovery goes on."""
+        """The seconds of each part so far; None outside a recovery."""
 
     def __call__(self, name: str, iteration: IterationLike, details: Mapping[str, object]) -> None:
-        """See an event."""
+        """Handle an event of `DataParallel`: add the time since the last one to the present recovery, if any."""
         now = time.monotonic()
         since, self._last = now - self._last, now
         if name == "failed":
             self._add("detection", since)
         elif name == "decided":
-            if iteration.rejoined:  # this rank comes, and recovers from nothing
+            if iteration.rejoined:  # a rank that joins has nothing to recover from
                 self._parts = None
             elif self._parts is not None or self._is_disturbed(iteration, ready=bool(details.get("ready"))):
                 self._add("agreement", since)
@@ -44,11 +44,11 @@ class RecoveryTimes:
             self._add("group" if name == "opened" else "transfer", since)
             if name == "shared" or all(iteration.holders):
                 self._end(iteration)
-        if name == "received" and details["source"] != iteration.index:  # else it begins with its own
+        if name == "received" and details["source"] != iteration.index:  # else it starts from its own state
             self._received(iteration, details)
 
     def _is_disturbed(self, iteration: IterationLike, *, ready: bool) -> bool:
-        """ready: this rank has voted yes."""
+        """Whether a new epoch is due to a fault: the ranks have changed, or this one had voted yes (`ready`)."""
         before = self._iteration
         if before is None or before.epoch == iteration.epoch:
             return False

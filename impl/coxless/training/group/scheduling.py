@@ -18,7 +18,7 @@ logger = logging.getLogger(__name__)
 
 @contextmanager
 def batch_threads() -> Iterator[None]:
-    """Threads that this one starts within this have Linux's policy SCHED_BATCH.
+    """A context in which new threads inherit Linux's scheduling policy SCHED_BATCH.
 
     They get as much time as others, but interrupt nobody when they wake. A policy that the user has chosen stays.
     """

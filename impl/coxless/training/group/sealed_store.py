@@ -1,9 +1,8 @@
-"""What Gloo keeps in the store, with a seal around it.
+"""A store wrapper that adds a checksum (a *seal*) to the values of Gloo's rendezvous.
 
-Gloo takes the addresses of its peers from the store as they are: an empty value ends the process with a segmentation
-fault, others make it ask for gigabytes. So each value carries a digest, and one without it never gets to Gloo. The
-digest is no secret: it tells what participants wrote from everything else, not a participant from somebody who
-imitates one.
+Gloo does not validate the peer addresses that it reads: an empty value causes a segmentation fault, and others make it
+allocate gigabytes. So a value without a valid checksum never reaches Gloo. The checksum is no secret: it detects
+foreign data, not forgery.
 """
 
 from __future__ import annotations
@@ -23,12 +22,12 @@ _LONGEST = 1 << 20
 
 
 def seal(value: bytes) -> bytes:
-    """The value as it lies in the store."""
+    """Returns `value` with a header and a checksum in front, as it is written to the store."""
     return _HEAD + hashlib.sha256(value).digest()[:_DIGEST] + value
 
 
 def unseal(key: str, sealed: bytes) -> bytes:
-    """The value again. Raises CorruptStoreError."""
+    """Returns the value that `seal` has wrapped. Raises CorruptStoreError, naming `key`, if the checksum is wrong."""
     value = sealed[len(_HEAD) + _DIGEST :]
     if len(sealed) > _LONGEST or sealed != seal(value):
         raise corrupt(key, sealed, "the address of a participant")
@@ -36,7 +35,7 @@ def unseal(key: str, sealed: bytes) -> bytes:
 
 
 class NamedPrefix(PrefixStore):  # type: ignore[misc]  # torch's types are not followed
-    """A PrefixStore that can say its prefix, for messages."""
+    """A PrefixStore that exposes its prefix, for error messages."""
 
     def __init__(self, prefix: str, store: Store) -> None:
         super().__init__(prefix, store)
@@ -44,9 +43,9 @@ class NamedPrefix(PrefixStore):  # type: ignore[misc]  # torch's types are not f
 
 
 class SealedStore(Store):  # type: ignore[misc]
-    """`store` with every value sealed: what a Gloo group asks of a store, and no more.
+    """A view of a store that adds a checksum to each value, and verifies it. It has only the methods that Gloo needs.
 
-    Torch's side does not keep this object alive: whoever makes a group with it has to, as long as the group lives.
+    Torch does not keep this object alive, so the caller must, for as long as the process group lives.
     """
 
     def __init__(self, store: Store, size: int = 0) -> None:
@@ -58,14 +57,14 @@ class SealedStore(Store):  # type: ignore[misc]
         self._prefix = f"{store.prefix}/" if isinstance(store, NamedPrefix) else ""
 
     def set(self, key: str, value: str | bytes) -> None:
-        """Writes the value with its seal."""
+        """Writes the value with a checksum."""
         value = value.encode() if isinstance(value, str) else bytes(value)
         self._store.set(key, seal(value))
         if self._size:
             self.addresses[key] = value
 
     def get(self, key: str) -> bytes:
-        """Waits for a value, and returns it without its seal. Raises CorruptStoreError for one without."""
+        """Waits for a key, and returns its value without the checksum. Raises CorruptStoreError if that is wrong."""
         self._prefetch(key)
         return self.addresses[key] if key in self.addresses else self._opened(key, self._store.get(key))
 
@@ -78,8 +77,8 @@ class SealedStore(Store):  # type: ignore[misc]
                 self.addresses[each] = self._opened(each, sealed)
 
     def _opened(self, key: str, sealed: bytes) -> bytes:
-        # A wait and then a look: of a key that was deleted between the two TCPStore says that it is empty. That is no
-        # foreign value: its participant has gone on, and this meeting will not come about.
+        # TCPStore's `get` waits and then reads, and returns an empty value if the key was deleted in between. That is
+        # no corruption: the rank has left, so this rendezvous fails.
         if not sealed and not self._store.check([key]):
             raise RuntimeError(
                 Elsewhere(f"the address {self._prefix + key!r} was deleted: its participant has left this meeting")
@@ -99,5 +98,5 @@ class SealedStore(Store):  # type: ignore[misc]
         return there
 
     def has_extended_api(self) -> bool:
-        """No: then multi_get and append are done by get and set."""
+        """Returns False, so that torch implements `multi_get` and `append` by `get` and `set`."""
         return False

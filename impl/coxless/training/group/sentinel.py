@@ -22,9 +22,9 @@ from coxless.training.group.nccl import make_current
 logger = logging.getLogger(__name__)
 
 LOOK_AFTER = 1.0
-"""Seconds for which the training thread has not looked at its pending work, before the sentinel does."""
+"""The sentinel checks pending work once the training thread has not done so for this many seconds."""
 LOOK_EVERY = 0.25
-"""Seconds between two of its looks."""
+"""Seconds between the sentinel's checks."""
 ABORT_PATIENCE = 1.0
 """Seconds for which `close` waits for the abort, which goes on after that."""
 
@@ -32,12 +32,12 @@ _sentinels: weakref.WeakSet[Sentinel] = weakref.WeakSet()
 
 
 class Sentinel:
-    """Aborts one backend: when it is told to, when `lookout` gives a reason, or when work is too old."""
+    """A watchdog thread that aborts one backend: on request, when `lookout` reports a fault, or after a timeout."""
 
     def __init__(
         self, backend: Any, timeout: float, lookout: Callable[[], str | None] | None, device: torch.device | None
     ) -> None:
-        """timeout: in seconds. lookout: says why a collective cannot complete; called on the sentinel's thread."""
+        """Start the thread. It calls `lookout` for a reason to abort, and gives a collective `timeout` seconds."""
         self.failure: str | None = None
         """Why the backend was aborted. It is set before that, since aborted work looks like work that has succeeded."""
         self._timeout, self._lookout = timeout, lookout
@@ -49,30 +49,30 @@ class Sentinel:
         _sentinels.add(self)
 
     def expect(self, work: Any) -> None:
-        """Note the latest work. None: it is being launched, which may block as well."""
+        """Record the latest collective as pending. Pass None just before its launch, which can block too."""
         self._looked = time.monotonic()
         self._pending = self._looked, work
 
     def looked(self) -> None:
-        """Note that the training thread watches the pending work itself."""
+        """Record that the training thread has just checked the pending collective, so this thread need not."""
         self._looked = time.monotonic()
 
     def rest(self) -> None:
-        """Note that nothing is pending."""
+        """Record that no collective is pending."""
         self._pending = None
 
     def trip(self, reason: str) -> None:
-        """Have the backend aborted. Any thread may call this."""
+        """Ask the watchdog thread to abort the backend, and keep `reason` in `failure`. Any thread may call this."""
         self.failure = self.failure or reason
         self._tripped.set()
 
     @property
     def is_running(self) -> bool:
-        """Whether the abort is still to come, or under way."""
+        """Whether the watchdog thread is alive, which it is until the abort has finished."""
         return self._thread.is_alive()
 
     def close(self, *, wait: bool = True) -> None:
-        """Have the backend aborted, and the thread end."""
+        """Abort the backend and end the thread. With `wait`, wait up to ABORT_PATIENCE for that."""
         if not self._closed.is_set():
             self.trip(Elsewhere("the process group of this epoch is closed"))
             self._closed.set()
@@ -94,7 +94,7 @@ class Sentinel:
         pending, now = self._pending, time.monotonic()
         if pending is None or now - self._looked < LOOK_AFTER:
             return None
-        # The work is asked last: that can block while another thread waits for the device.
+        # Query the work last, since that can block while another thread waits for the device.
         since, work = pending
         try:
             reason = self._lookout() if self._lookout is not None else None
@@ -106,7 +106,7 @@ class Sentinel:
 
 
 def overdue(timeout: float) -> str:
-    """The reason for which work is given up after so many seconds."""
+    """Return the failure reason for a collective that has exceeded `timeout` seconds."""
     return Elsewhere(f"a collective has not completed within {timeout:g} s")
 
 
@@ -115,7 +115,7 @@ def _abort(backend: Any, device: torch.device | None) -> None:
         make_current(device)
         if hasattr(backend, "abort"):
             backend.abort()
-    except Exception as error:  # noqa: BLE001  (the group is given up, whatever has become of it)
+    except Exception as error:  # noqa: BLE001  (the group is dropped in any case)
         logger.warning("the process group could not be aborted: %s", str(error).partition("\n")[0])
 
 

@@ -35,5 +35,5 @@ class Spares:
         return fresh_clone(origin)
 
     def keep(self, origin: Store, clone: Store) -> bool:
-        """Keep the clone, and return True, unless there is one already or it is of a kind that a call has to close."""
+        """Keep `clone` for the next `take`, and return True; False if one is kept already, or it is no TCPStore."""
         return type(base_of(clone)) is TCPStore and self._idle.setdefault(origin, clone) is clone

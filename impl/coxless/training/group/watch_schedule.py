@@ -1,4 +1,4 @@
-"""When a rank that waits in a collective asks the crew for trouble."""
+"""The schedule on which a rank that waits in a collective polls the crew for faults."""
 
 from __future__ import annotations
 
@@ -6,28 +6,28 @@ from collections import deque
 from collections.abc import Iterator
 
 WATCH_AFTER = 0.05
-"""Seconds of waiting until any trouble ends a collective: a healthy one is over by then."""
+"""After this many seconds of waiting, any fault aborts a collective: a healthy one has ended by then."""
 WATCH_EVERY = 0.1
-"""Seconds between two questions."""
+"""Seconds between polls."""
 SOONEST, PER_RANK = 0.005, 0.001
-"""Seconds: no question comes sooner, nor sooner than PER_RANK for each participant."""
+"""No poll comes before SOONEST seconds, nor before PER_RANK seconds times the number of ranks."""
 _REMEMBERED, _OUTLIERS = 16, 2
 
 
 class WatchSchedule:
-    """Asks soon where a wait is unusual, since a killed process keeps its sockets open until its memory is freed.
+    """Polls for faults early in an unusually long wait, since a killed process closes its sockets late.
 
-    A wait is unusual when it takes twice as long as the last ones, but for a few. So the steady state asks no more
-    than with WATCH_AFTER and WATCH_EVERY alone.
+    That happens only once its memory is freed. A wait is unusual if it takes twice as long as all but a few recent
+    ones. So the steady state polls no more often than with WATCH_AFTER and WATCH_EVERY alone.
     """
 
     def __init__(self, size: int) -> None:
-        """For a group of so many participants."""
+        """Starts without a history, for a group of `size` ranks."""
         self._soonest = max(SOONEST, size * PER_RANK)
         self._waits = deque([0.0] * _REMEMBERED, maxlen=_REMEMBERED)
 
     def note(self, seconds: float) -> None:
-        """A wait has taken so long."""
+        """Records how long a wait for a collective has taken."""
         self._waits.append(seconds)
 
     @property
@@ -36,9 +36,9 @@ class WatchSchedule:
         return 2 * sorted(self._waits)[-1 - _OUTLIERS]
 
     def pauses(self) -> Iterator[tuple[float, bool]]:
-        """For one wait: the seconds until each question, and whether it comes before WATCH_AFTER.
+        """Yields the seconds until each poll of one wait, and whether that poll comes before WATCH_AFTER.
 
-        Only a death counts then. A peer may vote no just after its part of a collective that is about to complete.
+        An early poll acts only on a death: a peer may vote no just after its part of a collective that will complete.
         """
         waited = max(self._soonest, self.usual)
         if waited >= WATCH_AFTER:

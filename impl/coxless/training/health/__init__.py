@@ -1,13 +1,13 @@
 """Detects and handles gray failures: a rank is alive and reaches the store, but the others cannot train with it.
 
-    link_watch.py  whom this rank cannot reach, and since when
+    link_watch.py  probes which peers this rank cannot reach, and since when
     evidence.py    the reports and evictions in the store
     verdict.py     what a rank does after a failed step, as pure functions
     quarantine.py  how long a faulty rank stays out
     monitor.py     gathers the evidence, and does what verdict.py says
-    keep_alive.py  tells the watchdogs that a transfer makes progress
-    waits.py       when a wait in a collective asks the store, and the log of a long one
-    lookout.py     asks the store while the training thread is stuck in a wait for its GPU
+    keep_alive.py  tells the hang detectors that a state transfer makes progress
+    waits.py       when a wait in a collective polls the store, and the log of a long one
+    lookout.py     polls the store while the training thread is stuck in a wait for its GPU
 
 By default, a rank is evicted after 5 s of a link that lets no connection through, and after 15 s of one that flaps or
 loses large packets, or of collectives that keep failing. It is then quarantined: it rejoins when its probes pass and a

@@ -1,4 +1,4 @@
-"""What the store says about the health of the ranks. Every read raises StoreUnreachableError within a few seconds."""
+"""The ranks' health reports and evictions in the store. A read that fails raises StoreUnreachableError in seconds."""
 
 from coxless.protocol import keys
 from coxless.protocol.notes import TRANSFER, Eviction, HealthReport, encode_note, health_of, parse_as
@@ -9,7 +9,7 @@ from coxless.stores.connection import Connection
 
 
 class Evidence:
-    """Reads and writes over the training thread's connection, between two advances."""
+    """Reads and writes health reports and evictions, on the training thread's connection. Use it between advances."""
 
     def __init__(self, crew: Crew) -> None:
         self._crew, self._driver = crew, driver_of(crew)
@@ -27,19 +27,19 @@ class Evidence:
             self._crew.publish(health_of(self.me.rank), encode_note(report))
 
     def report_of(self, member: Member) -> HealthReport | None:
-        """The latest report of this process."""
+        """Return the latest health report of this member; None if the store has none, or one of another incarnation."""
         report = parse_as(HealthReport, self._read(keys.published(health_of(member.rank))))
         return report if report is not None and report.member == str(member) else None
 
     def reports(self, iteration: Iteration) -> dict[int, HealthReport]:
-        """The reports of the participants about this iteration or the one before, by rank."""
+        """Return the participants' health reports about this iteration or the previous one, by rank."""
         found = {m.rank: self.published if m == self.me else self.report_of(m) for m in iteration.participants}
-        # What was said of this rank before it came is about an earlier process.
+        # For a rank that has just joined, older reports are about its previous process.
         oldest = max(1, iteration.number - (not iteration.rejoined))
         return {rank: each for rank, each in found.items() if each is not None and each.iteration >= oldest}
 
     def eviction_of(self, rank: int) -> Eviction | None:
-        """The last eviction of a process of this rank."""
+        """Return the record of this rank's last eviction, in any incarnation, or None."""
         return parse_as(Eviction, self._read(keys.eviction(rank)))
 
     def eviction_at(self, member: Member, barrier: int) -> Eviction | None:
@@ -47,7 +47,7 @@ class Evidence:
         return self._driver.ask(lambda _: self._driver.peers.evictions.mark_at(member, barrier))
 
     def step_aside(self, mark: Eviction) -> None:
-        """Tell the others that they need not wait for this member."""
+        """Record this rank's own eviction in the store, so that the others do not wait for it at the barrier."""
 
         def write(connection: Connection) -> None:
             connection.set(keys.eviction(self.me.rank), encode_note(mark))
@@ -61,7 +61,7 @@ class Evidence:
         return text is not None and parse_record(text).iteration > iteration.number
 
     def is_shrinking(self, iteration: Iteration) -> bool:
-        """Whether a participant is gone, evicted or replaced: then the next attempt is not the same as this one."""
+        """Whether a participant is dead, evicted or restarted, so that the next attempt will have other members."""
         peers, participants = self._driver.peers, {member.rank: member for member in iteration.participants}
         signatures = parse_signatures(iteration.number, self._read(keys.arrived(iteration.number)) or "")
         if any(member.replaces(participants.get(member.rank, member)) for member, _ in signatures):
@@ -69,12 +69,15 @@ class Evidence:
         return self._driver.ask(lambda _: any(peers.suspects(m) for m in participants.values() if m != self.me))
 
     def transfer(self) -> str | None:
-        """How far a transfer has come in the iteration whose end this rank waits for; None if it has no long one."""
+        """Return the progress mark of a long state transfer in the awaited iteration, or None.
+
+        It changes with progress.
+        """
         number, _, progress = (self._read(keys.published(TRANSFER)) or "").partition(" ")
         return f"{number} {progress}" if number == str(self._driver.state.record.iteration) else None
 
     def living(self) -> list[Listed] | None:
-        """The members of the crew's present list whose heartbeats go on; None while that list is being replaced."""
+        """Return the crew's present members that are not suspected dead; None while the list is being replaced."""
         register = self._read(keys.REGISTER)
         epoch = "" if register is None else parse_record(register).epoch
         if (text := self._read(keys.members(epoch))) is None:

@@ -1,4 +1,4 @@
-"""Tells the watchdogs that a transfer of the state makes progress."""
+"""Tells the hang detectors that a state transfer makes progress."""
 
 import time
 from collections.abc import Callable
@@ -8,18 +8,18 @@ from coxless.errors import CollectiveError
 from coxless.protocol.notes import TRANSFER
 
 LONGEST_PAUSE = 1.0
-"""Seconds between two signs of life, at most."""
+"""The most seconds between two heartbeats during a transfer."""
 
 
 class KeepAlive:
-    """Call it after each collective of a transfer. It never waits for the store.
+    """A callback for after each collective of a state transfer, which sends heartbeats. It never waits for the store.
 
-    A collective that completes at once never asks for trouble, so a long series of them looks like a loop that hangs.
-    One that is stuck makes no call, and ends by its own timeout.
+    Fast collectives never poll the crew, so a long series of them would look like a hung loop. A collective that is
+    stuck never leads to this call, and ends by its own timeout.
     """
 
     def __init__(self, crew: Any, must_end: Callable[[], str | None], links_work: Callable[[], object]) -> None:
-        """must_end: says why this rank cannot go on, or None; it has to be cheap, as has `links_work`."""
+        """Takes two cheap callbacks: `must_end` returns a reason to stop, or None; `links_work` is told of success."""
         self._crew, self._must_end, self._links_work = crew, must_end, links_work
         timing = getattr(crew, "timing", None)
         limits = () if timing is None else (timing.heartbeat_interval, timing.timeout)
@@ -27,7 +27,7 @@ class KeepAlive:
         self._iteration, self._due, self._signs = -1, 0.0, 0
 
     def __call__(self) -> None:
-        """A collective has completed.
+        """Report that a collective has completed, and send a heartbeat if one is due.
 
         Raises:
             CollectiveError: This rank has to end.

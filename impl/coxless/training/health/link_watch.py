@@ -1,4 +1,4 @@
-"""Which participants this rank cannot reach, and since when."""
+"""Probes the network links to the other ranks, and tracks which are down and for how long."""
 
 import logging
 import math
@@ -18,18 +18,18 @@ from coxless.training.health.evidence import Evidence
 logger = logging.getLogger(__name__)
 
 _NAMED = 4
-"""A message names so many ranks."""
+"""The most ranks that a message names."""
 _FORGIVING = 4
-"""So many seconds without an outage make up for one second of it."""
+"""This many seconds without an outage cancel one second of an earlier outage."""
 _PARTIAL = 3
-"""A link that flaps, or loses only large packets as a full one can, gets so many times as long as a dead one."""
+"""A link that flaps, or loses only large packets as under congestion, gets this many times a dead one's patience."""
 
 
 class LinkWatch:
-    """Answers the probes of the others, and probes them.
+    """Answers the network probes of the other ranks, and probes them.
 
-    A probe says something only if it takes the backend's path. One that fails just after the process group was made
-    does not: a firewall may be in its way, or the backend uses another network. Such a peer is not probed.
+    A probe is meaningful only if it takes the backend's route. One that fails just after the process group has
+    connected does not: a firewall may block it, or the backend uses another network. Such a peer is not probed.
     """
 
     def __init__(
@@ -41,14 +41,14 @@ class LinkWatch:
         timeout: float,
         patience: float,
     ) -> None:
-        """Listen to nothing yet.
+        """Keep the options. `listen` starts to answer probes.
 
         Args:
-            evidence: Where the addresses of the others are.
+            evidence: Has the addresses of the other ranks.
             deaths: Has the crew's port, and knows which machines are silent.
             gloo: The backend is Gloo, whose interface is known.
-            timeout: Of a probe, in seconds.
-            patience: For how long (s) a link may be cut.
+            timeout: The seconds after which a probe fails.
+            patience: The seconds for which a link may be down before a rank is evicted.
         """
         self._evidence, self._gloo, self._timeout, self._patience = evidence, gloo, timeout, patience
         self._deaths = deaths
@@ -77,28 +77,31 @@ class LinkWatch:
 
     @property
     def cut_for(self) -> float:
-        """For how long (s) a link has let no connection through, or a third of the time for which probes have failed.
+        """The length of the present outage in seconds, or 0. A link that still connects at times counts a third.
 
-        Recent outages count for the latter, so that a link which flaps is found.
+        Recent outages are added in that case, so that a flapping link is detected.
         """
         dead, failing = self.probed_at - self._dead_since, self.probed_at - self._failing_since
         return max(dead, failing / _PARTIAL) if self.failed else 0.0
 
     @property
     def reason(self) -> str:
-        """Whom this rank cannot reach, and why."""
+        """A sentence that names the ranks which this one cannot reach, and why."""
         more = f"; and {len(self.failed) - _NAMED} more ranks" if len(self.failed) > _NAMED else ""
         return "it cannot reach " + "; ".join(list(self.failed.values())[:_NAMED]) + more
 
     def keep_only(self, members: Iterable[Member]) -> None:
-        """Forget all others."""
+        """Forget the addresses and the probe results of all peers but `members`."""
         kept = set(members)
         self._peers = {member: peer for member, peer in self._peers.items() if member in kept}
         self._reachable = {member: passed for member, passed in self._reachable.items() if member in kept}
         self.failed = {member.rank: self.failed[member.rank] for member in self._peers if member.rank in self.failed}
 
     def calibrate(self, members: Iterable[Member]) -> None:
-        """A process group with these members works: find out which probes do. Raises StoreUnreachableError."""
+        """Find out which members answer probes, just after a process group has connected to them.
+
+        Raises StoreUnreachableError.
+        """
         self.end_outage()
         addresses = self._addresses(member for member in members if not self._reachable.get(member))
         # A firewall must not cost the whole timeout at every rendezvous.
@@ -107,11 +110,14 @@ class LinkWatch:
         self._reachable |= {member: member.rank not in failed for member in addresses}
 
     def probe(self, members: Iterable[Member], *, everybody: bool = False) -> None:
-        """Probe those of the members whose probe says something. Raises StoreUnreachableError."""
+        """Probe the members for which probes are known to work, or `everybody`, and update `failed`.
+
+        Raises StoreUnreachableError.
+        """
         trusted = self._gloo or any(self._reachable.values())
         addresses = self._addresses(each for each in members if everybody or self._reachable.get(each, trusted))
         began, left = time.monotonic(), self._patience - self.cut_for
-        # The probe that may use up the patience ends with it.
+        # Shorten the probe that would outlast the patience.
         timeout = min(self._timeout, max(left, self._timeout / 4)) if left > 0 else self._timeout
         silent = self._deaths.silent & addresses.keys()  # their probes would only block this thread
         failed = links.unreachable({each.rank: at for each, at in addresses.items() if each not in silent}, timeout)
@@ -131,7 +137,7 @@ class LinkWatch:
             self._dead_since = self.probed_at
 
     def end_outage(self) -> None:
-        """All links work."""
+        """Record that all links work again, and log that if one was down."""
         if self.failed:
             counted = min(self.probed_at - self._failing_since, _PARTIAL * self._patience)
             self._last_outage, self.failed = (counted, time.monotonic()), {}

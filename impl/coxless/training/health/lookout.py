@@ -1,4 +1,4 @@
-"""Asks the store for the thread that aborts NCCL, while the training thread is stuck in its loop body."""
+"""Polls the store for the thread that aborts NCCL, while the training thread is stuck in its loop body."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from coxless.stores.connection import REPLY_LIMIT, Connection, LazyConnection, q
 
 
 class Lookout:
-    """As `Crew.trouble`, for the sentinel: over a connection of its own, and with no sign that the loop is alive."""
+    """Detects faults like `Crew.trouble`, for the `Sentinel` thread: on its own connection, without heartbeats."""
 
     def __init__(self, crew: Any) -> None:
         """The connection is made at first use."""
         self._crew = proxy = weakref.proxy(crew)  # finalizers refer to this object
         self._connection = LazyConnection(lambda: quiet_connection(proxy.store, prefix_of(proxy.run_id)), REPLY_LIMIT)
         self._detector = FailureDetector(timeout=crew.timing.heartbeat_timeout.total_seconds(), longest_gap=REPLY_LIMIT)
-        self._lock = threading.Lock()  # the sentinel of the group before may still be asking
+        self._lock = threading.Lock()  # the previous group's sentinel may still be polling
 
     def trouble(self) -> str | None:
-        """Why the present iteration cannot complete, or None; also when the store does not answer."""
+        """Return why the present iteration cannot complete; None if it can, or if the store does not answer."""
         with self._lock:
             try:
                 return self._ask(self._connection.get(), self._crew.iteration)
@@ -44,7 +44,7 @@ class Lookout:
     def _ask(self, connection: Connection, iteration: Any) -> str | None:
         if reason := moved_on(connection, iteration):
             return reason
-        # Each rank watches the next. Whoever finds one gone votes no, and the others see that vote.
+        # Each rank watches the next one. A rank that finds it dead votes no, and the others see that vote.
         members = iteration.participants
         member = members[(iteration.index + 1) % len(members)]
         self._detector.forget_all_but({member})

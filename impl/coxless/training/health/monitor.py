@@ -1,4 +1,4 @@
-"""The driver of a rank's health: it gathers the evidence, and does what `verdict` says."""
+"""The health monitor of one rank: it gathers the evidence about a failure, and carries out the `verdict`."""
 
 import math
 import socket
@@ -23,24 +23,24 @@ from coxless.training.health.verdict import FailedAttempt, Reaction, patience_wi
 
 _LONGEST_REASON = 600
 _NEW_WAIT = 1.0
-"""A collective that waits asks for trouble far more often (s)."""
+"""A longer gap between polls, in seconds, marks a new wait: a waiting collective polls far more often."""
 
 
 class Standing(NamedTuple):
-    """What the training knows when an attempt has failed."""
+    """The facts about a failed attempt that the driver gives to the `Monitor`."""
 
     position: int
     stake: int
-    """See `HealthReport`."""
+    """How much the job would lose with this rank: see `HealthReport`."""
     attempt: int
     """The number of this failed attempt, from 1 on."""
 
 
 class Monitor:
-    """Watches the links while this rank waits, and takes it out of the crew when it is the culprit."""
+    """Probes the links while this rank waits in a collective, and takes it out of the crew if it causes failures."""
 
     def __init__(self, crew: Crew, *, gloo: bool, timeout: float, max_attempts: int) -> None:
-        """timeout: of a collective, in seconds."""
+        """Starts monitoring. `timeout` is that of a collective in seconds, and `gloo` whether the backend is Gloo."""
         self._crew, self._timeout, self._most = crew, timeout, max_attempts
         self._heartbeat_timeout = crew.timing.heartbeat_timeout.total_seconds()
         self._tick = min(0.25, self._heartbeat_timeout / 20)
@@ -64,10 +64,10 @@ class Monitor:
         self._asked = (0, 0.0)  # in which iteration `trouble` was last called, and when
         self._probed_in = 0  # an iteration
         self._failure: CollectiveError | None = None  # of the present iteration
-        self._told = False  # the crew has said why it fails
+        self._told = False  # whether `trouble` has given the reason for the failure
         self._own_errors, self._failing_since = 0, 0.0
         self.was_in_quarantine = False
-        """Since its last rendezvous."""
+        """Whether this rank was in quarantine since its last rendezvous."""
 
     @property
     def _iteration(self) -> Iteration:
@@ -77,7 +77,7 @@ class Monitor:
     # -- a process group
 
     def meets(self, stake: int) -> None:
-        """A rendezvous begins.
+        """Prepare for a rendezvous: start to answer probes, and publish this rank's address and `stake`.
 
         Raises:
             PeerUnreachableError: Gloo has no interface here, and this rank holds no state.
@@ -95,7 +95,7 @@ class Monitor:
             self._evidence.publish(self._report()._replace(iteration=0))
 
     def connected(self) -> None:
-        """The rendezvous has worked."""
+        """Record that the process group has connected, and find out which peers answer probes."""
         self._connected, self.was_in_quarantine = True, False
         if len(self._iteration.participants) > 1:
             self._ever_connected = True
@@ -103,13 +103,16 @@ class Monitor:
                 self._watch.calibrate(self._iteration.participants)
 
     def links_work(self) -> None:
-        """A collective has completed: a probe that has failed says nothing, and the next wait is a new one."""
+        """Record that a collective has completed. That ends a suspected outage, and restarts the probe timer."""
         self._asked = (0, 0.0)
-        if self._deaths.silent.isdisjoint(self._iteration.participants):  # a transfer can pass a silent rank by
+        if self._deaths.silent.isdisjoint(self._iteration.participants):  # a transfer may not involve a silent rank
             self._watch.end_outage()
 
     def trouble(self) -> str | None:
-        """As `Crew.trouble`, and a link that is cut for good. A wait that lasts has the links probed."""
+        """Return why a collective cannot complete, as `Crew.trouble` does, or a link that stays down; else None.
+
+        During a long wait, it probes the links.
+        """
         told = self._crew.trouble() or self._cut()
         self._told = told is not None
         return told
@@ -133,7 +136,7 @@ class Monitor:
     # -- a failed attempt
 
     def failed(self, error: CollectiveError) -> None:
-        """The attempt has failed here."""
+        """Record the first error of this attempt, and count it if it arose on this rank."""
         if self._failure is None:
             self._failure = error
             reason = reason_in(error)
@@ -142,10 +145,10 @@ class Monitor:
             self._own_errors = self._own_errors + 1 if own else 0
 
     def before_vote(self, standing: Standing) -> None:
-        """After a failed attempt: wait for a link, or step aside and serve a quarantine, if that is due.
+        """Diagnose a failed attempt, if any. This may wait for a link, or leave the crew for a quarantine.
 
         Raises:
-            PeerUnreachableError: This rank is the culprit, and has never been connected.
+            PeerUnreachableError: This rank causes the failures, and has never been connected.
             AttemptsFailedError: Its loop body alone keeps raising errors, and the others have gone on.
         """
         error, self._failure, self._told, self._stake = self._failure, None, False, standing.stake
@@ -208,7 +211,10 @@ class Monitor:
             raise cannot_connect(self._crew.rank, f"host {host} listens at the loopback address {address.host}")
 
     def _leave_to_the_others(self, error: CollectiveError, position: int) -> None:
-        """An error that passes from rank to rank at one position is the script's or the data's, and ends the job."""
+        """Leave the job with AttemptsFailedError, unless another rank has already left for errors at this step.
+
+        An error that moves from rank to rank comes from the script or the data, and has to end the whole job.
+        """
         marks = (self._evidence.eviction_of(rank) for rank in self._met_at.keys() - {self._crew.rank})
         before = self._iteration.number
         if any(
@@ -234,7 +240,7 @@ class Monitor:
         return Eviction(str(self._crew.member), self._iteration.number, cause, told, position)
 
     def _abstain(self, mark: Eviction) -> bool:
-        """Stay away from the barrier for a heartbeat timeout at most. Returns whether the others have gone on."""
+        """Evict this rank: skip the barrier for up to a heartbeat timeout. Returns whether the others have advanced."""
         self._evidence.step_aside(mark)
         deadline = time.monotonic() + self._heartbeat_timeout
         while not self._evidence.is_past(self._iteration):
@@ -265,7 +271,7 @@ class Monitor:
         Args:
             vote: Advances the crew. After a timeout it is called again, if a member can be evicted, or if
                 the members are in a transfer that has made progress.
-            in_loop: The others are in a training loop. Between two calls they also have the time of an advance.
+            in_loop: Whether the others are in a training loop. If not, an eviction also waits for the advance timeout.
         """
         evictions, patient = self._evictions, self._evictions.policy
         # After an error in its own loop body this rank is early, and the others are not late.
@@ -296,7 +302,7 @@ class Monitor:
         return iteration
 
     def in_quarantine(self, ranks: Iterable[int]) -> frozenset[int]:
-        """Those of these absent ranks that have stepped aside."""
+        """Return those of these absent ranks that have evicted themselves, and so are in quarantine."""
         with suppress(StoreUnreachableError):
             marks = {rank: self._evidence.eviction_of(rank) for rank in ranks}
             return frozenset(

@@ -1,4 +1,4 @@
-"""The time that a culprit stays out of the crew."""
+"""The quarantine: how long a rank that has caused failures stays out of the crew."""
 
 import logging
 import math
@@ -17,45 +17,45 @@ from coxless.training.health.link_watch import LinkWatch
 logger = logging.getLogger(__name__)
 
 WINDOW = 3600.0
-"""A rank that was not in quarantine for so long (s) begins with the shortest delay again."""
+"""After this many seconds without a quarantine, a rank starts with the shortest delay again."""
 FIRST_CONNECTION = 3
-"""A process that has never had a process group ends at this eviction."""
+"""A process that has never connected to a peer gives up at its eviction of this number."""
 
 
 def delay(earlier: int, timing: Timing) -> float:
-    """The shortest quarantine (s) after so many earlier ones: 1 s, doubling up to 5 minutes, with default timing."""
+    """Return the least seconds of a quarantine after `earlier` ones: by default 1, doubling up to 5 minutes."""
     first, longest = timing.heartbeat_interval.total_seconds() / 5, 10 * timing.heartbeat_timeout.total_seconds()
     return min(longest, first * 2.0 ** min(earlier, 30))
 
 
 class SumCadence(NamedTuple):
-    """At which positions the loop body makes a sum: there the others have to wait for a rank in quarantine."""
+    """Predicts the global steps at which the loop body calls `sum`, and so needs even a rank in quarantine."""
 
     last: int | None = None
     period: int = 0
-    """The greatest common divisor of the gaps between them; 0: there was only one."""
+    """The greatest common divisor of the gaps between the sums so far; 0 after a single one."""
 
     def after(self, position: int) -> "SumCadence":
-        """With a sum at this position."""
+        """Return the cadence after one more sum, at this global step."""
         return SumCadence(position, 0 if self.last is None else math.gcd(self.period, position - self.last))
 
     def expects(self, position: int) -> bool:
-        """Whether a sum at this position would fit those so far."""
+        """Whether this global step fits the period of the sums so far."""
         return self.last is not None and (position - self.last) % (self.period or 1) == 0
 
 
 class Quarantine:
-    """Keeps a rank that was left behind from joining, until its delay is over and its probes pass."""
+    """Keeps an evicted rank from rejoining until its delay is over and its probes pass."""
 
     def __init__(self, evidence: Evidence, watch: LinkWatch, timing: Timing) -> None:
         self._evidence, self._watch, self._timing = evidence, watch, timing
         self._earlier, self._released = 0, 0.0
 
     def serve(self, mark: Eviction, *, ever_connected: bool) -> None:
-        """Wait. It ends early when no other member is left.
+        """Block for the quarantine that follows the eviction `mark`. It ends early if no other member is left.
 
         Raises:
-            PeerUnreachableError: This process has never had a process group, and that does not seem to change.
+            PeerUnreachableError: This process has never connected to a peer, and still cannot.
         """
         began, rank = time.monotonic(), self._evidence.me.rank
         earlier = self._earlier if began - self._released < WINDOW else 0
@@ -88,7 +88,7 @@ class Quarantine:
 
 
 def cannot_connect(rank: int, reason: str) -> PeerUnreachableError:
-    """The error of a rank that has never had a process group."""
+    """Return the error for a rank that has never been able to connect to the others, with advice."""
     return PeerUnreachableError(
         f"rank {rank} cannot connect to the other ranks: {reason}. Check {INTERFACE} (NCCL_SOCKET_IFNAME with NCCL) "
         "and the firewall between the hosts; `coxless doctor` tests both"

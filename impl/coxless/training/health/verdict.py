@@ -8,12 +8,12 @@ from coxless.protocol.notes import HealthReport
 from coxless.runtime.peers.culprits import culprits, cut_links
 
 SUSPICIOUS = 3
-"""From this failed attempt on, a rank without the state steps aside even if nothing tells who is at fault."""
+"""From this failed attempt on, a rank without the state leaves the crew even if the culprit is unknown."""
 _FIRST_BACKOFF = 0.1
 
 
 class Reaction(Enum):
-    """What this rank does."""
+    """What a rank does after a failed attempt. To *step aside* is to evict itself."""
 
     VOTE = "vote, and try again"
     HOLD = "wait for a link that may come back"
@@ -22,42 +22,42 @@ class Reaction(Enum):
 
 
 class FailedAttempt(NamedTuple):
-    """One rank's view of it."""
+    """One rank's view of a failed attempt at an update: the input of `verdict`."""
 
     rank: int
     ranks: frozenset[int]
     holders: frozenset[int]
     min_ranks: int
     number: int
-    """Of the failed attempts in a row with these participants, from 1 on."""
+    """Its number among the failed attempts in a row with these ranks, counted from 1."""
     seconds: float
-    """Since the first of them failed."""
+    """The time since the first of those failed."""
     last: bool
-    """The next attempt would end the training."""
+    """Whether this was the last attempt that `max_attempts` allows."""
     in_body: bool
-    """This rank's loop body has raised an error."""
+    """Whether this rank's loop body has raised the error."""
 
 
 def backoff(failed: int, longest: float) -> float:
-    """The pause (s) after so many failed attempts in a row. A crash costs one attempt, and no pause."""
+    """Return the seconds to pause after `failed` attempts in a row. After the first, as in a crash, there is none."""
     return 0.0 if failed < 2 else min(longest, _FIRST_BACKOFF * 2.0 ** min(failed - 2, 30))
 
 
 def patience_with_links(heartbeat_timeout: float) -> float:
-    """For how long (s) a link may be cut before a rank gives way."""
+    """Return for how many seconds a link may be down before one of its ranks is evicted."""
     return heartbeat_timeout / 6
 
 
 def probe_interval(waited: float, participants: int, heartbeat_timeout: float) -> float:
-    """The time (s) until a rank that has waited so long in a collective probes its links, which were all up.
+    """Return the seconds until the next probe of healthy links, after `waited` seconds in a collective.
 
-    Everybody probes everybody, so it grows with a crew of more than 64.
+    Each rank probes all others, so the interval grows beyond 64 participants.
     """
     return min(max(heartbeat_timeout / 15, waited / 2), heartbeat_timeout / 3) * max(1.0, participants / 64)
 
 
 def verdict(attempt: FailedAttempt, reports: Mapping[int, HealthReport], heartbeat_timeout: float) -> Reaction:
-    """What this rank does, given the reports of the participants, its own among them."""
+    """Decide whether this rank retries, waits for a link, or evicts itself, from all ranks' health reports."""
     rank, ranks, holders = attempt[:3]
     guilty = culprits(ranks, holders, reports)
     may_go = rank in guilty and len(ranks - guilty) >= attempt.min_ranks
@@ -67,7 +67,7 @@ def verdict(attempt: FailedAttempt, reports: Mapping[int, HealthReport], heartbe
         longest = max(reports[each].cut_for for each in reports if cut.get(each))
         if may_go and (attempt.last or longest >= patience_with_links(heartbeat_timeout)):
             return Reaction.CUT_OFF
-        # Where nobody can go, attempts come at a pace that a link has time to return in.
+        # If no rank may leave, slow the attempts down, so that the link has time to return.
         needed = heartbeat_timeout * attempt.number if len(ranks - guilty) < attempt.min_ranks else 0.0
         patient = mine.cut_for < max(needed, patience_with_links(heartbeat_timeout))
         return Reaction.HOLD if mine.unreachable and patient else Reaction.VOTE

@@ -1,4 +1,4 @@
-"""Decides whether a rank that waits in a collective asks the store for trouble, and logs a wait that gets long."""
+"""Decides when a rank that waits in a collective polls the store for faults, and logs a long wait."""
 
 import logging
 import time
@@ -15,11 +15,11 @@ from coxless.training.group.epoch_group import Watch
 logger = logging.getLogger(__name__)
 
 WORTH = 4
-"""The first question comes after so many times its own duration, since a rank cannot go on while it asks."""
+"""The first poll comes after this many times its own duration, since a rank cannot continue while it polls."""
 _LONGEST_FOR_A_QUESTION = 2.0
-"""The longest delay (s) of the first question that a slow store causes."""
+"""The most seconds by which a slow store delays the first poll."""
 _LONGEST_UNWATCHED = 1.0
-"""The longest delay (s) of the first question where no connection tells of a death."""
+"""The most seconds until the first poll, if no connection to a peer would reveal its death."""
 
 
 def first_poll_after(usual: float, question: float, longest: float) -> float:
@@ -42,7 +42,7 @@ class Waits:
         """Prepare for the first wait.
 
         Args:
-            crew: Whose participants are waited for.
+            crew: The ranks that this one waits for.
             watch: Asks the store why a collective cannot complete.
             must_end: Whether this process has been asked to end.
         """

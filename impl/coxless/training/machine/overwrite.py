@@ -1,4 +1,4 @@
-"""Whether a transfer may write into a replica before all of the state has come."""
+"""Decides whether a state transfer may write directly into the receiver's tensors."""
 
 from collections.abc import Sequence
 
@@ -6,12 +6,14 @@ from coxless.training.machine.state import Replica, State, Status
 
 
 def may_overwrite(state: State, rows: Sequence[Status], start_over_until: float) -> bool:
-    """Whether this rank receives in place. If the source dies half-way, its replica is then torn.
+    """Return whether this rank may receive the training state in place, without a second copy.
+
+    If the sender dies half-way, the receiver's state is then torn. So this is allowed only if the job will not need it.
 
     Args:
-        state: Of the receiver, after the rendezvous.
-        rows: What all participants have said there.
-        start_over_until: Up to this position a job without a holder begins again, from a fresh replica.
+        state: The receiver's machine state, after the rendezvous.
+        rows: The status of each participant at that rendezvous.
+        start_over_until: Up to this global step, a job that has lost its state restarts from the initial weights.
     """
     assert state.plan is not None
     if state.holds:

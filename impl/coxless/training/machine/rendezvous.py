@@ -1,4 +1,4 @@
-"""What each participant says at a rendezvous, and what all conclude from it."""
+"""The status that each rank sends at a rendezvous, and the plan that all ranks derive from those."""
 
 from collections.abc import Sequence
 
@@ -12,7 +12,7 @@ Its script has already left the loop, so any other rank decides where the loop e
 
 
 def awaited(state: State) -> frozenset[int]:
-    """The missing ranks that this one waits for before it goes on."""
+    """Return the absent ranks whose restart this rank has to wait for before it continues."""
     between_calls = state.waiting >= Waiting.BETWEEN_CALLS
     if state.waiting is Waiting.ALWAYS or (between_calls and state.kind is Kind.CLOSE):
         return state.expected - state.ranks
@@ -22,7 +22,7 @@ def awaited(state: State) -> frozenset[int]:
 
 
 def status(state: State) -> Status:
-    """What this rank says."""
+    """Return the status that this rank sends to the others at a rendezvous."""
     assert state.kind is not None
     return Status(
         rank=state.rank,
@@ -43,18 +43,18 @@ def status(state: State) -> Status:
     )
 
 
-def is_odd(row: Status, source: Status) -> bool:
-    """Whether a participant makes a call that the source does not.
+def makes_other_call(row: Status, source: Status) -> bool:
+    """Return whether the rank with status `row` is in a trainer call that conflicts with that of the `source` rank.
 
-    A holder that is a loop ahead has left its loop alone, and goes back to it. Any other is in the next phase of a job
-    that has gone back to an earlier one.
+    A rank at an earlier call only has to catch up. One that has the current state and is in a later loop has left its
+    loop alone, and returns to it. Any other rank that is ahead is in a later phase of a job that has fallen back.
     """
     goes_back = row.kind == Kind.LOOP and row.replica == Replica.CURRENT
     return row.call >= source.call and (row.kind != source.kind or (row.call > source.call and not goes_back))
 
 
 def plan(rows: Sequence[Status]) -> Plan:
-    """What the participants do, given the status of each."""
+    """Return what the ranks do after a rendezvous, given the status of each. All ranks compute the same plan."""
     holders = [row for row in rows if row.replica == Replica.CURRENT]
     source = _source(rows, holders)
     peers = [row for row in holders if row.call >= source.call] or [source]
@@ -71,10 +71,12 @@ def plan(rows: Sequence[Status]) -> Plan:
 
 
 def _source(rows: Sequence[Status], holders: Sequence[Status]) -> Status:
+    """Return the status of the rank whose training state and place in the script the others adopt."""
     if not holders:
         return max(rows, key=lambda row: (row.replica != Replica.TORN, row.call, row.position, row.replica, -row.rank))
-    # A loop ends early for the crew when a holder that has been there longest has left it, unless another such holder
-    # has passed that place. A junior lacks the variables that decide it, and a single senior may have its own reason.
+    # A `break` ends the loop for all ranks if a longest-serving holder (a senior) has executed it, and no other senior
+    # has passed that place. A rank that joined later lacks the variables behind the condition, and a single senior may
+    # break for a local reason.
     since = min(row.since for row in holders)
     seniors = [row for row in holders if row.since == since]
     ahead = max(seniors, key=lambda row: row.call)
@@ -87,7 +89,7 @@ def _verdict(rows: Sequence[Status], source: Status) -> Verdict:
     too_old = source.kind != Kind.CLOSE and source.position < max(row.floor for row in rows)
     if source.replica == Replica.TORN or too_old:
         return Verdict.LOST
-    if any(is_odd(row, source) for row in rows):
+    if any(makes_other_call(row, source) for row in rows):
         return Verdict.SPLIT
     if any(row.call < source.call for row in rows):
         return Verdict.CATCH_UP

@@ -6,23 +6,23 @@ from coxless.training.machine.state import Kind, Replica, State
 
 
 class Ending(NamedTuple):
-    """How a loop, or the scripts of a crew, have ended."""
+    """A record of where a training loop, or the whole script, has ended. It is published for ranks that come later."""
 
     position: int
     total: int
-    """That of their last loop. It is above `position` after an early stop."""
+    """The `total` argument of the last loop. It is above `position` after an early stop."""
     owner: int
-    """The first participant."""
+    """The rank that writes the results after the loop."""
     roster: frozenset[int]
     """The ranks that ran the code after the last call."""
 
     @property
     def floor(self) -> int:
-        """The position of a checkpoint that has the result. None has it after an early stop."""
+        """The lowest global step of a checkpoint with the final weights. After an early stop, no checkpoint has it."""
         return self.position if self.position >= self.total else self.total + 1
 
     def is_owed_by(self, rank: int) -> bool:
-        """Whether a new process of this rank has to run the code after the loop: a script may save on rank 0."""
+        """Return whether a restart of `rank` must run the code after the loop. Rank 0 always must: it may save."""
         return rank in self.roster or rank == 0
 
     def is_left_by_owner(self, state: State) -> bool:
@@ -58,7 +58,7 @@ def beyond(state: State, ending: Ending | None) -> int:
     """
     if state.replica is not Replica.STALE:
         return -1
-    # With its own copy of the result it would end the loop once more, and choose a second first participant.
+    # If it kept its own copy of the result, it would end the loop again and elect a second first participant.
     return state.position - (ending is not None and ending.position == state.position)
 
 

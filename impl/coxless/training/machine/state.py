@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 
 class Phase(Enum):
-    """What is due. In SCRIPT, COMPUTE and SETTLED the user's code runs; in the others the driver does."""
+    """The action that is due next. In SCRIPT, COMPUTE and SETTLED the user's code runs; in the others the driver."""
 
     SCRIPT = "run the script, outside of any call"
     VOTE = "vote, and learn the next iteration; the first vote joins the crew"
@@ -29,19 +29,19 @@ class Phase(Enum):
 
 
 class Replica(IntEnum):
-    """This rank's copy of the training state."""
+    """How up to date this rank's copy of the training state is."""
 
     TORN = 0
-    """A mixture that the crew never had. It is never sent or saved."""
+    """Partly overwritten, so it matches no committed step. It is never sent or saved."""
     FRESH = 1
-    """As the script has built it."""
+    """The initial state, as the script has built it."""
     STALE = 2
-    """Trained or loaded, but not known to be the crew's."""
+    """Trained or loaded, but not known to be the job's current state."""
     CURRENT = 3
 
 
 class Kind(IntEnum):
-    """What a script calls. All ranks make the same calls in the same order."""
+    """The kind of a trainer call in the user's script. All ranks make the same calls in the same order."""
 
     LOOP = 0
     EVALUATE = 1
@@ -60,7 +60,7 @@ class Ballot(Enum):
 
 
 class Need(Enum):
-    """Whom a collective inside the loop body needs for its true result."""
+    """Which ranks must take part for a collective in the loop body to have the right result."""
 
     ROSTER = "the ranks that began the attempt"
     ANYBODY = "any participants"
@@ -76,7 +76,7 @@ class Waiting(IntEnum):
 
 
 class Failure(Enum):
-    """Why this rank cannot go on."""
+    """The reason why this rank raises an error instead of continuing."""
 
     STATE_LOST = "no participant has a state to go on from"
     OTHER_CALL = "its script makes another call than the others"
@@ -85,7 +85,7 @@ class Failure(Enum):
 
 
 class Status(NamedTuple):
-    """What a participant says at a rendezvous. All fields are integers; see `State` for their meaning."""
+    """What a rank sends to the others at a rendezvous. All fields are integers; `State` explains most of them."""
 
     rank: int
     replica: int
@@ -99,13 +99,13 @@ class Status(NamedTuple):
     reach: int
     floor: int
     waits: int
-    """It waits for a rank that is missing."""
+    """Whether the rank waits for the restart of another one."""
     suspended: int
-    """0, or the number of the collective in which its loop body waits, from 1 on."""
+    """The number of the failed collective in which its loop body is suspended, counted from 1; otherwise 0."""
     resumable: int
-    """These participants can complete that collective."""
+    """Whether the present participants can complete that collective."""
     owns: int
-    """It takes itself for the first participant of the code after the last call."""
+    """Whether the rank believes that it is `State.owner`."""
 
 
 class Verdict(Enum):
@@ -124,21 +124,21 @@ class Plan(NamedTuple):
 
     verdict: Verdict
     source: Status
-    """Whose state and call count."""
+    """The status of the rank whose training state and place in the script the others adopt."""
     first: int
-    """The rank that has been there longest."""
+    """The longest-serving rank."""
     gap: bool = False
-    """Nobody knows yet whether all of the roster came through the code since the last call."""
+    """Whether `State.gap` is set on all holders at the source's call: the ranks have not met since the last call."""
     overwrite: bool = False
-    """The script may have left the replicas different, and those that differ take the source's."""
+    """Whether the script may have made the replicas differ. Those that do then receive the source's."""
     juniors: bool = False
-    """Some participants came later than others, so the variables of their scripts may differ."""
+    """Whether some ranks joined later than others, so that the variables of their scripts may differ."""
     uneven: bool = False
-    """Some have made all updates that they were asked for, and others have not."""
+    """Whether some ranks have reached the `total` of their loop, and others have not."""
 
 
 class State(NamedTuple):
-    """All that the decisions of one rank depend on."""
+    """The state of one rank's training machine. `transition` depends only on this and on the event."""
 
     rank: int
     waiting: Waiting = Waiting.NEVER
@@ -152,7 +152,7 @@ class State(NamedTuple):
     call: int = 0
     """The number of calls that the script has completed."""
     kind: Kind | None = None
-    """The call that it is in."""
+    """The kind of the present call; None between calls."""
     total: int = 0
     """The position at which that loop ends; 0 in any other call."""
     behind: bool = False
@@ -164,45 +164,45 @@ class State(NamedTuple):
     overruled: bool = False
     """Whether this rank left a loop by `break` and was put back into it, before any other rank passed that `break`."""
     reach: int = 0
-    """How many collectives the last loop body at this position has come to, the one at its end included."""
+    """How many collectives the last loop body at this global step has reached, the one at its end included."""
     gap: bool = False
-    """No rendezvous has shown yet that the roster came through the code after the last call."""
+    """True from the end of a call until a rendezvous shows that the roster has finished the code after it."""
     owner: int = -1
-    """The first participant for that code."""
+    """The rank that writes logs and files in the code after the last call; -1 if unknown."""
     roster: frozenset[int] = frozenset()
     """The ranks that began the present attempt, or ended the last call."""
     need: Need | None = None
     """Set while the loop body is suspended in a collective."""
 
     number: int = 0
-    """Of the present iteration."""
+    """The number of the present iteration."""
     ranks: frozenset[int] = frozenset()
-    """Its participants."""
+    """The ranks that take part in that iteration."""
     newcomers: frozenset[int] = frozenset()
-    """Where nobody holds the state: those that did not take part in the iteration before."""
+    """If no rank holds the state, the ranks that were not in the previous iteration. Otherwise empty."""
     since: int = 0
-    """The iteration from which on this rank takes part without a break."""
+    """The iteration since which this rank has taken part without interruption."""
     listed: bool = False
-    """The crew lists this rank as a holder."""
+    """Whether the crew's last decision lists this rank as a holder of the current state."""
     orphaned: bool = False
     """The crew lists no holder, and this rank has not looked for a checkpoint yet."""
     floor: int = 0
     """Without a holder, the job does not go on from a position below this: that would hide lost progress."""
     detached: bool = False
-    """The crew is out of reach or has ended, and the training is complete."""
+    """Whether this rank finishes alone: the training is complete, and the crew is unreachable or has ended."""
     expected: frozenset[int] = frozenset()
-    """The ranks that took part, and were not waited for in vain since."""
+    """The ranks worth waiting for: those that have taken part, except after a wait for them has timed out."""
     ballot: Ballot = Ballot.NO
     witnesses: frozenset[int] = frozenset()
-    """A yes counts only if these ranks take part in the next iteration."""
+    """A committed vote takes effect only if these ranks take part in the next iteration."""
     grouped: bool = False
-    """The process group has served an update, and the participants are the same."""
+    """Whether the process group can be reused: it has served an update, and the membership is unchanged."""
     plan: Plan | None = None
     failure: Failure | None = None
 
     @property
     def holds(self) -> bool:
-        """Whether the replica is the crew's."""
+        """Whether this rank has the job's current training state."""
         return self.replica is Replica.CURRENT
 
     @property
@@ -212,50 +212,50 @@ class State(NamedTuple):
 
     @property
     def first(self) -> bool:
-        """Whether this rank was the first participant at the last rendezvous."""
+        """Whether this was the longest-serving rank at the last rendezvous."""
         return self.plan is not None and self.plan.first == self.rank
 
 
-# --- What the script does
+# --- Events from the user's script
 
 
 class Called(NamedTuple):
-    """It begins a call."""
+    """Event: the script begins a trainer call, such as a loop or `evaluate`."""
 
     kind: Kind
     total: int = 0
 
 
 class Continued(NamedTuple):
-    """It has come to the end of the loop body, or of the code after a decision."""
+    """Event: the script asks for the loop's next item, so the loop body or the code after a decision has ended."""
 
     reach: int = 0
 
 
 class Left(NamedTuple):
-    """It has left the loop."""
+    """Event: the script has left the training loop, by `break` or by an exception."""
 
     by_error: bool
     reach: int = 0
 
 
 class Suspended(NamedTuple):
-    """A collective inside the loop body has failed, and the body waits for its result."""
+    """Event: a collective in the loop body has failed, and the body waits for it to be retried."""
 
     need: Need
     reach: int
 
 
-# --- What came of an effect
+# --- Events that report the outcome of an effect
 
 
 class Decided(NamedTuple):
-    """The crew has advanced."""
+    """Event: the vote is over, and the ranks have agreed on the next iteration and its participants."""
 
     number: int
     ranks: frozenset[int]
     stayed: frozenset[int]
-    """Those whose process took part in the iteration before, too."""
+    """The ranks whose same process also took part in the previous iteration."""
     holders: frozenset[int]
     committed: bool
     rejoined: bool
@@ -263,33 +263,36 @@ class Decided(NamedTuple):
 
 
 class Restored(NamedTuple):
-    """This rank has looked for a checkpoint."""
+    """Event: this rank has looked for a checkpoint. The job must not resume from a global step below `floor`."""
 
     floor: int
     restarting: frozenset[int] = frozenset()
-    """Ranks that this one has never met, and that may be on their way back like itself."""
+    """Ranks that this one has never met, and that may be restarting too."""
 
 
 class Met(NamedTuple):
-    """The participants have exchanged their status."""
+    """Event: the rendezvous is complete. `rows` has the status of each participant."""
 
     rows: tuple[Status, ...]
 
 
 class Waited(NamedTuple):
-    """The wait for the missing ranks is over."""
+    """Event: the wait for restarting ranks is over. `in_vain` are those that have not come back."""
 
     in_vain: frozenset[int]
 
 
 class Behind(NamedTuple):
-    """This rank has a journal that goes beyond its script."""
+    """Event: this rank has received or loaded a journal of trainer calls that its script has not made yet."""
 
     detached: bool = False
 
 
 class Skipped(NamedTuple):
-    """The journal has answered the call. `owner` is a rank if this was its last entry and the replica is of then."""
+    """Event: a trainer call that the job had already completed was skipped, with its result from the journal.
+
+    `owner` is set only if that was the journal's last call, and the state at its end was loaded.
+    """
 
     call: int
     position: int
@@ -299,52 +302,55 @@ class Skipped(NamedTuple):
 
 
 class CaughtUp(NamedTuple):
-    """The journal does not have this call: it is the one that the crew is in."""
+    """Event: the script has skipped all completed trainer calls, and has reached that of the other ranks."""
 
     call: int
 
 
 class Began(NamedTuple):
-    """The snapshot is taken. An attempt that others have suspended keeps its roster."""
+    """Event: the rollback snapshot is taken. `roster` has the ranks that share the batch, as before a suspension."""
 
     roster: frozenset[int]
 
 
 class Reduced(NamedTuple):
-    """The gradients are reduced. `early`: the loop body went on after that, and the first may have done more there."""
+    """Event: the gradients are all-reduced.
+
+    `early` means that the loop body went on after `step.average()`, where the first rank may have written files.
+    """
 
     early: bool
     unanimous: bool = False
-    """The backend completes with stale numbers when a peer aborts. Only the yes of every participant rules that out."""
+    """Whether every rank's vote is needed, since the backend may return stale numbers when a peer aborts."""
 
 
 class Loading(NamedTuple):
-    """The replica is about to be overwritten. Possible in any phase."""
+    """Event, in any phase: the training state is about to be overwritten, and counts as torn until `Loaded`."""
 
 
 class Loaded(NamedTuple):
-    """It was overwritten. `holds`: by the script of a holder, as by those of the others."""
+    """Event: a training state was loaded. With `holds` it counts as current: the script loads it on every holder."""
 
     position: int
     holds: bool = False
 
 
 class Applied(NamedTuple):
-    """The update is in the replica."""
+    """Event: the optimizer has stepped, and `position` is the new global step."""
 
     position: int
 
 
 class Done(NamedTuple):
-    """Any other effect has worked."""
+    """Event: an effect without a result has succeeded."""
 
 
 class Failed(NamedTuple):
-    """A collective has failed."""
+    """Event: a collective has failed."""
 
 
 class Raised(NamedTuple):
-    """An exception has ended the effect. `unreachable`: the crew does not answer."""
+    """Event: an exception has ended the effect. `unreachable`: the store or the other ranks timed out, or are gone."""
 
     unreachable: bool = False
 

@@ -37,7 +37,7 @@ from coxless.training.machine.state import (
 
 
 def transition(state: State, event: Event) -> State:
-    """The state after an event. Its phase is the effect that is due. Raises RuntimeError for an illegal event."""
+    """Return the state after `event`; its phase names the next action. Raises RuntimeError for an illegal event."""
     step = STEPS.get((state.phase, type(event))) or STEPS.get((None, type(event)))
     if step is None:
         raise RuntimeError(f"the training cannot take {event} in phase {state.phase.name}")
@@ -52,7 +52,10 @@ def may_save(state: State) -> bool:
 
 
 def may_checkpoint(state: State) -> bool:
-    """As `may_save`, for a checkpoint of the present state: a job that resumes from it skips the code before it."""
+    """Return whether this rank may checkpoint its present state: as `may_save`, but not right after a trainer call.
+
+    A job that resumes from a checkpoint skips the code before it, so all ranks must have finished that code.
+    """
     return may_save(state) and not state.gap
 
 
@@ -65,25 +68,25 @@ def has_result(state: State) -> bool:
 
 
 def heir(state: State) -> int:
-    """The first participant for the code after a final state that this rank has read from disk.
+    """Return the rank that writes the results after this rank has loaded a final checkpoint.
 
-    A rank that was there before may be past that code already.
+    A newly joined rank picks the lowest newcomer, since older ranks may be past that code. Others pick themselves.
     """
     return min(state.newcomers) if state.rank in state.newcomers else state.rank
 
 
 def counts(state: State, decided: Decided) -> bool:
-    """Whether what this rank has voted for counts."""
+    """Return whether this rank's vote takes effect: the iteration committed, with this rank and all its witnesses."""
     return decided.committed and not decided.rejoined and state.witnesses <= decided.stayed
 
 
 def _next(state: State) -> State:
-    """Choose the phase, when the last one does not determine it."""
+    """Return the state with the phase that is due, for events that do not determine the next phase themselves."""
     return state._replace(phase=_due(state))
 
 
 def _due(state: State) -> Phase:
-    if state.ballot is Ballot.UPDATE:  # it may count, so the gradients and the snapshot stay until it is known
+    if state.ballot is Ballot.UPDATE:  # the update may commit: keep gradients and snapshot until the decision
         return Phase.SCRIPT if state.kind is None else Phase.VOTE
     if state.dirty and state.need is None:
         return Phase.ROLL_BACK
@@ -93,7 +96,7 @@ def _due(state: State) -> Phase:
         return Phase.SKIP
     if state.kind is Kind.CLOSE and state.detached:
         return Phase.EXITED
-    # A rank that has lost the state says so in a vote: until then the others may count on it.
+    # A rank that has lost the state must announce that in a vote: until then the others may rely on it.
     if state.ballot is not Ballot.UNUSED or (state.listed and not state.holds):
         return Phase.VOTE
     if state.grouped and state.position < state.total:
@@ -102,17 +105,17 @@ def _due(state: State) -> Phase:
 
 
 def _settle(state: State) -> State:
-    """An attempt is decided. After an interrupt another call may learn that, and it has no loop body to tell."""
+    """Hand a decided attempt back to the loop. After an interrupt the script may be in another call, which goes on."""
     return state._replace(phase=Phase.SETTLED) if state.kind is Kind.LOOP else _next(state)
 
 
 def _abandon(state: State) -> State:
-    """Nothing more can be done in this iteration."""
+    """Give up this iteration: vote no, and do not reuse the process group."""
     return state._replace(ballot=Ballot.NO, grouped=False)
 
 
 def _give_up(state: State) -> State:
-    """Let a suspended loop body go on without its collective."""
+    """Resume a suspended loop body without the result of its collective. The attempt fails."""
     return _abandon(state)._replace(phase=Phase.COMPUTE, need=None)
 
 
@@ -135,7 +138,7 @@ def _left(state: State, event: Left) -> State:
         return _next(state._replace(dirty=False))
     # What the script did before its `break` is meant to stay.
     assert state.plan is not None
-    reach = event.reach if state.phase is Phase.COMPUTE else -1  # all others have come through the same decision
+    reach = event.reach if state.phase is Phase.COMPUTE else -1  # -1: outside the body, all ranks are equally far
     return state._replace(phase=Phase.COMPLETE, dirty=False, stopped=True, owner=state.plan.first, reach=reach)
 
 
@@ -147,7 +150,7 @@ def _suspended(state: State, event: Suspended) -> State:
 
 def _raised(state: State, event: Raised) -> State:
     ends = state.kind is Kind.CLOSE or (state.kind is Kind.LOOP and state.holds and state.position >= state.total)
-    if event.unreachable and ends and not state.dirty:  # the result is there, whatever has become of the others
+    if event.unreachable and ends and not state.dirty:  # the training is complete, so the others are not needed
         state = _abandon(state)._replace(detached=True)
         return state._replace(phase=Phase.EXITED) if state.kind is Kind.CLOSE else _end_alone(state)
     if state.need is not None:
@@ -199,7 +202,7 @@ def _met(state: State, event: Met) -> State:
     match plan.verdict:
         case Verdict.LOST:
             return _fail(state, Failure.STATE_LOST)
-        case Verdict.SPLIT if rendezvous.is_odd(mine, plan.source):
+        case Verdict.SPLIT if rendezvous.makes_other_call(mine, plan.source):
             leaves = state.kind is Kind.CLOSE and state.call > plan.source.call
             return state._replace(phase=Phase.EXITED) if leaves else _fail(state, Failure.OTHER_CALL)
         case Verdict.CATCH_UP:
@@ -216,8 +219,8 @@ def _met(state: State, event: Met) -> State:
             owner = state.owner if mine.owns else min(owners, default=state.owner)  # each rank publishes it
             return state._replace(phase=Phase.SYNC, gap=False, owner=owner)
         case Verdict.GO:
-            # The parts of a sum come from the code before it, which is owed until the sum is made. A rank that is a
-            # loop ahead stays there until it has the source's state, since the source may die first.
+            # The inputs of a sum come from the code before it, so the gap stays open until the sum is done. It also
+            # stays open on a rank that is a loop ahead, until that has the source's state: the source may die first.
             gap = state.gap and (state.kind is Kind.SUM or state.call > plan.source.call)
             return state._replace(phase=Phase.SYNC, gap=gap)
     return _next(state)
@@ -282,9 +285,9 @@ def _worked(state: State, _: Done) -> State:
     first = state.plan.first
     if state.kind is Kind.CLOSE:
         return state._replace(phase=Phase.VOTE, ballot=Ballot.WORK, witnesses=state.ranks)
-    if state.kind is not Kind.SUM:  # the parts of the next sum may be computed already
+    if state.kind is not Kind.SUM:  # the roster stays: its inputs to the next sum may exist already
         state = state._replace(roster=state.ranks, owner=first)
-    # Only the first saves, and only its vote says that it is done.
+    # Only the first participant writes files, so only its vote confirms that they are written.
     witnesses = frozenset([first] if state.kind in (Kind.LOOP, Kind.ONCE) else [])
     return state._replace(phase=Phase.VOTE, ballot=Ballot.WORK, witnesses=witnesses)
 
@@ -379,4 +382,4 @@ STEPS: dict[tuple[Phase | None, type], Callable[[State, Any], State]] = {
     (None, Loaded): _loaded,
     (None, Raised): _raised,
 }
-"""For each phase the events that it takes. None: any phase."""
+"""The handler for each pair of phase and event type. None stands for any phase."""

@@ -1,4 +1,7 @@
-"""An event as words: its name, and its fields in their order. Their length depends little on the number of ranks."""
+"""The text format of the machine's events in a recording: the event's name, then its fields in order.
+
+Sets of ranks are written as ranges, so a line stays short in a large job.
+"""
 
 from collections.abc import Callable
 from functools import lru_cache
@@ -7,16 +10,16 @@ from typing import Any, NamedTuple, get_args, get_type_hints
 from coxless.training.machine.state import Event, Kind, Need, Status
 
 VERSION = 1
-"""Of a recording of the machine. Raise it when `transition` no longer takes the events that an earlier one took."""
+"""The version of this format. Raise it when `transition` no longer accepts the events of older recordings."""
 MOST_RANKS = 4096
-"""In a set that is read: a few characters must not take much time."""
+"""The largest set of ranks that is parsed, so that a short range in a bad file cannot take much time."""
 _NONE = "-"
 _ADDED = {"Reduced": "0"}
-"""Events whose last field is newer than the format. It is left out where it has this value."""
+"""Events whose last field was added later, with the value at which that field is omitted."""
 
 
 def words_of(event: Event) -> str:
-    """The event as text: "Began 0-3,5"."""
+    """Format an event as text, such as "Began 0-3,5"."""
     name = type(event).__name__
     words = [form.write(value) for form, value in zip(_FIELDS[name], event, strict=True)]
     if name in _ADDED and words[-1] == _ADDED[name]:
@@ -25,7 +28,7 @@ def words_of(event: Event) -> str:
 
 
 def event_of(name: str, *words: str) -> Event:
-    """The event that was written so. Raises ValueError or KeyError."""
+    """Parse an event from the words that `words_of` wrote. Raises ValueError or KeyError if they are malformed."""
     if name in _ADDED and len(words) == len(_FIELDS[name]) - 1:
         words = (*words, _ADDED[name])
     event: Event = _EVENTS[name](*(form.read(word) for form, word in zip(_FIELDS[name], words, strict=True)))
@@ -49,7 +52,7 @@ def _read_ranks(word: str) -> frozenset[int]:
 
 
 def _write_number(number: Any) -> str:
-    """A script may give its total as a float or as a tensor."""
+    """Format a number, which may be a float or a tensor, since the script chooses a loop's `total`."""
     return str(number) if type(number) is int else str(float(number)).removesuffix(".0")
 
 
@@ -58,7 +61,7 @@ def _read_number(word: str) -> float:
 
 
 def _write_rows(rows: tuple[Status, ...]) -> str:
-    """Ranks that say the same share one row."""
+    """Format the statuses of a rendezvous. Ranks with equal status share one entry."""
     alike: dict[tuple[int, ...], set[int]] = {}
     for row in rows:
         alike.setdefault(row[1:], set()).add(row.rank)

@@ -1,11 +1,11 @@
-"""Checkpoints in a folder: each is there as a whole, or it does not count.
+"""Reads and writes the checkpoints of `DataParallel`, in a folder or at a URL. An incomplete file never counts.
 
 Format:
     - `position-POSITION.pt`: a whole state for `torch.load`, with its `format` and a `digest`.
     - `position-POSITION.json`: only at a URL, once the storage has confirmed the size of that file. A file without one
       is resumed if its digest is right, but does not count for `keep`.
     - `.owner`, `.lease-*`: as with savepoints. The three lowest participants and the writer each renew a lease.
-    - `.runs`: the run ids that have taken the folder, one in a line. Only the last may write, in any release.
+    - `.runs`: the run ids that have acquired the folder, one per line. Only the last may write, in any release.
 
     A resume needs no file that begins with a dot. A folder that has only checkpoints of savepoints is refused.
 """
@@ -52,7 +52,7 @@ FORMAT = 1
 _NAME = re.compile(r"position-(\d{9,})\.pt")
 _MANIFEST = re.compile(r"position-(\d{9,})\.json")
 _PARTIAL = ".partial-"
-"""Begins the names of files that are being written."""
+"""The prefix of the files that are being written."""
 _ABANDONED = 600.0
 """Seconds without a change after which the process that wrote a partial file counts as dead."""
 _RUNS = ".runs"
@@ -63,13 +63,13 @@ folder.
 """
 _MOST_RUNS = 100
 _NO_RENAME = (ENOSYS, ENOTSUP, EOPNOTSUPP, EPERM, EXDEV, EINVAL)
-"""How file systems say that they do not rename."""
+"""The errnos with which file systems refuse a rename."""
 _FIRST_LOOK = 1.0
 """Seconds that the constructor waits for the file system."""
 
 
 class _NonFinite(NamedTuple):
-    """How far a state has diverged. States are compared by it, since a parameter may hold -inf on purpose."""
+    """The counts of NaN and infinity in a state. They are compared, since a parameter may hold -inf on purpose."""
 
     nans: int
     """The NaNs in the parameters that are trained."""
@@ -78,10 +78,10 @@ class _NonFinite(NamedTuple):
 
 
 class Checkpoints:
-    """The checkpoints of one training. There is a file for each position, which `torch.load` can read.
+    """A folder of checkpoints, with one file for `torch.load` for each saved global step.
 
-    A checkpoint is written under another name, flushed to the disk and renamed. So a process that dies at any moment
-    leaves the earlier ones as they are. A digest in the file shows whether it was damaged later.
+    A checkpoint is written under a temporary name, flushed and renamed. So a crash at any moment leaves the earlier
+    ones intact. A checksum in the file reveals later damage.
 
     Object storage has no rename. There a manifest follows the file, and only then is anything deleted. A file without
     one is read if its digest is right, so that a checkpoint can be copied there from a disk.
@@ -97,11 +97,11 @@ class Checkpoints:
     """
 
     def __init__(self, folder: str | os.PathLike[str] | Url, *, keep: int = 3) -> None:
-        """Nothing is read or written yet.
+        """Check that `folder` is no file. Nothing is written yet.
 
         Args:
-            folder: It is made when it is needed.
-            keep: The number of checkpoints that stay.
+            folder: A path or a URL. It is created when it is needed.
+            keep: The number of checkpoints to keep.
 
         Raises:
             ValueError: `keep` is below 1, the folder is a file, or its URL cannot be used.
@@ -125,7 +125,7 @@ class Checkpoints:
         self._warning: str | None = None
         """The warning about the folder's mount, if any. The rank that acquires the folder logs it."""
         self._counted: dict[int, tuple[int, _NonFinite]] = {}
-        """By position: the mtime of the file, and what is in it. So a constant infinity costs no reading."""
+        """By global step, a file's mtime and its counts of NaN and infinity, so that it is not read again."""
 
     def join(self, job: Job, *, begins: bool) -> None:
         """Record the job and this rank's index in it, without I/O. `begins` means that no rank holds the state."""
@@ -161,7 +161,7 @@ class Checkpoints:
             self._refuse_later_run(runs)
         if self.lease.acquire(self._refuse_savepoints):
             runs = self._runs()
-            self._remove_debris(math.inf)  # it may take the room for the first write
+            self._remove_debris(math.inf)  # they may fill the space that the first write needs
         if runs[-1:] != [run]:
             self._put("\n".join([*runs, run][-_MOST_RUNS:]), self.folder / _RUNS)
         self._replaces = []
@@ -186,7 +186,7 @@ class Checkpoints:
             )
 
     def check(self) -> None:
-        """Do with a small file what saving a checkpoint does.
+        """Test the folder by writing, renaming and deleting a small file, as a save would.
 
         Raises:
             OSError: The folder cannot be written to.
@@ -230,11 +230,11 @@ class Checkpoints:
                 partial.unlink()
 
     def write(self, state: Mapping[str, Any], trains: Words) -> None:
-        """Write a checkpoint, and delete those that are too many.
+        """Write a checkpoint, and delete the older ones beyond `keep`.
 
         Args:
             state: As `DataParallel.state_dict` gives it.
-            trains: What is trained, in words (`Structure.fixed`).
+            trains: The description of the model and the optimizer, `Structure.fixed`.
 
         Raises:
             OSError: The disk is full, or the folder cannot be written to. The earlier checkpoints are still there.
@@ -354,13 +354,13 @@ class Checkpoints:
         return any(re.fullmatch(r"position-\d+-\w+", name) for name in names_in(self.folder))
 
     def furthest(self, trains: Words, *, beyond: int = -1) -> dict[str, Any] | None:
-        """Read the furthest checkpoint that is undamaged.
+        """Load the undamaged checkpoint with the highest global step.
 
         One with NaN in its trained parameters is passed over with a warning, if an earlier one has none.
 
         Args:
-            trains: What is trained here, in words.
-            beyond: Only later positions count.
+            trains: The description of this model and optimizer, `Structure.fixed`.
+            beyond: Only checkpoints after this global step count.
 
         Returns:
             The state that was saved; None if there is no checkpoint.
@@ -414,7 +414,7 @@ class Checkpoints:
         return None
 
     def positions(self) -> list[int]:
-        """Returns the positions that are there, the furthest first.
+        """Returns the global steps of the checkpoints in the folder, the highest first.
 
         Raises:
             CheckpointError: The folder cannot be read.
@@ -473,7 +473,10 @@ class Checkpoints:
         return _count_in(path)
 
     def _clean_up(self, saved: int, own: _NonFinite) -> None:
-        """Deletes earlier checkpoints. Those of later positions are damaged, diverged, or were there before."""
+        """Deletes the checkpoints up to step `saved`, except the `keep` newest and the least diverged one.
+
+        Later ones stay: they are damaged, diverged, or from an earlier run.
+        """
         names = self._names()
         positions = [each for each in self._positions_in(names) if each <= saved]
         best, least = saved, own
@@ -540,7 +543,7 @@ def _count_in(path: Path | Url) -> _NonFinite | None:
 
 
 def _read(path: Path | Url) -> dict[str, Any]:
-    """Reads a file. Raises CheckpointError for an outage or a later version, and anything else for damage."""
+    """Loads and verifies a checkpoint. CheckpointError means an outage or a newer format; any other error, damage."""
     doing(f"opening {path.name}")
     with no_damage(path), path.open("rb") if isinstance(path, Path) else path.reading() as file:
         pieces = InPieces(file, path.name)
@@ -561,6 +564,6 @@ def _read(path: Path | Url) -> dict[str, Any]:
 
 
 def _flush_folder(path: Path) -> None:
-    """Makes sure that the names in a folder are on the disk, where the file system can do that."""
+    """Calls fsync on a folder, so that a rename in it is durable, if the file system supports that."""
     doing("flushing it", SLOW)
     disks.sync_folder(path)

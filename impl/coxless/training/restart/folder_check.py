@@ -12,7 +12,7 @@ from coxless.training.restart.mount import Errand, suspect_of
 
 
 def check_folder(folder: str | os.PathLike[str] | Url, limit: float = 10.0) -> str | None:
-    """Say in a sentence why no checkpoint could be saved in a folder; None if one could.
+    """Return a sentence on why checkpoints cannot be saved in a folder; None if they can.
 
     It makes the folder, and writes, renames and deletes a small file there. It returns after `limit` seconds at most.
     """

@@ -1,4 +1,4 @@
-"""The copy of a state from which a checkpoint is written. The training waits while it is made."""
+"""Copies the training state to host memory for a checkpoint. The training waits meanwhile."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from coxless._internal.trees.packing import pack, unpack
 
 
 def copy_to_host(state: Mapping[str, Any], spare: list[Tensor]) -> tuple[Mapping[str, Any], list[Tensor]]:
-    """Returns a copy on the CPU, made of nothing but plain types, and its tensors. What is one tensor stays one.
+    """Returns a CPU copy of `state`, made of plain types, and the list of its tensors. Tied tensors stay tied.
 
-    spare: the tensors of an earlier copy. They are taken out and overwritten where they fit, since the first touch of
-    fresh memory takes several times as long as the copying.
+    `spare` has the tensors of an earlier copy, and is emptied. Those that fit are reused, since the page faults of
+    fresh memory take several times as long as the copy.
     """
     shape, tensors = pack(state)
     keys = list(map(_identity, tensors))

@@ -55,9 +55,9 @@ class FolderLease:
         self.size = 0
         """The size of a checkpoint in bytes."""
         self.stage: Callable[[], Stage | None] = lambda: Stage.RUNNING
-        """Says whether the rank runs or stops; None once its crew is gone."""
+        """Returns whether the rank is running or stopping; None once its crew is gone."""
         self.is_idle: Callable[[], bool] = lambda: False
-        """Says whether the script is outside of the trainer's calls. A later job of this process may then take over."""
+        """Returns whether the script is outside the trainer's calls. A later job of this process may then take over."""
         self._folder, self._file, self._process = folder, renewal.LeaseFile(folder), ProcessId.own()
         self._path = os.path.abspath(folder) if isinstance(folder, Path) else str(folder)
         self._job = Job("", "")
@@ -188,7 +188,7 @@ class FolderLease:
     def _may_hold(self) -> bool:
         try:
             return self._is_owner()
-        except FolderTakenError:  # the next checkpoint tells of it
+        except FolderTakenError:  # the next checkpoint reports it
             return False
 
     def _start(self) -> None:
@@ -203,7 +203,7 @@ class FolderLease:
         while not self._closing.wait(renewal.POLL) and self.stage() is not None:
             try:
                 self._renew()
-            except OSError:  # the checkpoints tell of it
+            except OSError:  # the next checkpoint reports it
                 self._file.failed()
         _open.discard(self)
         with suppress(OSError), self._lock:

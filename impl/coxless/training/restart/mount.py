@@ -1,7 +1,7 @@
-"""Work on a folder whose file system may hang, as a hard NFS or Lustre mount does while its server is away.
+"""Runs I/O on a folder whose file system may hang, as a hard NFS or Lustre mount does while its server is down.
 
-Such a call gives no error, and nothing can end it. So each piece of work is an `Errand` on a daemon thread, and its
-caller only waits while it makes progress. The work tells that by `doing` before each operation.
+Such a call never fails, and cannot be interrupted. So each task is an `Errand` on a daemon thread, and its caller waits
+only while it makes progress. The task reports progress by calling `doing` before each operation.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ T = TypeVar("T")
 THREAD = "coxless-folder"
 """The name of the threads that touch a folder."""
 QUICK = 5.0
-"""Seconds after which an operation on names, or on a tiny file, counts as hanging."""
+"""Seconds after which an operation on metadata, or on a tiny file, counts as hung."""
 SLOW = 30.0
-"""The same for an operation that moves data."""
+"""Seconds after which an operation that moves data counts as hung."""
 COMPUTING = math.inf
-"""The same for work that touches no file."""
+"""The limit for work that touches no file: it never counts as hung."""
 SLICE = 0.25
-"""Seconds between two looks of somebody who waits."""
+"""Seconds between the checks of a caller that waits for an errand."""
 _LEAST_RATE = 5e6
-"""Bytes a second. Flushing a file shows no progress, so it gets the time that it takes at this rate."""
+"""Bytes per second. A flush shows no progress, so it may take as long as it would at this rate."""
 _PIECE = 8 << 20
 _LONGEST_PAUSE = 300.0
 """The most seconds between two probes of a folder that hangs."""
@@ -52,7 +52,7 @@ _errand: ContextVar[Errand[Any] | None] = ContextVar("errand", default=None)
 
 
 def doing(what: str, limit: float | None = None, *, size: int = 0) -> None:
-    """Note that an operation begins. Outside of an errand this does nothing.
+    """Report that the present `Errand` begins an I/O operation, which restarts its hang timer. Otherwise a no-op.
 
     Args:
         what: For the log, such as "reading .runs".
@@ -64,12 +64,12 @@ def doing(what: str, limit: float | None = None, *, size: int = 0) -> None:
 
 
 def suspect_of(folder: Path | Url) -> str:
-    """What to check when this folder hangs."""
+    """Return what the user should check if this folder hangs: "mount" for a path, "endpoint" for a URL."""
     return "mount" if isinstance(folder, Path) else "endpoint"
 
 
 class InPieces:
-    """A file that reads and writes large buffers piece by piece, so that a slow disk differs from one that hangs."""
+    """A file wrapper that reports progress for each 8 MiB, so that a slow disk is not taken for a hung one."""
 
     def __init__(self, file: BinaryIO, name: str) -> None:
         self._file: Any = file
@@ -78,7 +78,7 @@ class InPieces:
         """The OSError of a failed read, kept because torch replaces it with an error that looks like a corrupt file."""
 
     def write(self, data: Any) -> int:
-        """Write all of it."""
+        """Write the whole buffer piece by piece, and return its length in bytes."""
         view = memoryview(data).cast("B") if len(data) else memoryview(b"")
         for start in range(0, len(view), _PIECE):
             doing(f"writing {self._name}", SLOW)
@@ -90,7 +90,7 @@ class InPieces:
         return self._reading(self._file.read, size)
 
     def readinto(self, buffer: Any) -> int:
-        """Fill the buffer, as far as the file goes."""
+        """Read into `buffer` piece by piece, until it is full or the file ends. Return the number of bytes."""
         view, done = memoryview(buffer), 0
         while done < len(view):
             if not (count := self._reading(self._file.readinto, view[done : done + _PIECE])):
@@ -111,11 +111,11 @@ class InPieces:
 
 
 class Errand(Generic[T]):
-    """A piece of work on a daemon thread, which starts at once. The end of the process does not wait for it."""
+    """An I/O task that starts at once on a daemon thread, so that a hung file system cannot block the process."""
 
     def __init__(self, work: Callable[[], T]) -> None:
         self.operation = _Operation("its work", time.monotonic(), SLOW)
-        """The one that is under way."""
+        """The operation in progress, as `doing` has reported it."""
         self.ended = False
         self._result: T
         self._error: BaseException | None = None
@@ -140,7 +140,7 @@ class Errand(Generic[T]):
         self.operation = self.operation._replace(began=time.monotonic(), size=silent_bytes)
 
     def wait(self, seconds: float) -> bool:
-        """Wait for its end, for so long at most. Returns whether it has ended."""
+        """Wait up to `seconds` for the task to end. Returns whether it has."""
         if not self.ended:
             self._thread.join(seconds)
         return self.ended
@@ -151,14 +151,14 @@ class Errand(Generic[T]):
         return not self.ended and time.monotonic() - began > limit + size / _LEAST_RATE + grace
 
     def result(self) -> T:
-        """Return what the work returned, or raise what it raised. Only after its end."""
+        """Return the task's result, or raise its exception. Call it only after the task has ended."""
         if self._error is not None:
             raise self._error
         return self._result
 
 
 class Mount:
-    """Runs the errands on one folder, and knows whether it hangs. The log says when that begins and ends."""
+    """Runs I/O tasks on one folder, detects when its file system hangs, and logs when that begins and ends."""
 
     def __init__(self, folder: Path | Url) -> None:
         self._folder = printable(str(folder))
@@ -171,17 +171,17 @@ class Mount:
         self._pause = self._probe_at = 0.0
 
     def start(self, work: Callable[[], T]) -> Errand[T]:
-        """Begin an errand."""
+        """Start `work` on a daemon thread, watch it for hangs, and return its `Errand`."""
         errand = Errand(work)
         with self._lock:
             self._open.append(errand)
         return errand
 
     def call(self, work: Callable[[], T], *, grace: float, waiting: Callable[[], object]) -> T:
-        """Do some work, and wait for as long as it makes progress.
+        """Run `work` on a daemon thread, wait as long as it makes progress, and return its result.
 
         Args:
-            work: What it returns or raises, this call does.
+            work: Its exceptions are raised here.
             grace: Seconds to wait for an operation that counts as hanging.
             waiting: Called a few times a second meanwhile.
 
@@ -197,7 +197,7 @@ class Mount:
         return errand.result()
 
     def trouble(self) -> str:
-        """Say in a sentence that the folder hangs, and in what; "" if it does not."""
+        """Return a sentence on the operation in which the folder hangs, or "" if none does. Changes are logged."""
         with self._lock:
             if self._probe is not None and self._probe.ended:
                 # A call may stay blocked for good although the folder answers, as after it was mounted anew.

@@ -1,4 +1,4 @@
-"""What is done alike with a folder on a disk and one in object storage."""
+"""Lists folders on a disk or in object storage, and distinguishes an outage from a damaged file."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class OutageError(CheckpointError):
 
 
 def names_in(folder: Path | Url, what: str = "it") -> list[str]:
-    """List a folder. Raises OutageError, or OSError for a folder on a disk that is not there."""
+    """List a folder. Raises OutageError, or OSError if a local folder is missing. `what` names it in the log."""
     doing(f"listing {what}", SLOW if isinstance(folder, Url) else None)
     with no_damage(folder):
         return files.names_in(folder)

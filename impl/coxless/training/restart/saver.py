@@ -33,13 +33,13 @@ THREAD = "coxless-checkpoint"
 _SILENCE = 3.0
 """Seconds that a rank waits for the disk before the log says so."""
 _IN_PASSING = 0.5
-"""Seconds that a change of participants waits for the folder."""
+"""Seconds that a rendezvous waits for a check of the folder, which then goes on in the background."""
 GRACE = 30.0
 """Seconds that a rank waits for a folder that hangs, where it needs the folder: at its start and at its end."""
 _REMINDER = 60.0
-"""While the folder hangs, a checkpoint that is left out is told at most once in so many seconds."""
+"""While the folder hangs, skipped checkpoints are logged at most once in this many seconds."""
 _MOST_COPIES = 2
-"""So many writes may hang at once. Each holds a copy of the state."""
+"""The most writes that may hang at once. Each holds a copy of the state."""
 
 
 class Copy(NamedTuple):
@@ -52,19 +52,19 @@ class Copy(NamedTuple):
 
 
 class Saver:
-    """Copies the state at a position, and writes the copy on a thread of its own.
+    """Decides when a checkpoint is due, copies the state to the host, and writes the copy on a background thread.
 
     If all ranks are killed, at most `every` updates are lost, also while a checkpoint is being written. So a checkpoint
     begins after half as many updates, and the disk has the time of the other half. A disk that needs longer holds the
     training up.
 
-    A folder that hangs holds the training up once, until that is plain. Then nothing is saved until it answers again.
+    A folder that hangs delays the training once, until that is detected. Then nothing is saved until it answers.
 
     The process does not end before the checkpoint is written, unless it is killed or the folder hangs.
     """
 
     def __init__(self, checkpoints: Checkpoints, every: int, *, patience: float) -> None:
-        """Nothing is saved yet.
+        """Keep the options. Nothing is saved yet.
 
         Args:
             checkpoints: The folder.
@@ -75,7 +75,7 @@ class Saver:
         self.mount = Mount(checkpoints.folder)
         self.grace = min(GRACE, patience)
         self.report: Callable[[str], object] = lambda trouble: None
-        """Gets what is wrong with the folder whenever that changes; "" for nothing."""
+        """Called with a description of the folder's problem whenever that changes; "" for none."""
         self.waiting: Callable[[], object] = lambda: None
         """Called a few times a second while the training waits for the disk."""
         self.on_written: Callable[[int], object] = lambda position: None
@@ -83,28 +83,28 @@ class Saver:
         self._folder = printable(str(checkpoints.folder))
         self._every = every
         self.interval = max(1, every // 2)
-        """The number of positions from one checkpoint to the next."""
+        """The number of steps between checkpoints."""
         self._patience = patience
         self._copy: Copy | None = None
         self.last: Copy | None = None
         """The copy that `write_last` has taken, until it is written or the training has gone beyond it."""
         self._otherwise: Callable[[Copy], object] = lambda copy: None
         self._spare: list[Tensor] = []
-        """The tensors of a copy that is written. The next copy takes their memory."""
+        """The tensors of the last written copy, whose memory the next copy reuses."""
         self._writing: threading.Thread | None = None
         self._saved = -1
         """The position of the last checkpoint that was begun here, or loaded."""
         self._wanted: int | None = None
         """The global step given to `write_last`, until the training has gone beyond it."""
         self._written = -1
-        """That of the last one that was begun here, once it is complete; or of the one that was loaded."""
+        """The global step of the last checkpoint that was begun here, once it is complete, or of the loaded one."""
         self._writes: list[Errand[None]] = []
         self._passing: Errand[object] | None = None
         self._opening: Errand[None] | None = None
         self.is_open = False
         """Whether `Checkpoints.open` has succeeded."""
         self._is_refused = False
-        """Whether the last write has failed for a reason that no retry mends."""
+        """Whether the last write has failed for a reason that a retry cannot fix."""
         self._watchers: set[object] = set()
         self._release: Callable[[], None] = lambda: None
         """Releases the lease, once this rank leaves."""
@@ -113,7 +113,7 @@ class Saver:
         self._remind_at = 0.0
         self._reported: str | None = None
         self._whole = 0
-        """The position from which the training would go on now."""
+        """The global step of the newest complete checkpoint, from which a restart would resume."""
         self._given_up = False
         """Whether the disk takes so long that the training does not wait for it, until a checkpoint is complete."""
         self._first = False
@@ -121,7 +121,7 @@ class Saver:
         self._seen = 0
         """The position of the step before."""
         self._due = False
-        """Whether there is something to save, as soon as the thread is done."""
+        """Whether a checkpoint is due as soon as the writing thread is free."""
 
     def join(self, job: Job, *, begins: bool) -> None:
         """Record the job and this rank's index in it. If the job `begins`, the caller must call `open` next."""
@@ -161,32 +161,32 @@ class Saver:
                 logger.error("no checkpoints can be written, and the training goes on: %s", self._failure)
         else:
             self.is_open = True
-            if not self._first:  # it writes nothing that could show the folder to be well again
+            if not self._first:  # it makes no write that could clear the failure
                 self._failure = ""
 
     def _in_passing(self, work: Callable[[], object]) -> None:
-        """Do something that the training need not wait for, unless the folder is behind with such work."""
+        """Start `work` on the folder and wait only briefly. Skipped if the folder hangs, or such work still runs."""
         if not self.mount.trouble() and (self._passing is None or self._passing.ended or self._passing.hangs()):
             self._passing = self.mount.start(work)
             self._passing.wait(_IN_PASSING)
 
     def loaded(self, position: int) -> None:
-        """Note that the checkpoint of this position is there already."""
+        """Record that the checkpoint of this global step was loaded, so that it is not saved again."""
         self._saved = self._written = position
 
     def takes_over(self, position: int, *, first: bool) -> bool:
-        """Whether `due` is about to ask for a checkpoint because this rank has become the first one."""
+        """Whether `due` is about to ask for a checkpoint because this rank has just become the writer (`first`)."""
         return first and not self._first and position not in (0, self._saved)
 
     def due(self, position: int, *, first: bool) -> bool:
-        """Whether this rank has to copy the state, now that a step begins.
+        """Whether this rank has to copy the state for a checkpoint. Call it once at the start of each step.
 
-        A rank also saves when it becomes the first one. The one before may have died while it was saving, or its disk
-        may be gone with it. And it saves when a folder that hung answers again.
+        A rank also saves when it becomes the writer: the previous one may have died during a save, or its disk may be
+        gone with it. And it saves when a folder that hung answers again.
 
         Args:
             position: The number of updates so far.
-            first: Whether this rank is the first participant.
+            first: Whether this rank is the one that writes checkpoints.
         """
         was_first, self._first = self._first, first
         if self._wanted is not None and position > self._wanted:
@@ -209,12 +209,12 @@ class Saver:
         return self._due and (self._writing is None or not self._writing.is_alive() or self._write_hangs())
 
     def copy(self, position: int, state: Callable[[], Mapping[str, Any]], trains: Words) -> None:
-        """Copy a state for `write`.
+        """Copy the training state to host memory, for `write`. A failure is only logged.
 
         Args:
-            position: Its position.
-            state: `DataParallel.state_dict`.
-            trains: What is trained, in words.
+            position: Its global step.
+            state: Returns the state.
+            trains: The description of the model and the optimizer, `Structure.fixed`.
         """
         self._due = False
         spare, self._spare = self._spare, []
@@ -238,7 +238,7 @@ class Saver:
         self.write()
 
     def write(self) -> None:
-        """Begin to write what was copied, if that was not done yet. An earlier checkpoint is completed before."""
+        """Start writing the pending `copy` in the background, if there is one. An earlier write finishes first."""
         copy, self._copy = self._copy, None
         if copy is None or copy.position == self._written:
             return
@@ -289,13 +289,13 @@ class Saver:
         )
 
     @property
-    def lacks(self) -> int | None:
+    def unsaved_position(self) -> int | None:
         """The global step given to `write_last` while that checkpoint is not yet written, else None."""
         return None if self._wanted == self._written else self._wanted
 
     @property
     def was_first(self) -> bool:
-        """Whether this rank was the one to save in its last step."""
+        """Whether this rank was the writer of checkpoints in its last step."""
         return self._first
 
     def has_written(self, position: int) -> bool:
@@ -313,7 +313,7 @@ class Saver:
         slices, silent, activity = 0, 0.0, self.mount.activity()
         while writing is not None and writing.is_alive() and silent < self._patience:
             writing.join(SLICE)
-            if not writing.is_alive() or (hung and self.mount.trouble()):  # the ranks have waited for that one already
+            if not writing.is_alive() or (hung and self.mount.trouble()):  # the ranks have waited for this hang already
                 break
             self.waiting()
             before, activity = activity, self.mount.activity()
@@ -324,7 +324,7 @@ class Saver:
                 )
         self._spare = []
         self._report()
-        return self.lacks is None
+        return self.unsaved_position is None
 
     def retry(self, seconds: float, stops: Callable[[], bool]) -> bool:
         """Retry the last checkpoint with backoff, for up to `seconds` or until `stops()`.
@@ -347,10 +347,10 @@ class Saver:
                 self._copy = copy
                 self.write()
                 self.finish()
-        return self.lacks is None
+        return self.unsaved_position is None
 
     def close(self, *, ended: bool) -> None:
-        """Release the lease, as soon as no checkpoint is being written. ended: see `FolderLease.close`."""
+        """Release the folder's lease once no checkpoint is being written. For `ended`, see `FolderLease.close`."""
         self._release = partial(self.checkpoints.lease.close, ended=ended)
         if not self._watchers:
             self._release()
@@ -364,7 +364,10 @@ class Saver:
             self._release()
 
     def _await_write(self, copy: Copy, before: threading.Thread | None) -> None:
-        """Have a copy written, and wait until that is done or the folder has hung for long."""
+        """Write a copy after the thread `before` has ended.
+
+        Return when it is done, or has hung beyond the grace time.
+        """
         if before is not None:
             before.join()
         self._writes = [each for each in self._writes if not each.ended]
@@ -397,7 +400,7 @@ class Saver:
             self._whole, self._spare = max(self._whole, copy.position), copy.tensors
             if copy.position == self._saved:
                 self._written = copy.position
-            if self.lacks is None:
+            if self.unsaved_position is None:
                 self.last = None
             self._failure, self._given_up, self._is_refused = "", False, False
             self.on_written(copy.position)
@@ -406,8 +409,8 @@ class Saver:
             happened("checkpoint_saved", logger, logging.INFO, message, position, position=position, seconds=seconds)
 
     def _find_last_whole(self, position: int) -> None:
-        """Find the last checkpoint that another rank has left in this folder, and that is not beyond a position."""
-        with suppress(CheckpointError):  # it will be told when this rank saves
+        """Record the newest checkpoint up to step `position` that another rank has left in this folder."""
+        with suppress(CheckpointError):  # this rank's next save reports it
             found = max((each for each in self.checkpoints.positions() if each <= position), default=0)
             self._whole = max(self._whole, found)
 
@@ -416,7 +419,10 @@ class Saver:
         _not_saved(position, reason, goes_on=position != self._wanted)
 
     def _report(self) -> None:
-        """Only the training thread calls it: a crew is not for several threads."""
+        """Call `report` if the folder's problem has changed.
+
+        Only for the training thread: a crew is not thread-safe.
+        """
         failure = self._failure and f"no checkpoint can be written to {self._folder}: {self._failure}"
         trouble = self.mount.trouble() or failure
         if trouble != self._reported:

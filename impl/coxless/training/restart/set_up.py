@@ -1,4 +1,4 @@
-"""The hyperparameters that the script's set-up has built. A checkpoint records them, so a resume sees what changed."""
+"""Detects edited hyperparameters at a resume: a checkpoint records what the script had set before its first loop."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 _KEY = "set_up"
 """Only in checkpoints: a rank of an earlier release would refuse a transfer with a part that it does not know."""
 _PROGRESS = {"last_epoch", STEP_COUNT, LAST_RATES, "best", "num_bad_epochs", "cooldown_counter", "T_cur", "T_i"}
-"""What the steps of torch's schedulers change in these."""
+"""The entries of a scheduler's state that its steps change, and so are no hyperparameters."""
 _APPLIED = "the script has changed %s since the checkpoint of position %d. The training goes on with the change"
 _IGNORED = (
     "the training goes on from position %d with what was saved, and not with what the set-up gives: %s. To change "
@@ -33,7 +33,10 @@ _IGNORED = (
 
 
 class SetUp:
-    """What the set-up has built in this process, and what it had built for the state that is trained."""
+    """Compares the hyperparameters from this script's set-up with those that a loaded state was started with.
+
+    The *set-up* is the code before the first training loop.
+    """
 
     def __init__(self, state: TrainingState, run: str) -> None:
         self._state, self.run = state, run
@@ -42,35 +45,38 @@ class SetUp:
         self._modes: dict[str, bool] = {}
         """Whether the set-up has left each module in training mode."""
         self._unknown: list[Path] = []
-        """Where `_recorded` may not be what the state has begun with."""
+        """The paths at which `_recorded` may differ from what the state was started with."""
         self.has_loaded = False
         """Whether the set-up has loaded a checkpoint by itself, so that its values are not what the user has chosen."""
         self._is_fresh = True
 
     def end(self) -> None:
-        """The set-up is over, at the latest now."""
+        """Record the present hyperparameters and module modes as those of the set-up. Only the first call counts."""
         if not self._own:
             state = self._state.state_dict()
             self._own = self._recorded = copy.deepcopy(self._tree(state))
             self._modes = state["modes"]
 
     def beside(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """A state together with the record, for a checkpoint."""
+        """Return a copy of `state` with the record of the set-up added, for a checkpoint."""
         self.end()
         record = {"built": self._recorded, "unknown": self._unknown, "run": self.run, "modes": self._modes}
         return {**state, _KEY: record}
 
     def received(self, state: Mapping[str, Any]) -> None:
-        """This rank is about to take the state of another one, whose script may be older."""
+        """Before loading a peer's state, note where its hyperparameters differ: that rank's script may be older."""
         self.end()
         self._unknown = [*{*self._unknown, *self._unexplained(self._present(), self._leaves(state))}]
         self._is_fresh = False
 
     def resumed(self, state: Mapping[str, Any], *, trained: bool) -> Mapping[str, Any]:
-        """Return a checkpoint's state with the user's changes, and log them. trained: this process has made updates."""
+        """Return a checkpoint's state with the hyperparameters that the user has edited since, and log those.
+
+        `trained` says whether this process has already made updates.
+        """
         self.end()
         own, saved, record = dict(leaves(self._own, ())), self._leaves(state), state.get(_KEY)
-        # What the script assigns between its loops is in no record.
+        # Values that the script assigns between its loops are not recorded.
         present = self._present() if self._is_fresh and not trained else own
         unknown = [path for path in own if repr(present.get(path)) != repr(own[path])]
         unknown += self._unexplained(own, saved) if record is None else record["unknown"]
@@ -104,7 +110,7 @@ class SetUp:
         return {**state, "modes": state["modes"] | edited}
 
     def _unexplained(self, own: Mapping[Path, Any], saved: Mapping[Path, Any]) -> list[Path]:
-        """The hyperparameters that differ, although no scheduler sets them."""
+        """Return the paths of the hyperparameters that differ between `own` and `saved`, but that no scheduler sets."""
         schedulers = [*schedulers_of(self._state.scheduler), *self._state.registered.values()]
         plateau = any(isinstance(each, ReduceLROnPlateau) for each in schedulers)
 
@@ -135,7 +141,7 @@ class SetUp:
         return tree
 
     def _places(self) -> Iterator[tuple[str, str, Path, object]]:
-        """For each optimizer and scheduler: its kind, its name, where a state has its hyperparameters, and itself."""
+        """Yield for each optimizer and scheduler: its kind, its name, its path in a state dict, and the object."""
         things: list[tuple[str, Path, object]] = []
         for name, thing in ("optimizer", self._state.optimizer), ("scheduler", self._state.scheduler):
             if isinstance(thing, Optimizers | Schedulers):
@@ -151,7 +157,7 @@ class SetUp:
 
 
 def _put(node: Mapping[str, Any], values: Mapping[Path, Any]) -> dict[str, Any]:
-    """A copy of nested dictionaries with other values at some places. All else is shared."""
+    """Return a copy of nested dictionaries with new `values` at their paths. Everything else is shared."""
     result = dict(node)
     for (key, *rest), value in values.items():
         result[key] = _put(result[key], {tuple(rest): value}) if rest else value

@@ -1,4 +1,4 @@
-"""SIGTERM: a rank that is asked to end finishes its loop body, and leaves the others the rest."""
+"""SIGTERM handling: the rank finishes its loop body and exits, and the other ranks continue."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ PATIENCE = 3.0
 REPEATED = 1.0
 """Seconds after SIGTERM in which another one is ignored: some launchers send two at once."""
 RETRY = 0.5
-"""Seconds after which a wait that goes on is interrupted again: Python drops an exception that a finalizer raises."""
+"""Seconds after which a wait is interrupted again, since Python drops an exception raised in a finalizer."""
 
 
 class Terminated(SystemExit):
-    """This rank was asked to end."""
+    """Exits a rank that has received SIGTERM, with code 143."""
 
     def __init__(self) -> None:
         super().__init__(EXIT_CODE)
 
 
 class Termination:
-    """Notes a SIGTERM, and ends the process where nothing is lost by it.
+    """A SIGTERM handler that defers the exit until no work is lost by it.
 
-    In a `with` block of this, the rank waits for others. SIGTERM then ends it (see `waiting`), and it begins no wait
-    when it was asked to end before.
+    Use it as a context manager around a wait for other ranks. SIGTERM then raises `Terminated` in the block (see
+    `waiting`), or at its start if the signal came earlier.
     """
 
     def __init__(self) -> None:
@@ -48,24 +48,24 @@ class Termination:
 
     @property
     def asked(self) -> bool:
-        """Whether a SIGTERM has come."""
+        """Whether this process has received SIGTERM."""
         return self._asked is not None
 
-    def watch(self) -> None:
-        """Begin to note it. Only the main thread can, and a handler of the user's own stays."""
+    def install(self) -> None:
+        """Install the SIGTERM handler. Does nothing outside the main thread, or if the user has installed one."""
         if threading.current_thread() is not threading.main_thread():
             return
         handler = signal.getsignal(signal.SIGTERM)
         earlier = getattr(handler, "__self__", None)
-        if isinstance(earlier, Termination):  # of a loop that was left, and whose iterator somebody still holds
+        if isinstance(earlier, Termination):  # that of an earlier loop, whose iterator is still alive
             self._asked = earlier._asked
         elif handler is not signal.SIG_DFL:
             return
         self._process = os.getpid()
         signal.signal(signal.SIGTERM, self._note)
 
-    def ignore(self) -> None:
-        """Leave SIGTERM to the system again, unless this process is about to end or has another handler by now."""
+    def uninstall(self) -> None:
+        """Restore the default SIGTERM action, unless the signal has come, or another handler was installed since."""
         if not self._process or self.asked:
             return
         self._process = 0  # another thread cannot remove the handler, which then ends the process itself
@@ -73,7 +73,7 @@ class Termination:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
     def or_trouble(self, trouble: Callable[[], str | None]) -> Callable[[], str | None]:
-        """Extends the reasons for which a collective is given up: the others may take longer than this rank has."""
+        """Wrap `trouble`, which returns why to abort a collective, so that it also fires `PATIENCE` after SIGTERM."""
 
         def reason() -> str | None:
             if self._asked is not None and time.monotonic() - self._asked > PATIENCE:
@@ -83,7 +83,7 @@ class Termination:
         return reason
 
     def waiting(self, *, patient: bool) -> Termination:
-        """For one `with` block. patient: a SIGTERM that comes within it ends it only after `PATIENCE`."""
+        """Return this context manager for one wait. If `patient`, SIGTERM ends the wait only after `PATIENCE`."""
         self._patient = patient
         return self
 
@@ -108,7 +108,7 @@ class Termination:
             # A process that this one has forked, a training that is over, or a second SIGTERM.
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             os.kill(os.getpid(), signal.SIGTERM)
-        # The stack tells whether it still waits: `Terminated` may have struck before `__exit__` could say so.
+        # Check the stack for the wait, since `Terminated` may have been raised before `__exit__` could run.
         if second or not any(caller is self._waiter for caller in callers_from(frame)):
             return
         with suppress(RuntimeError):  # no thread starts while the interpreter ends

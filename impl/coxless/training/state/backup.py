@@ -49,7 +49,7 @@ def differs(tensor: Tensor, backup: Tensor) -> bool:
 
 
 def end_copy_on_write(tensors: Iterable[Tensor]) -> None:
-    """Gives tensors their memory back after their clones are dropped. Torch cannot do that in a parallel kernel."""
+    """Makes tensors own their memory again once their clones are dropped. Torch cannot do so in a parallel kernel."""
     for tensor in tensors:
         if tensor.is_cpu and tensor.layout is torch.strided:
             tensor.data_ptr()
@@ -61,7 +61,7 @@ class _Checksum(NamedTuple):
 
 
 class ParameterBackup:
-    """The values that some parameters had when this was made."""
+    """A backup of parameter values, from which a failed step is rolled back."""
 
     def __init__(self, parameters: Iterable[Tensor], *, copies_on_device: bool) -> None:
         """Backs the parameters up now. Those on the CPU always get a copy.
@@ -88,7 +88,7 @@ class ParameterBackup:
         return not same or bool(torch.stack([each.to(same[0].device) for each in same]).all())
 
     def has_changes(self) -> bool:
-        """Whether `restore` would write anything."""
+        """Whether a parameter differs from its copy, so that `restore` would write to it."""
         return any(differs(each, backup) for each, _, backup in self._copies)
 
     def restore(self) -> None:
@@ -102,7 +102,7 @@ class ParameterBackup:
                 each.data = backup.clone()
 
     def put_into(self, state: dict[str, Any], parameters: Mapping[str, Tensor]) -> None:
-        """Replaces the changed parameters in a state dict by their earlier values. parameters: by their keys there."""
+        """Replaces the changed parameters in a state dict by their backups. `parameters` has them by their keys."""
         changed = {id(each): backup for each, _, backup in self._copies if differs(each, backup)}
         state.update({name: changed[id(each)] for name, each in parameters.items() if id(each) in changed})
 

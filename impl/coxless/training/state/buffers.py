@@ -1,8 +1,7 @@
-"""The buffers of a model: what a forward pass changes without a gradient, such as running means and counters.
+"""Lists, snapshots and restores a model's buffers, such as running means and counters.
 
-As in torch's DistributedDataParallel those of one participant count, and all others take them over, to the bit. A
-mean would be no value that anybody computed: it turns complex numbers and infinities into others, and lets constants
-drift by a rounding at each step.
+As in torch's DistributedDataParallel, all ranks take the buffers of one rank, bit for bit. Averaging them would alter
+complex numbers and infinities, and let constants drift by rounding in each step.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from coxless.training.state.copies import Copies
 
 
 def named_owners(model: nn.Module) -> Iterator[tuple[str, nn.Module, str]]:
-    """Each buffer once: its name, the module that has it, and its name there. Those that are None are left out."""
+    """Yields each buffer once, as its full name, its module, and its name in that module. None is skipped."""
     seen: set[int] = set()
     for prefix, module in model.named_modules():
         for name, buffer in buffers_of(module).items():
@@ -33,7 +32,7 @@ def named_owners(model: nn.Module) -> Iterator[tuple[str, nn.Module, str]]:
 
 
 def all_owners(model: nn.Module) -> list[tuple[str, nn.Module, str]]:
-    """As `named_owners`; those that are None, and those that several modules share, under each of their names."""
+    """Lists each buffer's full name, module and name in that module, including None and each name of a shared one."""
     return [
         (f"{prefix}.{name}" if prefix else name, module, name)
         for prefix, module in model.named_modules()
@@ -42,7 +41,7 @@ def all_owners(model: nn.Module) -> list[tuple[str, nn.Module, str]]:
 
 
 def not_persistent(model: nn.Module) -> dict[str, Tensor]:
-    """The buffers that `state_dict` leaves out."""
+    """Returns the non-persistent buffers, which `state_dict` leaves out, by name."""
     return {
         name: buffers_of(module)[own]
         for name, module, own in named_owners(model)
@@ -51,28 +50,28 @@ def not_persistent(model: nn.Module) -> dict[str, Tensor]:
 
 
 def put_buffers(model: nn.Module, values: Mapping[str, Tensor]) -> None:
-    """Gives the buffers of these names their values, as `put_buffer` does. A name that the model lacks is ignored."""
+    """Sets the model's buffers to `values`, by name. A name that the model lacks is ignored."""
     for name, module, own in all_owners(model):
         if name in values:
             put_buffer(model, module, own, values[name])
 
 
 LARGE = 1 << 20
-"""Bytes: a larger buffer is compared by itself, without a second copy."""
+"""A buffer of more bytes is copied and compared by itself, which avoids a second copy."""
 _LOOK = attrgetter("dtype", "shape", "device")
 
 
 class Snapshot:
-    """The buffers of a model as they were at one moment: when this was made, or when `take` was called last."""
+    """A copy of a model's buffers, made at construction and at each `take`."""
 
     def __init__(self, contents: Contents, names: Collection[str] | None = None) -> None:
-        """names: of the only buffers to keep."""
+        """Copies the buffers now: all of them, or those in `names`."""
         self._contents, self.names = contents, names
         self._looks: Mapping[str, object] | None = None
         self.take()
 
     def take(self) -> None:
-        """Keeps them as they are now, and forgets how they were before."""
+        """Replaces the snapshot by the buffers' present values."""
         held = self._held()
         if not held and self._looks == {}:
             return
@@ -80,7 +79,7 @@ class Snapshot:
         if looks != self._looks:
             self._make_room(held, looks)
         self._then.fill([held[name] for name in self._small])
-        # By themselves. A table that many layers share is copied once.
+        # Large buffers are copied one by one. A table that many layers share is copied once.
         large = {id(held[name]): held[name] for name in self._large}
         copies = {key: buffer.detach().clone() for key, buffer in large.items()}
         self._copies = {name: copies[id(held[name])] for name in self._large}
@@ -98,12 +97,12 @@ class Snapshot:
         self._then, self._now = Copies(small, device), Copies(small, device)
 
     def changed(self) -> set[str]:
-        """Returns the names of the buffers that are other ones now, in any bit. Those that have come since are, too."""
+        """Returns the names of the buffers that differ from the snapshot; all, if the layout of any has changed."""
         held = self._held()
         if dict(zip(held, map(_LOOK, held.values()), strict=True)) != self._looks:
             return set(held)
         self._now.fill([held[name] for name in self._small])
-        changed = set(compress(self._small, self._now.other_than(self._then)))
+        changed = set(compress(self._small, self._now.differs_from(self._then)))
         return changed.union(name for name in self._large if not same_bits(held[name], self._copies[name]))
 
     def values(self) -> dict[str, Tensor]:
@@ -111,13 +110,13 @@ class Snapshot:
         return {**dict(zip(self._small, self._then.each, strict=True)), **self._copies}
 
     def put_into(self, *states: dict[str, Any]) -> None:
-        """Have these values, too, in what `state_dict` has given of the model."""
+        """Overwrites the buffers in these state dicts with copies of the snapshot's values."""
         for state in states:
             state.update({name: value.clone() for name, value in self.values().items() if name in state})
 
     def restore(self) -> None:
-        """Put them back.
+        """Restores the model's buffers from the snapshot.
 
-        One that has come since is left as it is: nobody had it before, and each forward pass makes it anew.
+        A buffer that was added since stays as it is: no rank had it before, and each forward pass makes it anew.
         """
         put_buffers(self._contents.model, self.values())

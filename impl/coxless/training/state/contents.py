@@ -1,4 +1,4 @@
-"""What a model holds, by name: looked up anew at each step, since a loop body may change any of it.
+"""Fast lookup of a model's parameters and buffers by name. It is repeated in each step, since a body may change them.
 
 A model can have thousands of modules. So this goes through them in a few calls, without a loop in Python.
 """
@@ -15,14 +15,14 @@ from coxless._internal.pytorch.private import BUFFERS, CHILDREN, PARAMETERS
 
 
 class Contents:
-    """The modules of a model, with their parameters and buffers."""
+    """A view of a model's present modules, parameters and buffers, which caches their names."""
 
     def __init__(self, model: nn.Module) -> None:
         self.model = model
         self._modules: list[nn.Module] = []
         self._prefixes: list[str] = []
         self._children: list[dict[str, Any]] = []
-        # For parameters and for buffers: what they are called in each module, and in the model.
+        # For parameters and for buffers: their names within each module, and their full names.
         self._names: dict[str, tuple[list[tuple[str, ...]], list[str]]] = {}
 
     def modules(self) -> list[nn.Module]:
@@ -39,7 +39,7 @@ class Contents:
         return self._held(BUFFERS)
 
     def _held(self, kind: str) -> dict[str, Any]:
-        """Returns what the modules have in their dictionaries `kind`, without what is None."""
+        """Returns the tensors in each module's dictionary `kind` (parameters or buffers) by full name, without None."""
         self._find_modules()
         held = _dictionaries(self._modules, kind)
         if not any(held):
@@ -52,7 +52,7 @@ class Contents:
         return {name: value for name, value in zip(self._names[kind][1], values, strict=True) if value is not None}
 
     def _find_modules(self) -> None:
-        """Looks for the modules again if one has come, gone or moved."""
+        """Rebuilds the list of modules if one was added, removed or moved."""
         if self._modules and _dictionaries(self._modules, CHILDREN) == self._children:
             return
         named = list(self.model.named_modules(remove_duplicate=False))
@@ -64,5 +64,5 @@ class Contents:
 
 def _dictionaries(modules: list[nn.Module], kind: str) -> list[dict[str, Any]]:
     held = list(map(attrgetter(kind), modules))
-    # A scripted module has something else there.
+    # A TorchScript module has no real dict there.
     return held if all(map(isinstance, held, repeat(dict))) else [dict(each.items()) for each in held]

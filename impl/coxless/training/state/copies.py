@@ -1,4 +1,4 @@
-"""Copies of many tensors in one piece of memory.
+"""Copies of many tensors in one flat buffer.
 
 For small tensors a call of torch takes longer than the copying. Here one call copies all, and one compares all.
 """
@@ -19,33 +19,33 @@ _WORD = torch.int64
 
 
 class Copies:
-    """Room for copies of some tensors. It is made once, and filled again and again."""
+    """A reusable flat buffer that holds a copy of each of several tensors."""
 
     def __init__(self, tensors: Sequence[Tensor], device: torch.device) -> None:
-        """Make the room on a device. It is empty: only types and shapes are those of the tensors."""
+        """Allocates a zeroed buffer on `device` for the dtypes and shapes of `tensors`. `fill` copies the values."""
         sizes = [tensor.nbytes for tensor in tensors]
         room = [-(-size // _ALIGNED) * _ALIGNED for size in sizes]
         self.memory = torch.zeros(sum(room), dtype=torch.uint8, device=device)
-        """All of it, as bytes."""
+        """The whole buffer, as bytes."""
         self.each = [
             part[:size].view(tensor.dtype).view(tensor.shape)
             for part, size, tensor in zip(torch.split(self.memory, room), sizes, tensors, strict=True)
         ]
-        """The copies."""
+        """One view of the buffer for each tensor."""
         self._places = list(pairwise(accumulate((size // _WORD.itemsize for size in room), initial=0)))
 
     @torch.no_grad()  # type: ignore[untyped-decorator]  # torch's types are not followed
     def fill(self, tensors: Sequence[Tensor]) -> None:
-        """Copies these tensors. They have the types and shapes that were given."""
+        """Copies tensors into the buffer. They must have the dtypes and shapes that it was made for."""
         if self.each:
             copy_each(self.each, list(tensors))
 
-    def other_than(self, others: Copies) -> list[bool]:
-        """Says for each copy whether it differs in any bit from the one in the same place of `others`."""
+    def differs_from(self, others: Copies) -> list[bool]:
+        """Returns for each tensor whether it differs in any bit from its counterpart in `others`."""
         words = self.memory.numel() // _WORD.itemsize
         if not words:
             return [False] * len(self.each)
-        # In memory that Python can search by itself.
+        # A bytearray, which Python can search without further torch calls.
         differ = bytearray(words)
         torch.frombuffer(differ, dtype=torch.bool).copy_(self.memory.view(_WORD) != others.memory.view(_WORD))
         return [differ.find(1, start, end) >= 0 for start, end in self._places]

@@ -1,4 +1,4 @@
-"""Sending buffers from one participant to all."""
+"""Broadcasts model buffers from one rank to all."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from coxless.training.state.copies import Copies
 
 
 class Delivery:
-    """Some buffers of a model, and room in one piece in which they travel."""
+    """A reusable broadcast of some of a model's buffers, packed into one flat tensor."""
 
     def __init__(self, contents: Contents, names: Sequence[str], device: torch.device) -> None:
-        """names: of the buffers. Each is looked up when it is needed: a loop body may put another one in its place."""
+        """Allocates that tensor on `device` for the buffers `names`. They are looked up anew at each use."""
         self._contents, self._names = contents, names
         buffers = self._buffers()
         self._copies = Copies(buffers, buffers[0].device if buffers else device)
@@ -27,9 +27,9 @@ class Delivery:
         self._sent = memory if memory.device == device else torch.zeros_like(memory, device=device)
 
     def start(self, group: EpochGroup, source: int, *, fits: bool = True) -> None:
-        """Begins to send the buffers of participant `source` to all.
+        """Starts the asynchronous broadcast from the rank with group index `source`.
 
-        fits: whether they still have their types and shapes. If not, as many bytes travel, and mean nothing.
+        Pass `fits=False` if the buffers' dtypes or shapes have changed: the same number of bytes is sent, as a dummy.
         """
         if fits and group.index == source:
             self._copies.fill(self._buffers())
@@ -38,18 +38,18 @@ class Delivery:
         group.start_broadcast(self._sent, source)
 
     def values(self) -> dict[str, Tensor]:
-        """Returns the buffers that came, by name. The next `start` overwrites them."""
+        """Returns the received buffers by name. The next `start` overwrites them."""
         if self._sent is not self._copies.memory:
             self._copies.memory.copy_(self._sent)
         return dict(zip(self._names, self._copies.each, strict=True))
 
     def take(self) -> None:
-        """Gives this participant the buffers that came."""
+        """Copies the received buffers into this rank's model."""
         values = self.values()
         try:
             with torch.no_grad():
                 copy_each(self._buffers(), self._copies.each)
-        except RuntimeError:  # one of them cannot be written to, and has to be another tensor
+        except RuntimeError:  # a buffer is not writable, and has to be replaced
             put_buffers(self._contents.model, values)
 
     def _buffers(self) -> list[Tensor]:

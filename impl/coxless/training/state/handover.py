@@ -1,7 +1,7 @@
-"""How a rank that lacks the state of the training gets it from one that holds it.
+"""Hands the training state over to joining ranks, and refuses ranks whose model or data differs.
 
-A transfer that fails costs the rank that joins, never one that holds the state: a source that cannot send says so and
-goes on, and so does everybody but the rank that could not take the state over.
+A failed transfer ends the joining rank, never one that holds the state. A sender that cannot send reports that and
+continues, and so does every rank except the one that could not load the state.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ def refuse_odd_ones(
     *,
     device: torch.device,
 ) -> None:
-    """Tells those that train something else in what they differ.
+    """Fails the ranks `odd`, whose model or optimizer differs from that of `reference`. Both are group indices.
 
-    Raises StateMismatchError there, and CollectiveError on all others.
+    They get a StateMismatchError that lists the differences, and all others CollectiveError. Without any, it returns.
     """
     if not odd:
         return
@@ -54,7 +54,7 @@ def refuse_odd_ones(
     other = rank_of(iteration, reference)
     if group.index not in odd:
         raise CollectiveError(f"{ranks_of(iteration, odd)} trains something else than rank {other}, and was told so")
-    # What is carried comes with the state, unless this rank holds that already, or has just received it.
+    # The `carried` part arrives with the state, so it counts only if this rank holds that, or has just received it.
     holds = iteration.holders[group.index] or mine["agreed"] == theirs["agreed"]
     halves_ = [half for half in mine if half == "agreed" or holds]
     told = "; ".join(filter(None, (differences(mine[half], theirs[half]) for half in halves_)))
@@ -68,18 +68,18 @@ def refuse_odd_ones(
 def refuse_other_samples(
     group: EpochGroup, iteration: IterationLike, mine: str, said: Sequence[float], advice: str, *, device: torch.device
 ) -> None:
-    """Tells those that load other samples than most in what they differ.
+    """Fails the ranks whose data differs from the majority's, with both descriptions. Returns if all agree.
 
     Args:
         group: The participants.
-        iteration: Its number is that of the step.
-        mine: What this one loads, in words.
-        said: A number of each participant for what it loads; 0 where it does not know.
-        advice: What the user can do about it.
-        device: Where tensors must lie to be sent.
+        iteration: The present one, which maps group indices to ranks.
+        mine: A description of this rank's data.
+        said: Each rank's hash or length of its data; 0 if unknown.
+        advice: The remedy, for the end of the error message.
+        device: The device on which the backend takes tensors.
 
     Raises:
-        StateMismatchError: On those that differ.
+        StateMismatchError: On the ranks that differ.
         CollectiveError: On all others.
     """
     if len({*said} - {0.0}) < 2:
@@ -109,24 +109,24 @@ def hand_over(
     replicated: Callable[[Path], bool] = lambda path: False,
     home: torch.device | None = None,
 ) -> None:
-    """Brings the state of participant `source` to all that take it. When it returns, they have it.
+    """Sends the training state from `source` to the receivers, and returns once all have loaded and verified it.
 
     Args:
         group: The participants.
-        iteration: Theirs.
-        source: Who sends, by index.
+        iteration: The present one, which maps group indices to ranks.
+        source: The sender's group index.
         give: Returns the state, on the source and the holders.
-        take: Loads a state and returns the own one after that; None if this rank does not need it.
-        device: Where tensors must lie to be sent.
-        receivers: Who takes it, by index. By default all but the source.
-        holders: Who may help to send it.
+        take: Loads a state, and returns this rank's state afterwards; None if this rank needs none.
+        device: The device on which the backend takes tensors.
+        receivers: The receivers' group indices. By default all but the source.
+        holders: The group indices of the ranks that may help to send.
         base: See `synchronize`.
         replicated: See `synchronize`.
         home: See `synchronize`.
 
     Raises:
-        StateTransferError: On a rank that could not take it over, which must not go on.
-        CollectiveError: On all others then.
+        StateTransferError: On a rank that could not load the state. It must not continue.
+        CollectiveError: On all other ranks in that case.
     """
     me, given = rank_of(iteration, group.index), f"the state of rank {rank_of(iteration, source)}"
     failure: BaseException | None = None
@@ -148,7 +148,7 @@ def hand_over(
     except UnreceivedStateError as error:
         failure = error.__cause__
     except (StateTransferError, CorruptStateError) as error:
-        group.close()  # of something that is no state it is not known how much of it is still to come
+        group.close()  # after a bad header, the length of the rest is unknown
         if take is None:
             raise CollectiveError(f"{given}: {error}") from None
         raise StateTransferError(f"rank {me} cannot join: {given}: {error}") from None
@@ -171,7 +171,7 @@ def hand_over(
 
 
 def _take(take: Callable[[dict[str, Any]], dict[str, Any]], came: object) -> Exception | None:
-    """Takes over what came, and looks whether it is now what was sent. Returns what went wrong."""
+    """Loads a received state with `take`, and checks that loading has not changed it. Returns the error, or None."""
     if not isinstance(came, dict):
         return CorruptStateError("what came is not the state of a training")
     try:
@@ -185,11 +185,11 @@ def _take(take: Callable[[dict[str, Any]], dict[str, Any]], came: object) -> Exc
 
 
 def rank_of(iteration: IterationLike, index: int) -> int:
-    """The rank of a participant."""
+    """Returns the global rank of the participant with this group index."""
     return int(iteration.participants[index].rank)
 
 
 def ranks_of(iteration: IterationLike, indices: Sequence[int]) -> str:
-    """Some participants, in words."""
+    """Names the participants with these group indices for a message, such as "ranks 0, 2"."""
     ranks = [str(rank_of(iteration, index)) for index in indices]
     return f"rank {ranks[0]}" if len(ranks) == 1 else f"ranks {', '.join(ranks)}"

@@ -1,4 +1,4 @@
-"""Saves and loads an optimizer so that it goes on with the same bits.
+"""Saves and loads an optimizer's state with its strides and dtypes, so that training continues bit for bit.
 
 Transfers and checkpoints are row-major, and torch's `load_state_dict` keeps that layout. But fused kernels pair the
 elements of a parameter and its state by their place in memory. Torch also casts the state to the parameter's dtype,
@@ -16,7 +16,7 @@ from coxless.training.group.bucket import with_strides_of
 from coxless.training.state.several import Optimizers
 
 _ROW_MAJOR = "row_major"
-"""Lists the state that is row-major although its parameter, of the same shape, is not. Adafactor can have such."""
+"""The key that lists the state tensors which are row-major although their parameter is not, as in Adafactor."""
 
 
 def state_of(thing: Any) -> dict[str, Any]:

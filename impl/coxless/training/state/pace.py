@@ -1,6 +1,6 @@
-"""Cuts a transfer into collectives that are short however slow the link is.
+"""Splits a state transfer into collectives whose size adapts to the speed of the link.
 
-So none of them times out, and there is progress to show. All participants take part in each, and agree on the size.
+So none of them times out, and there is progress to log. All ranks take part in each, and agree on its size.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.state.progress import Progress
 
 SMALLEST_QUANTUM, FIRST_QUANTUM, LARGEST_QUANTUM = 16 << 10, 256 << 10, 16 << 20
-"""Bytes in one collective."""
+"""Limits and first value of the *quantum*, the most bytes in one collective."""
 SLOWEST_LINK = 64 << 10
-"""Bytes per second that the first collective counts on."""
+"""The speed, in bytes per second, that the first collective assumes."""
 LONGEST_COLLECTIVE = 16.0
-"""Seconds. A longer timeout does not make the collectives any longer."""
+"""In seconds. A collective timeout above this does not make the collectives any larger."""
 _FIRST_RUN, _LONGEST_RUN = 2, 16
-"""Collectives between two agreements. Their number doubles."""
+"""The number of collectives between two agreements on their size. It doubles each time."""
 
 
 class Pace:
-    """One participant's end of a transfer. It keeps two collectives pending, so that the link never idles."""
+    """Runs one rank's collectives of a transfer. It keeps two of them pending, so that the link never idles."""
 
     def __init__(
         self,
@@ -35,22 +35,22 @@ class Pace:
         quantum: int = FIRST_QUANTUM,
         wants: Callable[[], bool] = lambda: True,
     ) -> None:
-        """quantum: bytes of the first collective. wants: says whether this participant has a use for more."""
+        """Starts with collectives of `quantum` bytes. `wants` returns whether this rank still needs data."""
         self.quantum = quantum
-        """Bytes of the next collective at most."""
+        """The most bytes in the next collective."""
         self.is_wanted = True
-        """False once all have agreed that nobody has a use for more."""
+        """False once the ranks have agreed that none of them needs more data."""
         self._group, self._device, self._progress, self._wants = group, device, progress, wants
         self._started, self._carried, self._slowest = 0, 0, 0.0
         self._run = self._left = _FIRST_RUN
         self._arrived: Callable[[], object] | None = None
 
     def carry(self, nbytes: int, start: Callable[[slice], object], arrived: Callable[[], object]) -> None:
-        """Moves some bytes, in one collective unless they are more than `quantum`.
+        """Transfers `nbytes` bytes, in collectives of at most `quantum` bytes each.
 
         Args:
-            nbytes: How many.
-            start: Starts the collective for a part of them.
+            nbytes: The number of bytes.
+            start: Starts the collective for a slice of them.
             arrived: Called when all of them are there, which is within the next `carry` or `finish` at the latest.
         """
         first = 0
@@ -67,7 +67,7 @@ class Pace:
         self._arrived = arrived
 
     def finish(self) -> None:
-        """Waits for all that was started."""
+        """Waits for all started collectives, and calls the last `arrived` callback."""
         began = time.monotonic()
         self._group.finish()
         self._slowest = max(self._slowest, time.monotonic() - began)
@@ -92,17 +92,17 @@ class Pace:
 
 
 def first_quantum(timeout: float) -> int:
-    """Bytes that even a very slow link carries in a few seconds, and within the timeout (s) of a collective."""
+    """Returns the size of the first collective in bytes, which a very slow link carries within `timeout` seconds."""
     return min(max(int(timeout * SLOWEST_LINK), SMALLEST_QUANTUM), FIRST_QUANTUM)
 
 
 def next_quantum(quantum: int, carried: int, share: float) -> int:
-    """Bytes of the next collectives, so that they take an eighth of the time that they may.
+    """Returns the size of the next collectives in bytes, so that each takes about an eighth of its time limit.
 
     Args:
-        quantum: What the last ones were allowed to carry.
-        carried: What the largest of them did carry.
-        share: Of that time, what the slowest of them has taken.
+        quantum: The size limit of the last collectives.
+        carried: The bytes in the largest of them.
+        share: The duration of the slowest, as a fraction of the time limit.
     """
     fitting = int(carried / max(8 * share, 1 / 16))
     return min(max(fitting, quantum if 8 * share <= 1 else SMALLEST_QUANTUM), LARGEST_QUANTUM)

@@ -1,4 +1,4 @@
-"""The buffers that all ranks are about to take, while the loop body still sees its own.
+"""Model buffers that all ranks adopt after the loop body, while the body still sees each rank's own.
 
 Without a fault, `step.first` is the lowest rank, whose buffers count. After a fault it can be another one. What that
 rank saves with `model.state_dict()` has to be the same, so there its state dicts show the lowest rank's buffers.
@@ -22,20 +22,20 @@ _shown: WeakKeyDictionary[nn.Module, list[tuple[PendingBuffers, str, str]]] = We
 
 
 class PendingBuffers:
-    """The lowest rank's buffers at `step.average()`. Each applies until the loop body changes this rank's own."""
+    """The lowest rank's buffers at `step.average()`. Each is valid until the loop body changes this rank's own."""
 
     def __init__(self, contents: Contents, values: Mapping[str, Tensor], own: Snapshot | None = None) -> None:
-        """own: this rank's buffers of these names as they are now, if they are kept already."""
+        """Keeps the lowest rank's `values`. `own` is a snapshot of this rank's buffers, if there is one already."""
         self._contents, self._own = contents, (own or Snapshot(contents, values)).values() if values else {}
         self.values = {name: values[name] for name in self._own}
         self._hooks: dict[nn.Module, RemovableHandle] = {}
 
     def applies(self, name: str, own: Tensor | None) -> bool:
-        """Whether this rank's buffer of that name, `own`, is as it was when this was made."""
+        """Whether the pending value of buffer `name` is still valid: this rank's buffer `own` has not changed since."""
         return own is not None and same_bits(own, self._own[name])
 
     def show(self) -> None:
-        """From now on `state_dict` of the model and of its modules returns these values."""
+        """Installs hooks, so that `state_dict` of the model and of its modules returns the pending values."""
         for name, module, own in all_owners(self._contents.model) if self.values and not self._hooks else ():
             if name in self.values:
                 if module not in self._hooks:
@@ -43,7 +43,7 @@ class PendingBuffers:
                 _shown[module].append((self, name, own))
 
     def hide(self) -> None:
-        """Undoes `show`."""
+        """Removes the hooks of `show`."""
         while self._hooks:
             module, hook = self._hooks.popitem()
             hook.remove()

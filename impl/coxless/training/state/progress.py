@@ -12,7 +12,7 @@ from coxless._internal.words import listed, span
 logger = logging.getLogger(__name__)
 
 LARGE = 4 << 30
-"""Bytes. So much is announced before it begins."""
+"""A transfer of at least this many bytes is logged before it begins."""
 LONG = 3.0
 """Seconds. A transfer that ends sooner is not logged, unless it is large."""
 SHORTEST_PAUSE, LONGEST_PAUSE = 5.0, 300.0
@@ -30,7 +30,7 @@ class Parties(NamedTuple):
     """Of all participants, if they are known."""
 
     def logs(self, index: int) -> bool:
-        """Whether this participant logs the transfer: one on each side does."""
+        """Whether the rank with this group index logs the transfer: the first sender and the first receiver do."""
         return bool(self.receivers) and index in (self.sources[0], self.receivers[0])
 
     def named(self, indices: Sequence[int]) -> str:
@@ -40,16 +40,16 @@ class Parties(NamedTuple):
 
 
 class Progress:
-    """One phase of a transfer. Its lines are warnings, since a script need not have configured logging."""
+    """Logs the progress of one phase of a transfer. It uses warnings, since a script may not configure logging."""
 
     def __init__(self, what: str, total: int, parties: Parties, index: int) -> None:
         """Begins the phase.
 
         Args:
             what: SENDING or COMPARING.
-            total: Its bytes.
-            parties: Who does it.
-            index: Of this participant.
+            total: The bytes to send or compare.
+            parties: The senders and the receivers.
+            index: This rank's index in the group.
         """
         self.total = total
         self._what, self._parties, self._logs = what, parties, parties.logs(index)
@@ -57,7 +57,7 @@ class Progress:
         self.note(0)
 
     def note(self, done: int) -> None:
-        """So many bytes are done in all. Logs that if it is time to, or if it ends what was logged."""
+        """Reports that `done` bytes are finished. Logs that if a line is due, or at the end of a logged phase."""
         seconds = time.monotonic() - self._began
         if self._logs and (seconds >= self._due or (self._has_spoken and done == self.total)):
             parties = self._parties

@@ -1,4 +1,4 @@
-"""The snapshot of a step: all that a loop body can change without a gradient, as it was before."""
+"""The snapshot from which a failed step is rolled back: everything that a loop body can change, but gradients."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from coxless.training.state.training_state import Stateful, TrainingState
 logger = logging.getLogger(__name__)
 
 SMALL = 1 << 20
-"""Bytes of tensors: what is larger is copied at each step only once it was seen to be written."""
+"""An object with more bytes of tensors is copied in each step only once a write to it was seen."""
 FROZEN_BODY = 64 << 20
-"""Bytes of frozen parameters: of more than that, only those are copied that were seen to be written."""
+"""If the frozen parameters have more bytes, only those are copied to which a write was seen."""
 DEVICE_WEIGHTS = 64 << 20
-"""Bytes of trained parameters on a device: more than that is copied only once it was seen to be written."""
+"""If the trained parameters on a GPU have more bytes, they are copied only once a write was seen."""
 HYPERPARAMETERS = ("lr", "weight_decay", "momentum", "betas")
 """The entries of a parameter group that scripts set, and that the ranks compare."""
 _READ_PER_STEP = 4 << 20
-"""Bytes of uncopied tensors that a step reads on average, to learn of writes that torch does not count."""
+"""The average bytes of uncopied tensors that are hashed per step, to find writes that torch does not count."""
 _FIRST_STEPS, _LONGEST_PERIOD = 4, 256
-"""They are read in each of the first steps, and at least once a period; on a device, which has to wait, only then."""
+"""Uncopied tensors are hashed in each of the first steps, and at least once a period; on a GPU, only then."""
 _MODE, _IS_TRAINED, _IS_CPU, _BYTES = map(attrgetter, ("training", "requires_grad", "is_cpu", "nbytes"))
 _NOT_PUT_BACK = (
     "a step failed that had changed %s, which is too much to be put back; the next one changes it again. Change it "
@@ -41,23 +41,23 @@ _NOT_PUT_BACK = (
 
 
 class Part(Protocol):
-    """A piece of the state that a loop body may change."""
+    """A part of the training state that a loop body may change, and that can be rolled back."""
 
     def snapshot(self) -> None:
-        """Keep it as it is now."""
+        """Save its present value."""
 
     def roll_back(self) -> None:
-        """Restore what was kept."""
+        """Restore the saved value."""
 
     def put_into(self, state: dict[str, Any]) -> None:
-        """Write what was kept into a state dict, for a transfer or a checkpoint."""
+        """Write the saved value into a state dict, for a transfer or a checkpoint."""
 
 
 class StepSnapshot:
-    """All parts of one training state."""
+    """A snapshot of the training state before a loop body: weights, buffers, hyperparameters, modes and objects."""
 
     def __init__(self, state: TrainingState, *, copies_averages: bool = False) -> None:
-        """copies_averages: what is registered is always copied, unless it is far larger than the model."""
+        """Takes no snapshot yet. `copies_averages` always copies registered objects up to twice the model's size."""
         self._state, self._copies_averages = state, copies_averages
         self.buffers = _Buffers(state)
         self.hyperparameters = _Hyperparameters(state)
@@ -69,39 +69,39 @@ class StepSnapshot:
         self._objects: list[_Object] = [self._frozen, self._values]
         self._parts: list[Part] = []
         self.restores = 0
-        """How often it has restored all parts."""
+        """The number of rollbacks so far."""
 
     def snapshot(self) -> None:
-        """Keep all parts as they are now."""
+        """Take the snapshot, replacing the previous one."""
         for name in self._state.registered.keys() - self._registered.keys():
             told = f"what is registered as {name!r}"
             self._registered[name] = _Object(told, self._state.registered[name], "registered", name)
             self._objects.append(self._registered[name])
             if self._copies_averages:  # the step reads as many bytes anyway
                 self._registered[name].free = 2 * sum(each.nbytes for each in self._state.weights())
-        # The weights are restored first: after a swap with an EMA, that one has their memory.
+        # Restore the weights first: after a swap with an EMA, the EMA has their memory.
         self._parts = [self.weights, self.buffers, self.hyperparameters, self._modes, *self._objects]
         for part in self._parts:
             part.snapshot()
 
     def release(self) -> None:
-        """Drop the copy-on-write clones: the step is decided, and its update would copy what it writes."""
+        """Drop the copy-on-write clones once the step is decided, or the optimizer's writes would trigger copies."""
         self.weights.release()
         for part in self._objects:
             part.release()
 
     def is_complete(self) -> bool:
-        """Whether `put_into` can give the state of the step's beginning. It reads all tensors that have no copy."""
+        """Whether `put_into` can reproduce the state from before the step. It hashes all tensors without a copy."""
         return self.weights.is_complete() and all(part.is_complete() for part in self._objects)
 
     def can_roll_back(self) -> bool:
-        """Whether each tensor is unchanged or has a copy. It reads all that have none."""
+        """Whether each tensor is unchanged or has a copy. It hashes all tensors without a copy."""
         return self.weights.can_roll_back() and all(part.is_complete() for part in self._objects)
 
     def changes(self, *, lasting: bool) -> set[str]:
-        """What a rollback would undo of the things that scripts change once, in words.
+        """Describe the changes that a rollback would undo, of the kinds that scripts often make only once.
 
-        lasting: the loop body has run to its end. Otherwise it may only have been about to put weights and modes back.
+        Weights and modes count only with `lasting`: a loop body that was cut short may have been about to restore them.
         """
         found = {"a hyperparameter, such as the learning rate": self.hyperparameters.changed()}
         if lasting:
@@ -109,39 +109,39 @@ class StepSnapshot:
         return {name for name, changed in found.items() if changed}
 
     def roll_back(self) -> None:
-        """Restore all parts."""
+        """Restore the training state from the snapshot."""
         for part in self._parts:
             part.roll_back()
         self.restores += 1
 
     def put_into(self, state: dict[str, Any]) -> None:
-        """Make a state dict that of the beginning of the step."""
+        """Overwrite the entries of a state dict with their values from before the loop body."""
         for part in self._parts:
             part.put_into(state)
 
     def note_writes(self) -> None:
-        """The loop body is over: large parts that it has written into are copied from now on."""
+        """After the loop body, find the large parts that it has written to. They are copied from the next step on."""
         self.weights.note_writes()
         for part in self._objects:
             part.note_writes()
 
     def forget_digests(self) -> None:
-        """Another state was loaded, which is no write of the script."""
+        """Forget the checksums of uncopied tensors after a load, which must not count as a write by the script."""
         for part in self._objects:
             part.forget_digests()
 
     def secure(self) -> None:
-        """Copy large parts now: user code will run that may write into them, and that may have to be undone."""
+        """Copy the large, uncopied parts now, before user code runs whose writes may have to be rolled back."""
         frozen = [] if self._frozen.independent else [self._frozen]
         for part in (*frozen, self._values, *self._registered.values()):
             part.secure()
 
     def settings(self) -> dict[str, Any]:
-        """What a script sets by itself, and has to set alike on all ranks: as it is now."""
+        """Return the present hyperparameters and kept values, which the script has to set equally on all ranks."""
         return {"hyperparameters": self.hyperparameters.now(), "values": self._state.values.state_dict()}
 
     def settings_digest(self) -> int:
-        """32 bits of the settings. Tensors count only by their shapes: to read them would wait for the device."""
+        """Return a 32-bit checksum of `settings`. It omits the values of tensors, which would need a device sync."""
         groups, values = self._state.optimizer.param_groups, self._state.values.state_dict()
         plain = [
             value for group in groups for value in map(group.get, HYPERPARAMETERS) if not isinstance(value, Tensor)
@@ -149,13 +149,13 @@ class StepSnapshot:
         return zlib.crc32(f"{plain}{pack(values)[0] if values else ''}".encode())
 
     def take_settings(self, settings: dict[str, Any]) -> None:
-        """Take over the settings of another rank."""
+        """Adopt the hyperparameters and kept values that `settings` has returned on another rank."""
         self.hyperparameters.assign(settings["hyperparameters"])
         self._state.values.load_state_dict(settings["values"])
 
 
 class _Weights:
-    """The trained parameters. A loop body may clamp them, or swap in other ones for an evaluation."""
+    """The snapshot of the trained parameters. A loop body may clamp them, or swap in others for an evaluation."""
 
     def __init__(self, state: TrainingState) -> None:
         self._state = state
@@ -208,7 +208,7 @@ class _Weights:
 
 
 class _Modes:
-    """Whether each module is in training or in eval mode."""
+    """The snapshot of whether each module is in training or in eval mode."""
 
     def __init__(self, state: TrainingState) -> None:
         self._contents = state.contents
@@ -286,13 +286,13 @@ class _Hyperparameters:
 
 
 class _Frozen:
-    """The parameters that no gradient changes; a loop body may, such as a teacher that follows the model."""
+    """The frozen parameters as a state dict. A loop body may change them, as for a teacher that follows the model."""
 
     def __init__(self, state: TrainingState, weights: _Weights) -> None:
         self._contents, self._weights = state.contents, weights
 
     def state_dict(self) -> dict[str, Any]:
-        """Call it just after the snapshot of the weights, which has looked the parameters up."""
+        """Return the frozen parameters by name. Call it just after the weights' snapshot, which looks them up."""
         return {name: each.detach() for name, each in self._weights.named.items() if not each.requires_grad}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -303,10 +303,10 @@ class _Frozen:
 
 
 class _Object:
-    """Anything with a state dict. Large tensors are kept by reference, and on the CPU as copy-on-write clones too.
+    """The snapshot of an object with a state dict. Large tensors are not copied until a write to them is seen.
 
-    A rollback reads those without a clone whole, so none that it cannot restore goes unnoticed. All other looks only
-    serve to begin copying them before a step fails.
+    On the CPU they get copy-on-write clones. A rollback hashes those without a clone in full, so it notices each change
+    that it cannot undo. All other checks only serve to start copying a tensor before a step fails.
     """
 
     independent = False
@@ -316,7 +316,7 @@ class _Object:
         self._told, self._thing, self._section, self._name = told, thing, section, name
         self.copies = False
         self.free = 0
-        """Up to so many bytes it does not count as large."""
+        """Up to this many bytes, the object is always copied."""
         self._kept: dict[str, Any] | None = None
         self._shared: dict[object, WatchedTensor] = {}  # the tensors that are not copied, by `key_of`
         self._clones: dict[int, tuple[Tensor, Tensor]] = {}  # by id: such a tensor of `_kept`, and its clone
@@ -328,7 +328,7 @@ class _Object:
         earlier, self._kept, self._shared, self._steps = self._shared, None, {}, self._steps + 1
         try:
             state = self._thing.state_dict()
-        except Exception:  # noqa: BLE001  (the user's own; the rank that gives the state to another one tells it)
+        except Exception:  # noqa: BLE001  (the user's code; a rank that has to send the state reports the error)
             return
         if earlier:
             self._learn(self._written_between_steps(earlier))
@@ -363,7 +363,7 @@ class _Object:
             end_copy_on_write(held)
 
     def _earlier(self) -> dict[int, Tensor]:
-        """The clones of the tensors that may have been written, by the id of those."""
+        """Return the clones of the tensors that may have been written, by the id of the original."""
         return {key: clone for key, (tensor, clone) in self._clones.items() if not shares_memory(tensor, clone)}
 
     def is_complete(self) -> bool:
@@ -372,7 +372,10 @@ class _Object:
         return not written
 
     def _written_between_steps(self, earlier: dict[object, WatchedTensor]) -> list[WatchedTensor]:
-        """Those with an uncounted write, and those that change at each step: a copy costs less than a new digest."""
+        """Return the tensors to copy from now on: those with an uncounted write, or with a write in every step.
+
+        For the latter, a copy costs less than a new checksum.
+        """
         tensors = [each.tensor for each in earlier.values()]
         period = sum(each.nbytes for each in tensors) // _READ_PER_STEP if tensors[0].is_cpu else _LONGEST_PERIOD
         reads = self._steps <= _FIRST_STEPS or not self._steps % min(max(period, 1), _LONGEST_PERIOD)
@@ -391,7 +394,7 @@ class _Object:
     def _copied(self, state: dict[str, Any]) -> dict[str, Any]:
         if not state:
             return {}
-        # By itself deepcopy would copy the whole memory that a tensor may be a small part of.
+        # Plain deepcopy would copy the whole storage, of which a tensor may be a small view.
         memo = {id(each): each if self._is_shared(each) else each.detach().clone() for each in _tensors(state)}
         return copy.deepcopy(state, memo | self._earlier())
 
@@ -433,7 +436,7 @@ class _Object:
         if self._kept is None:
             return
         if any(each.has_new_version() for each in self._uncloned):
-            logger.warning(_NOT_PUT_BACK, self._told)  # whoever takes this state makes the step again
+            logger.warning(_NOT_PUT_BACK, self._told)  # a rank that loads this state repeats the step
         kept = self._copied(self._kept)
         if self._name is not None:
             state[self._section][self._name] = kept
@@ -444,7 +447,7 @@ class _Object:
 
 
 class _FrozenObject(_Object):
-    """A small teacher that is written does not make each step copy a large body."""
+    """The snapshot of the frozen parameters. If they are large, only those that were seen to change are copied."""
 
     def __init__(self, state: TrainingState, weights: _Weights) -> None:
         super().__init__("frozen parameters", _Frozen(state, weights), "model")
@@ -455,7 +458,7 @@ class _FrozenObject(_Object):
         return [each for each in _if_large(state) if not self._copied_keys or key_of(each) not in self._copied_keys]
 
     def _may_clone(self) -> bool:
-        return not self.independent  # a kernel that only takes the addresses would double a large body
+        return not self.independent  # a kernel that only takes their addresses would double their memory
 
     def _learn(self, written: list[WatchedTensor]) -> None:
         if self.independent:
@@ -465,7 +468,10 @@ class _FrozenObject(_Object):
 
 
 class _Values(_Object):
-    """Each value counts by itself: a large one does not keep a counter from being rolled back."""
+    """The snapshot of the kept values.
+
+    Each is handled by itself, so a large one does not block a counter's rollback.
+    """
 
     independent = True
 

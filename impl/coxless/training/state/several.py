@@ -23,7 +23,7 @@ class Optimizers:
 
     @property
     def state(self) -> dict[Tensor, Any]:
-        """What they keep for each parameter."""
+        """The per-parameter state of all optimizers, merged."""
         return {parameter: kept for optimizer in self.each for parameter, kept in optimizer.state.items()}
 
     def zero_grad(self) -> None:
@@ -32,11 +32,11 @@ class Optimizers:
             optimizer.zero_grad()
 
     def state_dict(self) -> dict[str, Any]:
-        """The state of each, by its number."""
+        """Returns the state dict of each optimizer, by its index as a string."""
         return {str(number): optimizer.state_dict() for number, optimizer in enumerate(self.each)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Takes over the state of each."""
+        """Loads each optimizer's part of what `state_dict` has returned."""
         for number, optimizer in enumerate(self.each):
             optimizer.load_state_dict(state[str(number)])
 
@@ -48,17 +48,17 @@ class Schedulers:
         self.each = tuple(each)
 
     def state_dict(self) -> dict[str, Any]:
-        """The state of each, by its number."""
+        """Returns the state dict of each scheduler, by its index as a string."""
         return {str(number): scheduler.state_dict() for number, scheduler in enumerate(self.each)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Takes over the state of each."""
+        """Loads each scheduler's part of what `state_dict` has returned."""
         for number, scheduler in enumerate(self.each):
             scheduler.load_state_dict(state[str(number)])
 
 
 def optimizers_of(optimizer: Optimizer | Optimizers) -> tuple[Optimizer, ...]:
-    """Each optimizer by itself."""
+    """Returns the individual optimizers as a tuple, whether one was given or several."""
     return optimizer.each if isinstance(optimizer, Optimizers) else (optimizer,)
 
 
@@ -68,7 +68,7 @@ def states_of(optimizer: Optimizer | Optimizers) -> list[object]:
 
 
 def drop_gradients(optimizer: Optimizer | Optimizers) -> None:
-    """As `zero_grad`. What torch does around that takes up to 2 % of a small model's step."""
+    """Sets all gradients to None like `zero_grad`, whose overhead is up to 2 % of a small model's step."""
     for each in optimizers_of(optimizer):
         if getattr(each.zero_grad, "__func__", None) is not Optimizer.zero_grad:
             each.zero_grad()  # the user's own may do more
@@ -79,12 +79,12 @@ def drop_gradients(optimizer: Optimizer | Optimizers) -> None:
 
 
 def schedulers_of(scheduler: LRScheduler | Schedulers | None) -> tuple[LRScheduler, ...]:
-    """Each scheduler by itself."""
+    """Returns the individual schedulers as a tuple, which is empty for None."""
     return scheduler.each if isinstance(scheduler, Schedulers) else () if scheduler is None else (scheduler,)
 
 
 def step_schedulers(scheduler: LRScheduler | Schedulers | None, metric: float | None) -> None:
-    """Makes the step of each. metric: what ReduceLROnPlateau goes by; without one it makes no step."""
+    """Steps each scheduler. ReduceLROnPlateau gets `metric`, and does not step if that is None."""
     for each in schedulers_of(scheduler):
         if not isinstance(each, ReduceLROnPlateau):
             each.step()

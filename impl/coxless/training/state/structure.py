@@ -1,6 +1,6 @@
-"""What a rank trains: names, types and shapes, and no numbers.
+"""The structure of a training: names, dtypes and shapes, without values.
 
-Ranks that differ in it must not exchange anything else.
+Ranks whose structures differ must not exchange anything else.
 """
 
 from __future__ import annotations
@@ -19,30 +19,30 @@ from coxless._internal.pytorch.private import buffers_of
 from coxless.training.state.buffers import named_owners
 
 _MOST_TOLD = 4
-"""So many differences an error tells."""
+"""The most differences that an error message lists."""
 
 Words = dict[str, str]
 
 
 class Structure(NamedTuple):
-    """What a rank trains, in words, in order."""
+    """An ordered text description of a rank's model, optimizer and options, by which ranks compare their set-up."""
 
     fixed: Words
-    """What has to be the same before a state can be taken over: parameters with types and shapes, kinds of optimizer
-    and scheduler, and what is registered."""
+    """What must match before a state can be loaded: the parameters' dtypes and shapes, and the classes of the
+    optimizer, the scheduler and the registered objects."""
     carried: Words
-    """What comes with the state, and has to be the same on all that hold it: which parameters are frozen, the groups
-    of the optimizer, and types and shapes of buffers, which may grow."""
+    """What a loaded state brings along, and must match on all ranks that hold it: which parameters are frozen, the
+    parameter groups, and the dtypes and shapes of the buffers, which may grow."""
     settings: Words
-    """How the participants exchange what they train. Another run may choose other ones."""
+    """The options for communication, such as the bucket size. Another run may choose others."""
 
     @property
     def agreed(self) -> Words:
-        """What has to be the same on all before they exchange anything else."""
+        """The entries that must match on all ranks before they exchange anything else: `fixed` and `settings`."""
         return {**self.fixed, **self.settings}
 
     def digests(self) -> tuple[int, int]:
-        """64 bits for each half."""
+        """Returns a 64-bit hash of `agreed`, and one of `carried`."""
         return _digest(self.agreed), _digest(self.carried)
 
 
@@ -53,7 +53,7 @@ def structure_of(
     registered: Mapping[str, object],
     settings: Mapping[str, object],
 ) -> Structure:
-    """What this rank trains, and how."""
+    """Describes the parameters, buffers, optimizer, scheduler, registered objects and options as a `Structure`."""
     parameters = _named_parameters(model, optimizer)
     names = {id(parameter): name for name, parameter in parameters.items()}
     fixed = {f"parameter {name!r}": f"{_dtype(p)} {tuple(p.shape)}" for name, p in parameters.items()}
@@ -75,9 +75,9 @@ _LOOK = attrgetter("requires_grad", "dtype", "shape")
 def cheap_key(
     buffers: Mapping[str, Tensor], optimizer: Optimizer, registered: Mapping[str, object]
 ) -> tuple[object, ...]:
-    """Returns something that changes whenever `structure_of` does, and takes less time.
+    """Returns a cheap cache key for `structure_of`. It covers only the parameters that the optimizer has.
 
-    buffers: those of the model, each under all its names.
+    `buffers` has the model's buffers, each under all its names.
     """
     groups = [group["params"] for group in optimizer.param_groups]
     parameters = list(chain.from_iterable(groups))
@@ -91,18 +91,18 @@ def cheap_key(
 
 
 def parameter_names(model: nn.Module, optimizer: Optimizer) -> dict[int, str]:
-    """The name of each parameter, by its identity, of the model and of the optimizer."""
+    """Returns the name of each parameter of the model and of the optimizer, by its `id`."""
     return {id(parameter): name for name, parameter in _named_parameters(model, optimizer).items()}
 
 
 def _named_parameters(model: nn.Module, optimizer: Optimizer) -> dict[str, nn.Parameter]:
-    """In one walk through the modules, which takes milliseconds in a large model while all ranks wait."""
+    """Returns all parameters by name, in a single walk through the modules, since all ranks wait meanwhile."""
     own = dict(model.named_parameters())
     return own | _beyond(own.values(), optimizer)
 
 
 def loose_parameters(model: nn.Module, optimizer: Optimizer) -> dict[str, nn.Parameter]:
-    """What the optimizer trains and the model does not have, such as the weights of a loss."""
+    """Returns the optimizer's parameters that are not in the model, such as those of a loss, by a made-up name."""
     return _beyond(model.parameters(), optimizer)
 
 
@@ -117,7 +117,7 @@ def _beyond(parameters: Iterable[nn.Parameter], optimizer: Optimizer) -> dict[st
 
 
 def differences(mine: Words, theirs: Words) -> str:
-    """In what two halves of a structure differ, in words; the first few of them."""
+    """Describes the first few entries in which two parts of a `Structure` differ, for an error message."""
     found = [
         f"{what} is {mine.get(what, 'missing')} here and {theirs.get(what, 'missing')} there"
         for what in dict.fromkeys((*theirs, *mine))

@@ -1,4 +1,4 @@
-"""All that changes in training, in one place: what goes into a checkpoint, and what a rank that joins receives."""
+"""The training state: everything that a checkpoint contains, and that a joining rank receives."""
 
 from __future__ import annotations
 
@@ -32,21 +32,21 @@ from coxless.training.state.structure import Structure, cheap_key, loose_paramet
 logger = logging.getLogger(__name__)
 
 SCALER = "scaler"
-"""Under this name the gradient scaler is registered."""
+"""The name under which the gradient scaler is registered."""
 
 
 class Stateful(Protocol):
-    """What can be registered."""
+    """An object with `state_dict` and `load_state_dict`, which `DataParallel.register` accepts."""
 
     def state_dict(self) -> dict[str, Any]:
         """Returns its state: numbers, strings, tensors, and containers of them."""
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> Any:
-        """Takes over such a state."""
+        """Loads a state that `state_dict` has returned."""
 
 
 class TrainingState:
-    """Model, optimizer, scheduler, position, and what else was registered."""
+    """One rank's model, optimizer, scheduler, global step, kept values and registered objects."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class TrainingState:
         scaler: Scaler | None = None,
         settings: Mapping[str, object] = MappingProxyType({}),
     ) -> None:
-        """settings: of the exchange with others, by name. They have to be the same on all ranks."""
+        """Starts at step 0. `settings` are options for communication by name, which must be equal on all ranks."""
         self.model = model
         self.optimizer: Any = optimizer
         self.scheduler: Any = scheduler
@@ -64,25 +64,25 @@ class TrainingState:
         self._settings = settings
         self.registered: dict[str, Stateful] = {} if scaler is None else {SCALER: scaler}
         self.position = 0
-        """The number of updates that are in the model."""
+        """The global step: the number of updates applied so far."""
         self.values = Values()
         self.seed: int | None = None
         """Seeds the random numbers that the optimizer draws. It is torch's seed on the rank that began the job."""
         self.reported: Mapping[str, Any] = {}
         """What the ranks have reported in the last update: see `totals_of`. It is replaced, never changed."""
         self.samples = ""
-        """What the last update took its samples from, in words."""
+        """A description of the last update's data source."""
         self._earlier = ""
-        """The same in the state that was loaded, until the next update."""
+        """The data source of a state that was loaded, until the next update."""
         self._structure: tuple[object, Structure, tuple[int, int]] | None = None
         self._checked: object = None
         self.contents = Contents(model)
         self._buffers: Snapshot | None = None
         self.schedule = Schedule()
-        """Of the comparisons of the weights."""
+        """Says when the ranks compare which part of their weights."""
 
     def parameters(self) -> list[nn.Parameter]:
-        """What the optimizer trains, in its order; frozen ones as well."""
+        """Returns the optimizer's parameters in its order, including frozen ones."""
         return [parameter for group in self.optimizer.param_groups for parameter in group["params"]]
 
     @property
@@ -91,15 +91,15 @@ class TrainingState:
         return next((each.device for each in self.model.parameters() if not each.is_cpu), torch.device("cpu"))
 
     def buffers_now(self) -> Snapshot:
-        """Returns the buffers of the model as they are now. The next call takes the memory of this one."""
+        """Returns a snapshot of the model's buffers. The next call overwrites it."""
         if self._buffers is None:
             self._buffers = Snapshot(self.contents)
         else:
             self._buffers.take()
         return self._buffers
 
-    def takes(self, samples: str) -> None:
-        """Notes what an update takes its samples from. Logs if that has changed since the state was saved."""
+    def note_data_source(self, samples: str) -> None:
+        """Records the description of this step's data source, and warns if a loaded state had another one."""
         if not samples:
             return
         earlier, self._earlier, self.samples = self._earlier, "", samples
@@ -113,12 +113,12 @@ class TrainingState:
             )
 
     def apply(self, total: float, metric: float | None, positions: int = 1) -> None:
-        """Makes the update whose gradients are in the parameters.
+        """Steps the optimizer and the scheduler with the present gradients, and advances the global step.
 
         Args:
-            total: The sum of the weights behind it. With 0 it changes nothing but the position.
+            total: The sum of the ranks' weights in the average. With 0, neither of them steps.
             metric: What ReduceLROnPlateau gets.
-            positions: By how much it moves the position.
+            positions: How much the global step advances.
         """
         if total > 0:
             optimizers = optimizers_of(self.optimizer)
@@ -132,10 +132,10 @@ class TrainingState:
             self.scaler.skip()
         self.position += positions
 
-    # -- as numbers
+    # -- saving and loading
 
     def state_dict(self) -> dict[str, Any]:
-        """See `DataParallel.state_dict`."""
+        """Returns the whole training state, as a checkpoint holds it. Its tensors are not copies."""
         values = self.values.state_dict()
         names = parameter_names(self.model, self.optimizer)
         state = {
@@ -143,7 +143,7 @@ class TrainingState:
             "model": self.model.state_dict(),
             "optimizer": state_of(self.optimizer),
             "scheduler": None if self.scheduler is None else self.scheduler.state_dict(),
-            # What the model's own state leaves out, and training changes all the same.
+            # What the training changes, but the model's state dict leaves out.
             "buffers": not_persistent(self.model),
             "parameters": {name: p.detach() for name, p in loose_parameters(self.model, self.optimizer).items()},
             "groups": self._groups(),
@@ -160,14 +160,14 @@ class TrainingState:
         return state
 
     def _placeless(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """The parts of a state whose tensors may have no place to be copied into."""
+        """Returns the parts of a state whose tensors may have no counterpart here from which to take the device."""
         parameters = {name for name, _ in self.model.named_parameters(remove_duplicate=False)}
         held = {**state["model"], **state.get("buffers", {})}
         buffers = {name: each for name, each in held.items() if name not in parameters and isinstance(each, Tensor)}
         return {"buffers": buffers, "registered": state.get("registered", {}), "values": state.get("values", {})}
 
     def _placed(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Those parts, with each tensor on the kind of device that it was saved from."""
+        """Returns the parts from `_placeless`, with each tensor on the kind of device that it was saved from."""
         parts, device = self._placeless(state), self.device
         if device.type == "cpu":
             return parts
@@ -177,8 +177,8 @@ class TrainingState:
         return placed
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """See `DataParallel.load_state_dict`."""
-        # Before the rest, which would refuse them: buffers that have grown, and parameter groups that were added.
+        """Loads a result of `state_dict`. Buffers and parameter groups that this rank lacks are added."""
+        # First the buffers that have grown and the added parameter groups, since the loads below would refuse them.
         held = {**state["model"], **state.get("buffers", {})}
         self._add_buffers(state, held)
         placed = self._placed(state)
@@ -215,11 +215,11 @@ class TrainingState:
         self.reported = state.get("reported", {})
         self.samples = self._earlier = state.get("samples", "")
         self.position = int(state["position"])
-        self._buffers = None  # whoever compares with the latest ones goes on to do so
-        self.look_again()
+        self._buffers = None  # a new snapshot is made next, so holders of the old one keep its values
+        self.invalidate_structure()
 
     def _add_buffers(self, state: Mapping[str, Any], held: Mapping[str, Any]) -> None:
-        """Buffers that the state has beyond ours, such as a table that a forward pass makes when it first needs it."""
+        """Registers the buffers that only `state` has, such as a table that a forward pass creates on demand."""
         known = {*self.model.state_dict(), *state.get("trained", held), *(name for name, *_ in all_owners(self.model))}
         modules = dict(self.model.named_modules())
         for name, value in held.items():
@@ -228,7 +228,7 @@ class TrainingState:
                 modules[prefix].register_buffer(last, None, persistent=name in state["model"])
 
     def _add_groups(self, state: Mapping[str, Any]) -> None:
-        """Parameter groups that the state has beyond ours, if all that is in them is in the model."""
+        """Adds the parameter groups that only `state` has, if the model has all their parameters."""
         named = dict(self.model.named_parameters())
         groups = iter(state.get("groups", []))
         several = isinstance(self.optimizer, Optimizers)
@@ -244,7 +244,7 @@ class TrainingState:
         return [[names[id(p)] for p in group["params"]] for group in self.optimizer.param_groups]
 
     def _check_groups(self, groups: list[list[str]] | None) -> None:
-        """An optimizer knows its parameters by number only: in another order, it would mix up what it keeps of them."""
+        """Raises StateMismatchError unless the parameter groups match `groups`: optimizers save state by index."""
         own = self._groups()
         for number, (here, there) in enumerate(zip_longest(own, own if groups is None else groups)):
             if here != there:
@@ -253,20 +253,20 @@ class TrainingState:
                     f"{_some(here)} here, and {_some(there)} there"
                 )
 
-    # -- what it is made of, and what it comes to
+    # -- structure and checksums
 
     def structure(self) -> Structure:
-        """What is trained, in words."""
+        """Returns the names, dtypes and shapes by which the ranks compare their set-up."""
         return self._described()[1]
 
     def fingerprints(self) -> tuple[int, int]:
-        """64 bits for each half of the structure; cheap while it stays the same."""
+        """Returns the two hashes of `Structure.digests`. They are cached while the structure stays the same."""
         return self._described()[2]
 
-    def look_again(self) -> None:
-        """Describe what is trained anew at the next question.
+    def invalidate_structure(self) -> None:
+        """Drops the cached structure, so that it is computed anew at its next use.
 
-        `cheap_key` does not see a change of something that the optimizer does not train.
+        The cache's key, `cheap_key`, misses changes of parameters that the optimizer does not have.
         """
         self._structure = None
 
@@ -278,24 +278,27 @@ class TrainingState:
         return self._structure
 
     def weights(self) -> list[Tensor]:
-        """What the ranks compare: parameters and buffers."""
+        """Returns the tensors whose checksums the ranks compare: all parameters and buffers."""
         return list(self.named_weights().values())
 
     def named_weights(self) -> dict[str, Tensor]:
-        """The `weights` by their names."""
+        """Returns all parameters and buffers by name."""
         buffers = {name: buffers_of(module)[own] for name, module, own in named_owners(self.model)}
         return dict(self.model.named_parameters()) | buffers | loose_parameters(self.model, self.optimizer)
 
     def weights_digest(self) -> int:
-        """64 bits of all of the weights."""
+        """Returns a 64-bit checksum of all parameters and buffers."""
         return weights_digest(self.weights(), by_torch=self.schedule.by_torch)
 
     def sampled_digest(self) -> int:
-        """`weights_digest` of a small model. Of a large one, 64 bits of a few MiB, with some of each tensor."""
+        """Returns `weights_digest` for a small model. Of a large one it hashes a few MiB, some from each tensor."""
         return sampled_digest(self.weights(), by_torch=self.schedule.by_torch)
 
     def due_digest(self, every: int, *, whole: bool = False) -> int:
-        """The digest of the slices that the schedule has now, or 0. whole: of all of a large model."""
+        """Returns the checksum of the weight slices that are due for comparison, or 0 if none is.
+
+        `every` is `compare_every`. `whole` asks for all slices of a large model.
+        """
         if not (whole or self.schedule.slices(every)):
             return 0
         weights = self.weights()
@@ -304,7 +307,10 @@ class TrainingState:
         return weights_digest(weights, slices, by_torch=self.schedule.by_torch) if slices else 0
 
     def first_nan(self, slices: int = WHOLE) -> str | None:
-        """Returns the name of a trained parameter with a NaN in these slices. Infinity can be meant, as in a mask."""
+        """Returns the name of a trained parameter with a NaN in these slices, or None.
+
+        Infinity is legal, as in masks.
+        """
         trained = [parameter for parameter in self.parameters() if parameter.requires_grad]
         # `isnan` needs a byte for each element. A sum needs none, and is finite only if all values are.
         sums = [(each, view, view.sum()) for each in trained for view in slices_of(each, slices)]
@@ -312,10 +318,9 @@ class TrainingState:
         return None if found is None else parameter_names(self.model, self.optimizer)[id(found)]
 
     def check(self) -> None:
-        """Raise TypeError for a state that cannot be sent.
+        """Raise TypeError if the state cannot be serialized.
 
-        Looks only where something has come since the last time: parameters and their entries in the optimizer,
-        groups, buffers.
+        The check is skipped unless the structure or the number of the optimizer's state entries has changed.
         """
         entries = self.optimizer.state.values()
         known = self.fingerprints() if self._structure is None else self._structure[2]

@@ -1,8 +1,7 @@
-"""Moving the training state over a process group, as plain numbers.
+"""Broadcasts a nested state dict over a process group, as raw bytes.
 
-How the bytes are cut into pieces follows from what travels in the header alone, never from where the tensors of a
-participant lie: a source with its model on a GPU and a receiver that has nothing yet cut alike. And a digest travels
-along, so that memory which never arrived is not taken for the state.
+The chunks depend only on the header, never on the devices of a rank's tensors, so all ranks cut the bytes in the same
+way. A checksum is sent along, so that memory which was never written is not taken for the state.
 """
 
 from __future__ import annotations
@@ -27,14 +26,14 @@ from coxless.training.state.progress import SENDING, Parties, Progress
 
 CHUNK_BYTES = 32 << 20
 LONGEST_SHAPE = 64 << 20
-"""Bytes of JSON."""
+"""The most bytes in a state's JSON header."""
 LONGEST_REASON = 2000
-"""Bytes of the reason why a state cannot be sent."""
+"""The most bytes of the message that says why a state cannot be sent."""
 _STATE, _REFUSED = 1, 2
 _PREFIX = struct.Struct("<qq")
 """The kind of a text, and its length."""
 _FIRST_BYTES = 8 << 10
-"""Of the first collective. A new TCP connection sends so much without waiting for an acknowledgement."""
+"""The size of the first collective. A new TCP connection sends this much without waiting for an acknowledgement."""
 
 
 def broadcast_state(
@@ -99,7 +98,7 @@ def broadcast_state(
 
 
 def broadcast_header(group: EpochGroup, header: bytes, source: int, device: torch.device | str) -> str:
-    """The text with which `source` announces a state. Raises StateTransferError if it has called `refuse_state`."""
+    """Broadcasts the header of a state from `source`. Raises StateTransferError if that has called `refuse_state`."""
     kind, text = _broadcast_text(group, _STATE, header, source, device)
     if kind == _REFUSED:
         raise StateTransferError(f"the state cannot be sent: {text}")
@@ -107,14 +106,14 @@ def broadcast_header(group: EpochGroup, header: bytes, source: int, device: torc
 
 
 def refuse_state(group: EpochGroup, reason: str, source: int, *, device: torch.device | str = "cpu") -> None:
-    """Tells the others, who wait in `broadcast_state`, that this participant cannot send its state."""
+    """Broadcasts `reason` in place of a header, so that the receivers learn that this rank cannot send its state."""
     _broadcast_text(group, _REFUSED, reason.encode(errors="replace")[:LONGEST_REASON], source, device)
 
 
 def _broadcast_text(
     group: EpochGroup, kind: int, text: bytes, source: int, device: torch.device | str
 ) -> tuple[int, str]:
-    """A text and what it is. The first collective has its length and its beginning, so a short one needs no second."""
+    """Broadcasts a text and its kind. A short text fits into the first collective, which carries its length."""
     whole = _PREFIX.pack(kind, len(text)) + text
     first = _broadcast_block(group, whole[:_FIRST_BYTES], _FIRST_BYTES, source, device)
     kind, size = _PREFIX.unpack_from(first)
@@ -130,7 +129,7 @@ def _broadcast_text(
 
 
 def _broadcast_block(group: EpochGroup, data: bytes, size: int, source: int, device: torch.device | str) -> bytes:
-    """The source's data, filled up to `size` bytes."""
+    """Broadcasts the source's `data`, padded to `size` bytes, and returns it."""
     flat = tensor_from(data.ljust(size)).to(device)
     group.broadcast(flat, source)
     return bytes(memory_of(flat))
@@ -139,9 +138,9 @@ def _broadcast_block(group: EpochGroup, data: bytes, size: int, source: int, dev
 def _broadcast_bytes(
     group: EpochGroup, tensors: Sequence[Tensor] | None, source: int, device: torch.device | str, total: int
 ) -> None:
-    """The bytes of the tensors, one after the other, in pieces that know no tensors.
+    """Broadcasts the concatenated bytes of the tensors into them, in chunks that ignore their boundaries.
 
-    None: whatever comes is dropped.
+    A receiver whose `tensors` is None discards the data.
     """
     sending = group.index == source
     views = [] if tensors is None else [view for view in map(bytes_of, tensors) if view.numel()]
@@ -169,7 +168,7 @@ def _fill(parts: Sequence[Tensor], flat: Tensor) -> None:
 
 
 def _parts(views: Iterable[Tensor], start: int, size: int) -> Iterator[Tensor]:
-    """What of the views, put one after the other, lies in the `size` bytes from `start` on."""
+    """Yields the parts of the concatenated views that lie in the `size` bytes from offset `start`."""
     offset = 0
     for view in views:
         first, last = max(start - offset, 0), min(start + size - offset, view.numel())

@@ -1,4 +1,4 @@
-"""What the participants say along with their gradients: a row of numbers each, and flags."""
+"""Metadata that is sent within a gradient bucket: a row of numbers and some flags from each rank."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ _LOWEST = 0 if sys.byteorder == "little" else 3
 
 
 class Attachment:
-    """Writes numbers into the end of a bucket, and reads there what all participants have written.
+    """Encodes each rank's metadata in the tail of a gradient bucket, so that the all-reduce also all-gathers it.
 
-    Each byte travels as a number of the bucket's type. The participants write to different places, so each byte is
-    added to zeros, and no type rounds it. Flags are added up: a sum above 0 says that somebody has the flag.
+    Each byte is sent as one element of the bucket's dtype. The ranks write to different places, so each byte is added
+    to zeros, and no dtype rounds it. Flags are summed: above 0 means that some rank has set the flag.
     """
 
     def __init__(self, room: Tensor, *, index: int, size: int, width: int, flags: int) -> None:
         """Prepare the exchange.
 
         Args:
-            room: As many numbers as `length` says.
-            index: The place of this participant.
+            room: The tail of the bucket, with as many elements as `length` returns.
+            index: This rank's index in the group.
             size: The number of participants.
-            width: The length of a row.
+            width: The number of floats in a row.
             flags: The number of flags.
         """
         self._room = room
         self._row = struct.Struct(f"={width}d")
         self._first = index * width * _DOUBLE
         self._rows = size * width * _DOUBLE
-        # Tensors on the CPU that share their memory with bytes: filled and read without a call of torch for each part.
+        # CPU tensors that share memory with bytearrays, so that no torch call is needed for each field.
         self._written = bytearray(self._rows + flags)
         self._read = bytearray(4 * len(self._written))
         self._sent = torch.frombuffer(self._written, dtype=torch.uint8)
@@ -44,17 +44,17 @@ class Attachment:
 
     @staticmethod
     def length(*, size: int, width: int, flags: int) -> int:
-        """How many numbers the room needs."""
+        """Returns how many bucket elements are needed for `size` rows of `width` floats, and the flags."""
         return size * width * _DOUBLE + flags
 
     def write(self, row: Sequence[float], flags: Sequence[bool]) -> None:
-        """Writes what this participant says."""
+        """Writes this rank's row and flags into the bucket, before the all-reduce."""
         self._row.pack_into(self._written, self._first, *row)
         self._written[self._rows :] = bytes(flags)
         self._room.copy_(self._sent, non_blocking=True)  # the bytes stay as they are until `read` has waited
 
     def read(self) -> tuple[list[tuple[float, ...]], list[bool]]:
-        """Returns the rows of all participants, and for each flag whether anybody has it."""
+        """After the all-reduce, returns each rank's row, and for each flag whether any rank has set it."""
         self._came.copy_(self._room)
         rows = list(self._row.iter_unpack(self._read[_LOWEST : 4 * self._rows : 4]))
         return rows, list(map(bool, self._counts))

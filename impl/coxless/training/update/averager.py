@@ -1,4 +1,4 @@
-"""Weighs the participants of a step, and calls the reducer, the consistency check and the buffer sync."""
+"""The weighted gradient average of a step, with the consistency check and the buffer broadcast that go with it."""
 
 from __future__ import annotations
 
@@ -29,32 +29,33 @@ from coxless.training.update.reducer import Options, Reducer
 _BUFFER_FLAGS = 512
 """Flags for the changed buffers in `sync_buffers`. It is fixed, since the ranks have not compared theirs yet."""
 _FIRST_REPORTS = 16
-"""The names that a row has room for at least, outside of the steady state. More cost a second exchange."""
+"""Outside the steady state, a row has room for at least this many reported names. More cost a second exchange."""
 
 
 class Update(NamedTuple):
-    """What is to be applied when the iteration is committed; its gradients are in the parameters."""
+    """The outcome of a gradient average, which is applied if the step commits. The gradients are in the parameters."""
 
     total: float
-    """The weights of all participants together; 0: it changes nothing."""
+    """The sum of the ranks' weights. With 0, the optimizer does not step."""
     metric: float | None
-    """The mean of what the participants gave for the scheduler."""
+    """The weighted mean of the ranks' `step.metric`, for the scheduler."""
     positions: int = 1
-    """By how much it moves the position."""
+    """How much the global step advances."""
     early: bool = False
-    """The loop body of some participant goes on after the averaging."""
+    """Whether some rank has averaged by `step.average()`, so that its loop body went on afterwards."""
     empty: bool = False
-    """`total` is above 0, but no participant has any gradient."""
+    """Whether no rank has any gradient, although `total` is above 0."""
     agreed: bool = True
-    """All participants gave the same `settings`."""
+    """Whether all ranks gave the same `settings`, the checksum of hyperparameters and kept values."""
 
 
 class Averager:
     """Averages the gradients of the participants of one process group, step after step.
 
-    In the first step of a group all exchange their rows, and then the gradients. In the steady state the gradients go
-    during the backward pass, and the rows with the last bucket, so a step costs one collective for each bucket. Both
-    give the same bits. All participants follow the same rule: they have to start the same collectives in one order.
+    In a group's first step, the ranks exchange their metadata (a `Row` each), and then the gradients. In the *steady
+    state* the gradients are sent during the backward pass, and the rows with the last bucket, so a step costs one
+    collective for each bucket. Both ways give the same bits. All ranks choose the same way, since they must start the
+    same collectives in the same order.
     """
 
     def __init__(
@@ -70,17 +71,17 @@ class Averager:
         pool: BucketPool | None = None,
         is_agreed: bool = True,
     ) -> None:
-        """Begin with participants that train and hold the same.
+        """Prepares the averaging for ranks that have the same training state.
 
         Args:
             group: Their process group.
-            state: What this one trains.
-            device: Where numbers must lie to be sent.
+            state: This rank's training state.
+            device: The device on which the backend takes tensors.
             bucket_bytes: The size of a bucket.
             reduce_dtype: The type in which gradients are sent, if it is not their own.
             on_bucket: Called with a number before each bucket is sent.
             overlap: Whether gradients are sent during the backward pass.
-            pool: The memory of earlier buckets.
+            pool: The memory of earlier buckets, for reuse.
             is_agreed: False if they may train different parameters until the first `average`, which then checks that.
         """
         self._is_agreed = is_agreed
@@ -88,18 +89,18 @@ class Averager:
         self._options = Options(device, bucket_bytes, reduce_dtype, on_bucket, overlap, pool or BucketPool())
         self._step: Step | None = None
         self._flags: list[bool] = []  # which of the trained parameters have a mean
-        self._in_buckets = False  # whether the gradients were last put there
+        self._in_buckets = False  # whether the gradients are views of the buckets
         self.reported: Mapping[str, Any] = {}
         """The totals of the participants' reports in the last `average`."""
         self.buffers_from: int | None = None
-        """The rank whose buffers the last `average` has left to `sync_buffers`, if it has."""
+        """The rank whose model buffers `sync_buffers` still has to broadcast after the last `average`, or None."""
         self.postponed: Postponed | None = None
-        """Those of that rank's buffers that had changed by then. They are valid until the next `average`."""
+        """That rank's changed buffers as of that `average`, received but not applied. Valid until the next one."""
         self._agree()
         self._late_buffers = BufferSync(group, state, device)
 
     def _agree(self) -> None:
-        """All participants train the same now."""
+        """Rebuilds the helpers for the present parameters and buffers, which all ranks are known to share."""
         self._consistency = Consistency(self._group, self._state, self._device)
         self._buffers = BufferSync(self._group, self._state, self._device)
         self._reducer = Reducer(self._group, self._consistency, self._options, len(self._buffers.names))
@@ -110,13 +111,14 @@ class Averager:
         return self._options.overlap
 
     def close(self) -> None:
-        """Leaves the model as it was."""
+        """Removes the gradient hooks from the model, and releases the buckets."""
         self._reducer.close()
 
     def begin(self, step: Step, digest: int | None, buffers: Snapshot) -> None:
-        """Call it before each `average`; before the backward pass, to overlap with it.
+        """Starts a step. Call it before each `average`; before the backward pass, if the two are to overlap.
 
-        digest: of the weights, where they are to be compared. buffers: as they were before the forward pass.
+        `digest` is a checksum of the weights, if the ranks compare them in this step. `buffers` has the model's buffers
+        from before the forward pass.
         """
         self._step, self._digest, self._before, self._in_buckets = step, digest, buffers, False
         self.postponed = None
@@ -129,16 +131,16 @@ class Averager:
     def average(
         self, *, early: bool = False, settings: int = 0, report: Sequence[float] = (), own_buffers: bool = False
     ) -> Update:
-        """Averages the gradients, and gives everybody the buffers of the first participant with samples.
+        """All-reduces the gradients to their weighted mean, and broadcasts the buffers of the lowest rank with samples.
 
         Args:
-            early: The loop body goes on, so the parameters get copies of the means.
-            settings: 32 bits to compare.
-            report: See `OwnReport.row`.
+            early: Whether the loop body goes on. The parameters then get copies of the means.
+            settings: A 32-bit checksum of hyperparameters and kept values, which the ranks compare.
+            report: The numbers of `Step.report`, as `OwnReport.row` encodes them.
             own_buffers: If the loop body goes on, leave the buffers to `sync_buffers`.
 
-        Raises ValueError for a weight that is none, TypeError for a sparse gradient; StateMismatchError, DivergedError
-        and `CollectiveError`. Gradients and buffers are then still this rank's own.
+        Raises ValueError for an invalid weight, TypeError for a sparse gradient, StateMismatchError, DivergedError or
+        `CollectiveError`. Gradients and buffers are then still this rank's own.
         """
         step, self._step, self._reducer.step, self._flags = self._step, None, None, []
         if self._reducer.failure is not None:
@@ -156,7 +158,7 @@ class Averager:
         self._consistency.check_samples(step, rows)
         self._consistency.check_weights(step, rows, self._before)
         said = columns_of(rows)
-        # Whoever has no gradient at all, while others have, has skipped its samples (out of memory, say).
+        # A rank without any gradient, while others have one, has skipped its samples (out of memory, say).
         some = any(said.has_gradient)
         weights = [row.weight if row.has_gradient or not some else 0.0 for row in rows]
         total = math.fsum(weights)
@@ -174,12 +176,10 @@ class Averager:
         return Update(total, metric, step.positions, goes_on, total > 0 and not some, len(set(said.settings)) == 1)
 
     def sync_buffers(self, iteration: IterationLike, before: Snapshot, source: int, settings: int) -> bool:
-        """Gives everybody those buffers of participant `source` that have changed anywhere since `before`.
+        """Broadcasts from group index `source` the model buffers that have changed on any rank since `before`.
 
-        One that has come with the gradients travels again only if it has changed since. Returns whether all have given
-        the same 32 bits of `settings`.
-
-        Raises StateMismatchError and `CollectiveError`.
+        A buffer that came with the gradients is sent again only if it has changed since. Returns whether all ranks gave
+        the same 32-bit checksum `settings`. Raises StateMismatchError and `CollectiveError`.
         """
         if self._group.size == 1:
             return True
@@ -205,10 +205,10 @@ class Averager:
         return len({each.settings for each in rows}) == 1
 
     def means(self) -> list[Tensor | None]:
-        """The untouched means of an early `average`, for each of `state.parameters()`. They outlive `close`.
+        """Returns the mean gradients of an early `average`, one for each of `state.parameters()`, before any clipping.
 
-        They lie in the buckets, so they are valid until the next `average`, or a backward pass after the next `begin`.
-        A participant that is alone gets its live gradients.
+        They are views of the buckets. They outlive `close`, but not the next `average`, nor a backward pass after the
+        next `begin`. In a group of one, they are the live gradients.
         """
         trained, buckets = self._reducer.trained, self._reducer.buckets
         sums = [each for bucket in buckets for each in bucket.sums()] if buckets else [p.grad for p in trained]
@@ -224,14 +224,18 @@ class Averager:
     def _exchange(
         self, iteration: IterationLike, row: Row, report: Sequence[float], before: Snapshot | None, *, same: bool
     ) -> tuple[list[Row], list[Sequence[float]], list[bool]]:
-        """Returns all rows, all reports, and for each parameter and each buffer whether anybody has something new."""
+        """Exchanges the ranks' metadata. Returns the rows, the reports, and a flag for each parameter and buffer.
+
+        A flag says that some rank has a gradient of that parameter, or has changed that buffer.
+        """
         if not self._is_agreed:  # the number of flags may differ too, so the rows go alone first
             table, _ = exchange_rows(self._group, row, device=self._device)
             self._consistency.check_structure(iteration, list(map(Row._make, table)))
             self._reducer.close()
             self._agree()
             self._is_agreed = same = True
-        # As many flags as all had in common, whatever has changed here: whether it has on all is known only afterwards.
+        # Send the agreed number of flags even if the model has changed here: the other ranks may not have done the
+        # same.
         reducer, moved = self._reducer, self._buffers.moved(before if same else None)
         room = self._options.report_width if reducer.steady else max(self._options.report_width, _FIRST_REPORTS * WIDTH)
         own = row._replace(again=True) if not same or len(report) > room else row
@@ -255,7 +259,7 @@ class Averager:
         if same and not is_narrow and not any(said.again):
             return rows, reports, flags
         reducer.steady = False
-        # All have changed in the same way, or only this one has put a tensor in another's place.
+        # Either all ranks have changed their model in the same way, or only this one has replaced a tensor.
         if not same or is_narrow:
             reducer.close()
             self._agree()
@@ -275,7 +279,7 @@ class Averager:
         reducer, count, several = self._reducer, len(self._reducer.trained), self._group.size > 1
         if reducer.steady and len(wholes) > 1:
             raise CollectiveError(f"the ranks have cut up batches of different lengths: {sorted(wholes)}")
-        # The steady state has to divide by the expected total, and correct that later. So do all, for the same bits.
+        # The steady state divides by the predicted total, and corrects that later. For equal bits, so does this path.
         known = len(wholes) == 1 and 0.0 not in wholes
         whole = min(wholes) if known else total
         if total > 0 and not reducer.steady:

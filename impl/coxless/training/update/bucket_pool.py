@@ -1,4 +1,4 @@
-"""The memory of the gradient buckets, which outlives a process group: its first touch costs more than a step."""
+"""Keeps the memory of gradient buckets across process groups, since its page faults cost more than a step."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ import torch
 from torch import Tensor
 
 from coxless._internal.pytorch.private import use_count
-from coxless.training.group.bucket import buckets, room_dtype
+from coxless.training.group.bucket import bucket_dtype, buckets
 
 SMALLEST = 1 << 20
-"""Bytes. A smaller room is left to the allocator, as is one on a device."""
+"""Buckets of fewer bytes are left to torch's allocator, as are those on a GPU."""
 HEADROOM = 1 << 20
-"""Bytes at the end of each room, untouched: the last bucket grows with the number of participants."""
+"""Spare bytes at the end of each allocation, since the last bucket grows with the number of ranks."""
 
 
 class BucketPool:
-    """Lends memory to the buckets of one process group after another.
+    """A pool of CPU memory for gradient buckets, reused by successive process groups.
 
-    A collective that was given up may still write into its bucket, and a script may keep a gradient that lies in one.
-    Both hold a tensor of that memory. So a room is lent again only if no such tensor is left.
+    An abandoned collective may still write into its bucket, and a script may keep a gradient that views one. So memory
+    is reused only when no tensor refers to it any more.
     """
 
     def __init__(self) -> None:
@@ -29,11 +29,11 @@ class BucketPool:
         self._lent: list[torch.UntypedStorage] = []
 
     def reserve(self, parameters: Iterable[Tensor], bucket_bytes: int, dtype: torch.dtype | None) -> None:
-        """Touch the memory for the buckets of these parameters now, while nobody waits. dtype: as for `Bucket`."""
+        """Allocate and touch the buckets for these parameters in advance. `dtype` is that in which they are sent."""
         self.recall()
         trained = [parameter for parameter in parameters if parameter.requires_grad][::-1]
         rooms = [
-            self.lend(sum(map(torch.numel, part)), room_dtype(part[0], dtype), part[0].device)
+            self.lend(sum(map(torch.numel, part)), bucket_dtype(part[0], dtype), part[0].device)
             for part in buckets(trained, bucket_bytes)
             if part[0].is_cpu
         ]
@@ -43,7 +43,7 @@ class BucketPool:
         self.recall()
 
     def lend(self, length: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-        """A flat tensor with any content, which nobody else reads or writes."""
+        """Return an uninitialized flat tensor for a bucket, from idle memory if some fits."""
         size = length * dtype.itemsize
         if device.type != "cpu" or size < SMALLEST:
             return torch.empty(length, dtype=dtype, device=device)
@@ -56,11 +56,11 @@ class BucketPool:
         return torch.empty(0, dtype=dtype, device=device).set_(self._lent[-1], 0, (length,))
 
     def recall(self) -> None:
-        """The buckets are given up: what was lent may be lent again, once it is unused."""
+        """Take back all lent memory. It is lent again once no tensor refers to it."""
         self._idle, self._lent = [*self._lent, *self._idle], []
 
     def trim(self) -> None:
-        """Let go of all that is not lent."""
+        """Free the memory that is not lent."""
         self._idle = []
 
 

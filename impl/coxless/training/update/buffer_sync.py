@@ -1,4 +1,4 @@
-"""The buffer sync: after each step all participants have the buffers of one of them."""
+"""The buffer broadcast: after each step, all ranks have the model buffers of one of them, as in DDP."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from coxless.training.state.training_state import TrainingState
 
 
 class Postponed(NamedTuple):
-    """Buffers that have come with the gradients, and that this rank takes only after its loop body."""
+    """Model buffers that were received with the gradients, and that this rank applies only after its loop body."""
 
     came: Delivery
     values: Mapping[str, Tensor]
     own: Snapshot
-    """This rank's buffers of the same names, as they were then."""
+    """This rank's own values of those buffers, when they were received."""
 
 
 class BufferSync:
-    """Broadcasts the buffers that have changed on any participant."""
+    """Broadcasts from one rank the model buffers that have changed on any rank."""
 
     def __init__(self, group: EpochGroup, state: TrainingState, device: torch.device) -> None:
         self._group, self._state, self._device = group, state, device
         self.names = [name for name, *_ in named_owners(state.model)]
-        # Whose buffers were broadcast in the last step, and which. The next step most probably needs the same.
+        # The source and the buffers of the last step's broadcast. The next step most likely needs the same.
         self._source, self._moved = -1, [False] * len(self.names)
         self._expected: Delivery | None = None
         self._own: Snapshot | None = None
@@ -38,19 +38,22 @@ class BufferSync:
         """A hash that includes the buffers' names, types and shapes."""
 
     def moved(self, before: Snapshot | None, postponed: Postponed | None = None) -> list[bool]:
-        """For each buffer whether it has changed on this rank: since it was postponed, or else since `before`."""
+        """Returns for each buffer whether this rank has changed it since `before`; a postponed one, since it came."""
         changed = before.changed() if self.names and before is not None else set()
         if postponed is not None:
             changed = changed.difference(postponed.values) | postponed.own.changed()
         return [name in changed for name in self.names]
 
     def prefetch(self, *, fits: bool) -> None:
-        """Starts the broadcast of the last step, to run along with the gradients. fits: see `Delivery.start`."""
+        """Starts the same broadcast as in the last step, to overlap it with the gradients. See `Delivery.start`."""
         if self._expected is not None:
             self._expected.start(self._group, self._source, fits=fits)
 
     def fetch(self, source: int, moved: list[bool], *, prefetched: bool) -> Delivery | None:
-        """Returns the changed buffers of participant `source`, if there are any. The model is not touched."""
+        """Broadcasts the buffers flagged in `moved` from group index `source`, and returns them unapplied, or None.
+
+        With `prefetched`, the result of `prefetch` is used if it covers them.
+        """
         came = self._expected if prefetched and source == self._source else None
         if source != self._source or moved != self._moved:
             if any(new and not old for new, old in zip(moved, self._moved, strict=True)):
@@ -67,7 +70,7 @@ class BufferSync:
         return came
 
     def postpone(self, came: Delivery) -> Postponed:
-        """Keeps what `fetch` has returned for later. The result is valid until the next broadcast."""
+        """Keeps received buffers, to apply them after the loop body. The result is valid until the next broadcast."""
         values = came.values()
         if self._own is not None and self._own.names == values.keys():
             self._own.take()

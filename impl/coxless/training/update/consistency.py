@@ -31,7 +31,7 @@ _LARGEST = 1e100  # sums and products of smaller numbers cannot overflow
 
 
 class Row(NamedTuple):
-    """What each participant says of its step. The fields are doubles, so a hash of 64 bits takes two."""
+    """The metadata that each rank sends with its gradients. The fields are doubles, so a 64-bit hash takes two."""
 
     fixed_high: float
     fixed_low: float
@@ -39,14 +39,14 @@ class Row(NamedTuple):
     carried_low: float
     digest_high: float
     digest_low: float
-    samples: float = 0.0  # a hash of what the samples are taken from; 0: it does not say
+    samples: float = 0.0  # a hash of the data source; 0: not declared
     length: float = 0.0  # of a stream; 0: unknown
     batch: float = 0.0  # a hash of the batch that its loop is at
     settings: float = 0.0
     weight: float = 0.0
     whole: float = 0.0  # the sum of all weights that it expects; 0: unknown
     has_gradient: float = 0.0  # of any parameter
-    again: float = 0.0  # the gradients that it has sent are stale or missing, so all send again
+    again: float = 0.0  # its sent gradients are stale or missing, so all ranks send again
     early: float = 0.0
     has_metric: float = 0.0
     metric: float = 0.0
@@ -54,41 +54,44 @@ class Row(NamedTuple):
 
 
 def columns_of(rows: Sequence[Row]) -> Any:
-    """A row in which each field is the tuple of what the participants say there."""
+    """Transposes the rows: returns a `Row` in which each field is the tuple of all ranks' values."""
     return Row._make(zip(*rows, strict=True))
 
 
 class Consistency:
-    """Compares the rows. Each check raises CollectiveError on the participants that are not at fault."""
+    """Checks that the ranks' `Row`s agree. After a mismatch, the ranks that are not at fault get CollectiveError."""
 
     def __init__(self, group: EpochGroup, state: TrainingState, device: torch.device) -> None:
-        """All participants train the same now."""
+        """Records the present parameters and fingerprints, which all ranks are known to share."""
         self._group, self._state, self._device = group, state, device
         self._fingerprints, self.parameters = state.fingerprints(), state.parameters()
 
     def look(self, digest: int | None = None) -> tuple[bool, tuple[int, int, int, int, int, int]]:
-        """Returns whether this rank still trains the same, to the very tensors, and the hashes that begin its row."""
+        """Returns whether the model has the same fingerprints and tensors as at first, and the six hashes of a `Row`.
+
+        `digest` is the checksum of the weights, if they are compared in this step.
+        """
         fingerprints, now, then = self._state.fingerprints(), self._state.parameters(), self.parameters
         same = fingerprints == self._fingerprints and len(now) == len(then) and all(map(operator.is_, now, then))
         return same, (*halves(fingerprints[0]), *halves(fingerprints[1]), *halves(digest or 0))
 
     def check_structure(self, iteration: IterationLike, rows: Sequence[Row]) -> None:
-        """Raises StateMismatchError on those that train something else."""
+        """Raises StateMismatchError on the ranks whose model or optimizer differs in structure from the majority's."""
         trained = [(row.fixed_high, row.fixed_low, row.carried_high, row.carried_low) for row in rows]
         if len(set(trained)) > 1:
             reference, odd = odd_ones(trained, range(len(rows)))
             refuse_odd_ones(self._group, self._state, iteration, reference, odd, device=self._device)
 
     def check_samples(self, step: Step, rows: Sequence[Row]) -> None:
-        """Raises StateMismatchError on those that load other samples."""
+        """Raises StateMismatchError on the ranks whose dataset or batch differs from that of the others."""
         source, _, checksum = step.samples.partition(", checksum ")  # that of a stream is another in each step
         if len({(row.samples, row.length, row.batch) for row in rows}) > 1:
             self._refuse_other_samples(step, rows, is_stream=bool(checksum))
-        self._state.takes(source)
+        self._state.note_data_source(source)
 
     def _refuse_other_samples(self, step: Step, rows: Sequence[Row], *, is_stream: bool) -> None:
         counts = Counter(row.samples for row in rows if row.samples)
-        # Without a majority that has trained alike so far, whoever went on might have only a part of the stream.
+        # Unless a majority has agreed on the stream so far, the ranks that go on might have only a part of it.
         if is_stream and len(counts) > 1 and (not step.position or 2 * max(counts.values()) <= counts.total()):
             raise StateMismatchError(f"the ranks read other samples at position {step.position}. {_WHOLE_STREAM}")
         mine = step.samples + (f", which ends after {step.length}" if step.length else "")
@@ -100,9 +103,9 @@ class Consistency:
             refuse_other_samples(self._group, step.iteration, words, said, advice, device=self._device)
 
     def check_weights(self, step: Step, rows: Sequence[Row], buffers: Snapshot) -> None:
-        """Raises DivergedError on all participants if their digests differ. Else notes what is still to be compared.
+        """Raises DivergedError on all ranks if their weight checksums differ, or else advances the comparison schedule.
 
-        buffers: as they were when the digests were made.
+        `buffers` has the model's buffers as they were when the checksums were computed.
         """
         digests = [int(row.digest_high) << 32 | int(row.digest_low) for row in rows]
         if not any(digests):
@@ -117,10 +120,10 @@ class Consistency:
         self._state.schedule = self._state.schedule.seen(digests)
 
 
-def lead_to_the_vote(rows: Sequence[Row]) -> bool:
-    """Whether nothing follows from these rows but an update: no error, no comparison, no more of the loop body.
+def is_plain_update(rows: Sequence[Row]) -> bool:
+    """Whether the rows describe a plain update: no error, no weight comparison, and no more of the loop body.
 
-    Then they may be stale, since the vote will show that. All other rows are confirmed before they are acted on.
+    Such rows need no `EpochGroup.confirm`, since the vote reveals an aborted collective. All others do.
     """
     compared = {(*row[:4], row.samples, row.length, row.batch, row.whole) for row in rows}
     special = any(row.digest_high or row.digest_low or row.early or row.again for row in rows)
@@ -129,7 +132,7 @@ def lead_to_the_vote(rows: Sequence[Row]) -> bool:
 
 
 def samples_of(step: Step) -> tuple[int, int, int]:
-    """The fields `samples`, `length` and `batch` of a row."""
+    """Returns the fields `samples`, `length` and `batch` of a `Row`, which identify the step's data."""
     return zlib.crc32(step.samples.encode()), step.length, zlib.crc32(_batch_of(step).encode())
 
 

@@ -20,18 +20,18 @@ from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.step import Step
 from coxless.training.update.attachment import Attachment
 from coxless.training.update.bucket_pool import BucketPool
-from coxless.training.update.consistency import Consistency, Row, lead_to_the_vote
+from coxless.training.update.consistency import Consistency, Row, is_plain_update
 
 logger = logging.getLogger(__name__)
 
 _EXACT = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
-"""Types in which a sum of one byte and zeros is that byte."""
+"""The dtypes that hold each byte value exactly, as an `Attachment` needs."""
 _NO_OVERLAP = "from now on this rank sends its gradients only after the loop body"
 
 
 @dataclass
 class Options:
-    """How gradients are sent: see `Averager`."""
+    """The options for sending gradients, which outlive a `Reducer`. `Averager` explains most of them."""
 
     device: torch.device
     bucket_bytes: int
@@ -40,30 +40,30 @@ class Options:
     overlap: bool
     pool: BucketPool
     report_width: int = 0
-    """The numbers that the last bucket has room for after each participant's row."""
+    """How many numbers of `Step.report` fit into the last bucket, after each rank's row."""
 
 
 class Reducer:
-    """Sums the weighted gradients of one set of parameters. Until `give`, each keeps this rank's own gradient.
+    """All-reduces the weighted gradients in buckets. Until `give`, each parameter keeps this rank's own gradient.
 
     A bucket is sent once its gradients have been accumulated as often as in any step before. That is a prediction: if
     one of them changes afterwards, all are sent again after the loop body.
     """
 
     def __init__(self, group: EpochGroup, consistency: Consistency, options: Options, buffers: int) -> None:
-        """buffers: how many flags travel after those of the parameters."""
+        """Makes no buckets yet. `buffers` is the number of the model's buffers, each of which gets a flag."""
         self._group, self._consistency, self._options = group, consistency, options
         # A backward pass comes to the last parameters first.
         self.trained = [parameter for parameter in consistency.parameters if parameter.requires_grad][::-1]
         self._flags = len(self.trained) + buffers
-        self.steady = False  # whether the rows go along with the gradients
+        self.steady = False  # whether the rows are sent with the gradients
         self.failure: CollectiveError | None = None  # of an all-reduce that a hook started
         self.step: Step | None = None  # the hooks send only while there is one
         self.buckets: list[Bucket] = []  # made when they are first needed
         self._attachment: Attachment | None = None
         self._hooks: list[GradientHook] = []
         self._lock = threading.Lock()  # autograd has a thread for each device, and all ranks need one order of buckets
-        self._order: list[Tensor] = []  # the parameters, as the backward passes of the last step came to them
+        self._order: list[Tensor] = []  # the parameters, in the order of the last step's backward passes
         self._row: Row | None = None  # as it was sent
         self._most: Counter[int] = Counter()  # by the id of a parameter, its most accumulations in one step
         self._expected: list[dict[int, int]] = []  # for each bucket, the same of its parameters that have a hook
@@ -73,7 +73,7 @@ class Reducer:
         self._next, self._sent = 0, (0.0, 0.0)  # the first bucket that is not started; weight and whole of the others
 
     def close(self) -> None:
-        """Removes the hooks, and gives the buckets up."""
+        """Removes the gradient hooks, and returns the buckets' memory to the pool."""
         self._remove_hooks()
         self.buckets = []  # the traceback of a failure may keep this object
         self._attachment = None
@@ -84,9 +84,9 @@ class Reducer:
             self._hooks.pop().remove()
 
     def begin(self, step: Step) -> None:
-        """Has the hooks send the gradients of this step."""
+        """Arms the hooks that send this step's gradients during the backward pass."""
         self.step, self._next, self._late = step, 0, False
-        self._group.voted()  # or it would not serve another step
+        self._group.voted()  # a group is reused only after a committed step
         for bucket in self.buckets:
             bucket.reclaim()
         if self._options.overlap and self._group.size > 1 and not self._planned:
@@ -98,7 +98,7 @@ class Reducer:
         self._left = list(map(dict, self._expected))
 
     def reset(self) -> None:
-        """Forgets what was sent."""
+        """Marks all buckets as not started."""
         self._next = 0
         for bucket in self.buckets:
             bucket.reset()
@@ -117,7 +117,7 @@ class Reducer:
         self._attachment = Attachment(last.extra, index=self._group.index, **said)
 
     def _plan(self) -> None:
-        """Has each bucket sent with the last of its gradients, if this step is like those before."""
+        """Installs hooks that send each bucket when its last gradient is ready, as predicted from earlier steps."""
         self._remove_hooks()
         # One hook for each bucket is cheapest. It is enough on the CPU, which has no streams, until a step differs.
         self._all_hooked = bool(self._most) or not all(parameter.is_cpu for parameter in self.trained)
@@ -131,7 +131,7 @@ class Reducer:
             self._hooks += [GradientHook(each, partial(_hook, weakref.ref(self), number)) for each in hooked]
 
     def _accumulated(self, number: int, parameter: Tensor) -> None:
-        """Notes that a gradient of a bucket is there, or was added to."""
+        """Handles the hook of a parameter in bucket `number`, and sends the buckets that are now complete."""
         with self._lock:
             self._late |= number < self._next
             if (step := self.step) is None:
@@ -159,11 +159,11 @@ class Reducer:
                     self.buckets[self._next].look(self._sent[0])
                     self._start(*self._sent)
             except CollectiveError as error:
-                self.failure, self.step = error, None  # no error of the loop body's
+                self.failure, self.step = error, None  # it must not be raised in the loop body
                 return
 
     def _is_stale(self, row: Row) -> bool:
-        """Whether what the hooks have sent is out of date. If so, keeps the next steps from the same waste."""
+        """Whether the gradients that the hooks have sent are outdated. If so, plans anew, or turns the overlap off."""
         started = self.buckets[: self._next]
         reweighted = bool(started) and self._sent != (row.weight, row.whole)
         if not reweighted and not self._late and not any(bucket.disturbed() for bucket in started):
@@ -183,14 +183,14 @@ class Reducer:
         return True
 
     def _start(self, weight: float, whole: float) -> None:
-        """Sends the next bucket, with the gradients that its `look` has found."""
+        """Starts the all-reduce of the next bucket, scaled by `weight / whole`. Call its `look` first."""
         self._options.on_bucket(self._next)
         bucket = self.buckets[self._next]
         self._next += 1
         bucket.start(self._group, weight / whole)
 
     def start_rest(self, row: Row, report: list[float], moved: list[bool]) -> None:
-        """In the steady state: starts the buckets that the hooks have not, the last one with the row and the flags."""
+        """In the steady state, starts the buckets that no hook has sent. The last carries this rank's metadata."""
         weight, whole, stale = row.weight, row.whole, self._is_stale(row)
         present = [flag for bucket in self.buckets for flag in bucket.look(weight)]
         some = any(present)
@@ -206,7 +206,7 @@ class Reducer:
                 self.buckets[number].start_without(self._group)
 
     def finish(self) -> tuple[list[Row], list[Sequence[float]], list[bool]]:
-        """Waits for `start_rest`. Returns all rows, all reports, and for each flag whether anybody has it."""
+        """Waits for all buckets. Returns the ranks' rows and reports, and for each flag whether any rank has set it."""
         if self._group.may_be_stale:
             self._group.finish_unconfirmed()  # a usual step needs no further collective
         else:
@@ -215,12 +215,12 @@ class Reducer:
         numbers, flags = self._attachment.read()
         width = len(Row._fields)
         rows = [Row._make(each[:width]) for each in numbers]
-        if self._group.may_be_stale and not (rows[self._group.index] == self._row and lead_to_the_vote(rows)):
+        if self._group.may_be_stale and not (rows[self._group.index] == self._row and is_plain_update(rows)):
             self._group.confirm()
         return rows, [each[width:] for each in numbers], flags
 
     def all_reduce(self, weight: float, whole: float) -> None:
-        """Outside the steady state: sums the gradients, once the rows are known."""
+        """Outside the steady state, all-reduces all gradients, scaled by `weight / whole`, and waits for that."""
         if self._group.size == 1:
             self._options.on_bucket(0)
             return
@@ -232,7 +232,7 @@ class Reducer:
         self._group.finish()
 
     def give(self, flags: list[bool], *, copy: bool) -> None:
-        """Gives each parameter with a flag its sum, and the others no gradient. copy: the buckets keep the sums."""
+        """Sets each flagged parameter's gradient to its sum, and the others to None. `copy` gives copies, not views."""
         place = 0
         for bucket in self.buckets:
             (bucket.copy_out if copy else bucket.take)(flags[place : place + len(bucket)])

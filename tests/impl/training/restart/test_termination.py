@@ -127,7 +127,7 @@ def test_a_handler_of_the_user_stays(store: Any) -> None:
 
 def watching() -> Termination:
     asked = Termination()
-    asked.watch()
+    asked.install()
     return asked
 
 
@@ -140,13 +140,13 @@ def test_a_loop_that_was_left_does_not_keep_sigterm_from_the_next_one() -> None:
 def test_a_handler_that_the_user_sets_in_the_loop_stays_after_it() -> None:
     loop = watching()
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    loop.ignore()
+    loop.uninstall()
     assert signal.getsignal(signal.SIGTERM) is signal.SIG_IGN
 
 
 def test_sigterm_ends_the_process_after_a_loop_that_another_thread_has_collected() -> None:
     def process() -> None:
-        collector = threading.Thread(target=watching().ignore)
+        collector = threading.Thread(target=watching().uninstall)
         collector.start()
         collector.join()
         ask()

@@ -65,7 +65,7 @@ FAULTS: tuple[Fault, ...] = (
         "a difference in a large model gets into all checkpoints that are kept",
         (f"{DIVERGED_THREADS}test_a_checkpoint_at_a_multiple_of_compare_every_has_no_difference",)),
     Fault("training.driver.step_effects:due_digest",
-        "saver.takes_over(state.position, first=may_save(rank.machine))", "False",
+        "saver.takes_over(state.position, first=may_save(context.machine))", "False",
         "a rank that takes over the checkpoints saves weights that nobody has compared",
         (f"{DIVERGED_PROCESSES}test_a_rank_that_takes_over_the_checkpoints_writes_no_difference",)),
     # --- training.group.bucket
@@ -155,7 +155,7 @@ FAULTS: tuple[Fault, ...] = (
         "after a peer's abort the loop body gets a stale sum",
         (f"{KILLS}test_the_loop_body_never_sees_a_stale_sum",)),
     Fault("training.driver.step_effects:reduce",
-        "rank.participants.group.may_be_stale", "False",
+        "context.participants.group.may_be_stale", "False",
         "after a peer's abort the gradients of the step before are applied again",
         (f"{KILLS}test_stale_gradients_of_a_rank_that_aborts_and_dies_are_not_committed",)),
     Fault("training.update.reducer:Reducer.finish",

@@ -59,7 +59,7 @@ FAULTS: tuple[Fault, ...] = (
         "hook.traced", "False",
         "a pass of compiled autograd after an ordinary one is blamed on the loop body",
         (COMPILED,)),
-    Fault("training.requirements:OwnSteps.release",
+    Fault("training.requirements:LoopBodyGuard.release",
         "bool(hook.traced)", "False",
         "with compiled autograd, a loop with zero_grad() at its end trains nothing, and there is no error",
         (f"{HOOKS}test_a_loop_that_drops_the_gradients_of_compiled_autograd_is_refused",)),

@@ -1,4 +1,4 @@
-"""The receiver's side: what it has already, and the state that is put together from that and from what comes."""
+"""The receiver's side of a delta transfer: the tensors that it has, and the assembly of the new state."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ STAGED_BYTES = 32 << 20
 
 
 class Base:
-    """The state that a receiver has. Nothing else may write into it while this lives."""
+    """The tensors that a receiver has before a delta transfer. Nothing else may write to them while this lives."""
 
     def __init__(
         self,
@@ -28,13 +28,12 @@ class Base:
         writable: Callable[[Path], bool] = lambda path: False,
         before_write: Callable[[], object] | None = None,
     ) -> None:
-        """Raises TypeError for a tree that cannot be sent.
+        """Indexes the tensors of `tree`. Raises TypeError if it cannot be serialized.
 
         Args:
-            tree: A tensor is compared with the one at the same path of the source's tree.
-            writable: Says which tensors may become part of the result. The others are copied.
-            before_write: Called once, before the first of them is written in place. None: none is; each is copied at
-                its first write.
+            tree: The receiver's state. Each tensor is compared with the one at the same path in the sender's.
+            writable: Says by its path whether a tensor may become part of the result. The others are copied.
+            before_write: Called once, before the first in-place write. With None, each tensor is copied instead.
         """
         self.tensors = tensors_by_path(tree)
         self.writable, self.before_write = writable, before_write
@@ -42,7 +41,7 @@ class Base:
         self._checksums: dict[tuple[Path, int], int] = {}
 
     def hash_ahead(self) -> None:
-        """Compute now what the transfer would compute while the others wait."""
+        """Compute all checksums in advance, so that the other ranks do not wait for that during the transfer."""
         first: dict[object, Path] = {}
         for path, tensor in self.tensors.items():
             if first.setdefault(identity(tensor), path) == path:
@@ -50,17 +49,17 @@ class Base:
                     self.checksum(path, piece)
 
     def checksum(self, path: Path, piece: Piece) -> int:
-        """Of a piece, as it was before the transfer."""
+        """Return the checksum of a piece of the tensor at `path`. It is cached, so later writes do not change it."""
         if (key := (path, piece.number)) not in self._checksums:
             self._checksums[key] = checksum(self.tensors[path][piece.place])
         return self._checksums[key]
 
 
 class Assembly:
-    """The state of a manifest, as it comes to be on a receiver."""
+    """Builds the sender's state on a receiver, from the tensors that it has and the pieces that arrive."""
 
     def __init__(self, manifest: Manifest, base: Base, home: torch.device | str) -> None:
-        """home: where new tensors lie, unless the source has them on the CPU."""
+        """Plans which tensors of `base` are reused. New ones go to the device `home`, unless sent from the CPU."""
         self._manifest, self._base, self._home = manifest, base, home
         sent = manifest.sent()
         own = {at: base.tensors[entry.path] for at, entry in sent.items() if entry.fits(base.tensors.get(entry.path))}
@@ -72,26 +71,26 @@ class Assembly:
         self._targets: dict[int, Tensor] = {}
 
     def new_sizes(self) -> Iterable[int]:
-        """The bytes of each tensor that may need memory of its own."""
+        """Return the size in bytes of each tensor that may need a new allocation."""
         in_place = self._writable if self._in_place else ()
         return (entry.nbytes for at, entry in self._manifest.sent().items() if at not in in_place)
 
     def own_checksum(self, piece: Piece) -> int | None:
-        """None if the receiver has no such tensor."""
+        """Return the checksum of the receiver's own version of a piece; None if it has no matching tensor."""
         path = self._manifest.entries[piece.tensor].path
         return self._base.checksum(path, piece) if piece.tensor in self._own else None
 
     def put(self, piece: Piece, came: Tensor, expected: int) -> None:
-        """Take over the bytes of a piece. Raises DamagedStateError if they do not have that checksum."""
+        """Write a piece's received bytes into its tensor. Raises DamagedStateError if their checksum is wrong."""
         if checksum(came) != expected:
             raise DamagedStateError("the state did not arrive as it was sent: its digest is another one")
         view = self._target(piece.tensor, whole=not piece.place)[piece.place]
-        if came.storage_offset() % view.element_size():  # it came behind a piece of another dtype
+        if came.storage_offset() % view.element_size():  # it followed a piece of another dtype
             came = came.clone()
         view.copy_(came.view(view.dtype).view(view.shape))
 
     def tree(self) -> Any:
-        """The state, once all pieces are there."""
+        """Return the assembled state. Call it once all pieces have arrived."""
         whole = {
             at: self._own[at] if at in self._writable and at not in self._targets else self._target(at, whole=False)
             for at in self._manifest.sent()
@@ -99,7 +98,7 @@ class Assembly:
         return unpack(self._manifest.shape, [whole[entry.same_as] for entry in self._manifest.entries])
 
     def _target(self, at: int, *, whole: bool) -> Tensor:
-        """whole: all of it is about to be written."""
+        """Return the tensor into which entry `at` is received. A new one gets the old values, unless `whole` is set."""
         if at in self._targets:
             return self._targets[at]
         if self._in_place and at in self._writable:
@@ -116,12 +115,12 @@ class Assembly:
 
 
 def _span(tensor: Tensor) -> int:
-    """Elements of memory from its first to its last."""
+    """Return how many storage elements lie between a tensor's first and last one, both included."""
     return 1 + int(sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True)))
 
 
 def _is_dense(tensor: Tensor) -> bool:
-    """Whether each element has memory of its own, which may be written."""
+    """Whether a tensor can be written in place: no two elements share memory, and it is no inference tensor."""
     room = 1
     for stride, size in sorted(zip(tensor.stride(), tensor.shape, strict=True)):
         if size > 1 and stride < room:
@@ -131,7 +130,7 @@ def _is_dense(tensor: Tensor) -> bool:
 
 
 def _overlapping(tensors: Mapping[int, Tensor]) -> set[int]:
-    """The keys of those whose memory may be that of another one, too."""
+    """Return the keys of the tensors whose memory ranges overlap that of another."""
     spans = sorted(
         (str(each.device), each.data_ptr(), each.data_ptr() + _span(each) * each.element_size(), key)
         for key, each in tensors.items()

@@ -1,4 +1,4 @@
-"""Checks that `load_state_dict` has left a state as it came."""
+"""Checks that a state is unchanged by a round trip through `load_state_dict` and `state_dict`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _HEAD_BYTES = 4 << 10
 
 
 class Received:
-    """One part of a state, noted before it is loaded.
+    """A record of a part of a received state, made before it is loaded, to compare with afterwards.
 
     A tensor that was received in place is compared only by its beginning. That shows a load which changes it, without
     a second pass over all of the state.
@@ -28,7 +28,7 @@ class Received:
         self._heads = {path: _head(tensor) for path, tensor in self._tensors.items()}
 
     def equals(self, tree: object) -> bool:
-        """Whether this tree holds the same. Devices, strides and the order of a dictionary do not count."""
+        """Whether `tree` equals the recorded state. Devices, strides and the order of dictionary keys do not count."""
         nodes, tensors = _taken_apart(tree)
         return nodes == self._nodes and all(
             _head(own) == self._heads[path] and _same(own, self._tensors[path]) for path, own in tensors.items()

@@ -1,4 +1,4 @@
-"""What the first source announces: the tree without the bytes of its tensors."""
+"""The manifest that begins a delta transfer: the structure of the state, without the bytes of its tensors."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ Path = tuple[Any, ...]
 
 
 class Entry(NamedTuple):
-    """One tensor of the state."""
+    """The manifest's description of one tensor of the state."""
 
     path: Path
     dtype: torch.dtype
     shape: tuple[int, ...]
     on_cpu: bool
     replicated: bool
-    """All sources hold the same values."""
+    """Whether all senders hold the same values, so that any of them can send it."""
     same_as: int
-    """The number of the first entry that is this very tensor, as tied weights are. Only that one is sent."""
+    """The index of the first entry for the same tensor, as with tied weights. Only that one is sent."""
 
     @property
     def nbytes(self) -> int:
-        """Its size."""
+        """The tensor's size in bytes."""
         return math.prod(self.shape) * int(self.dtype.itemsize)
 
     def fits(self, tensor: Tensor | None) -> bool:
@@ -43,31 +43,31 @@ class Entry(NamedTuple):
 
 
 class Manifest(NamedTuple):
-    """The same on all participants."""
+    """Describes the state that is about to be transferred. All ranks have the same manifest."""
 
     shape: str
-    """As `pack` gives it."""
+    """The state's structure as JSON, from `pack`."""
     entries: list[Entry]
     quantum: int
-    """Bytes of the first collective."""
+    """The most bytes in the transfer's first collective."""
 
     def sent(self) -> dict[int, Entry]:
-        """The entries with bytes of their own, by number."""
+        """Return the entries whose bytes are transferred, by index. Those of tied tensors appear once."""
         return {at: entry for at, entry in enumerate(self.entries) if entry.same_as == at}
 
     @property
     def nbytes(self) -> int:
-        """The size of the state."""
+        """The size of the state's tensors in bytes, with tied ones counted once."""
         return sum(entry.nbytes for entry in self.sent().values())
 
     def pieces(self) -> Iterator[Piece]:
-        """All of the state."""
+        """Yield the pieces into which the state's tensors are cut for hashing and sending."""
         for at, entry in self.sent().items():
             yield from cut(at, entry.dtype, entry.shape, pieces.PIECE_BYTES)
 
 
 def announcement(tree: object, replicated: Callable[[Path], bool], quantum: int) -> tuple[bytes, list[Tensor]]:
-    """What `read` takes, and the tensors of the tree. Raises TypeError, as `pack`."""
+    """Return the manifest of `tree` as JSON for `read`, and its tensors. Raises TypeError if it cannot be packed."""
     shape, tensors = pack(tree)
     first: dict[object, int] = {}
     rows = [
@@ -78,7 +78,7 @@ def announcement(tree: object, replicated: Callable[[Path], bool], quantum: int)
 
 
 def read(text: str) -> Manifest:
-    """Raises CorruptStateError for anything that `announcement` has not written."""
+    """Parse a manifest. Raises CorruptStateError for a text that `announcement` has not written."""
     try:
         told = json.loads(text)
         shape, quantum = told["shape"], told["quantum"]
@@ -96,13 +96,13 @@ def read(text: str) -> Manifest:
 
 
 def tensors_by_path(tree: object) -> dict[Path, Tensor]:
-    """Raises TypeError, as `pack`."""
+    """Return the tensors of a nested state by their paths. Raises TypeError if it cannot be packed."""
     shape, tensors = pack(tree)
     return dict(zip(_paths(shape), tensors, strict=True))
 
 
 def outline(shape: str) -> Iterator[tuple[Path, Any]]:
-    """Each node of a shape, in the order of `pack`: a container as its kind, a tensor as its dictionary."""
+    """Yield the path and the node for each node of a packed structure: a container's kind, or a leaf's JSON."""
     return _walk(json.loads(shape), ())
 
 

@@ -1,4 +1,4 @@
-"""Memory for what a rank receives. The first touch of a page costs more than sending its bytes."""
+"""Preallocates memory for a state transfer, since a page fault costs more than sending the page's bytes."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ RESERVE_FROM_BYTES = 2 << 20
 
 
 class Reserve:
-    """Host memory that a rank touches before it is admitted, while nobody waits for it."""
+    """Host memory that a restarted rank allocates and touches before it joins, while no peer waits for it."""
 
     def __init__(self, sizes: Iterable[int] = (), gradients: Iterable[int] = ()) -> None:
         """Allocates and touches the memory.
 
         Args:
-            sizes: The bytes of each tensor that is expected.
-            gradients: Those of each gradient of the first step. Autograd allocates these itself, so their memory is
-                only held until this is dropped. It is likely that autograd then gets the same.
+            sizes: The size in bytes of each tensor that it expects to receive.
+            gradients: The size of each gradient of the first step. Autograd allocates these itself, so their memory is
+                only held until this object is dropped. Autograd is then likely to reuse it.
         """
         # First, since glibc gives back only the top of its heap; and larger, since it needs slack to align a tensor.
         self._held = [_touched(size + mmap.PAGESIZE) for size in gradients]
@@ -32,16 +32,16 @@ class Reserve:
             self._rooms[size].append(_touched(size))
 
     def take(self, shape: Sequence[int], dtype: torch.dtype, device: torch.device | str) -> Tensor:
-        """As `torch.empty`, from the reserve if it has a room of that size."""
+        """Return an uninitialized tensor like `torch.empty`, from the reserve if it has a block of that size."""
         nbytes, on_cpu = math.prod(shape) * dtype.itemsize, torch.device(device).type == "cpu"
         if on_cpu and (rooms := self._rooms.get(nbytes)):
             return torch.empty(0, dtype=dtype, device="cpu").set_(rooms.pop().untyped_storage(), 0, tuple(shape))
         if on_cpu and nbytes >= RESERVE_FROM_BYTES:
-            self._held = []  # or it would add to the peak of the memory
+            self._held = []  # free it, or it would raise the peak memory
         return torch.empty(tuple(shape), dtype=dtype, device=device)
 
     def keep_only(self, sizes: Iterable[int]) -> None:
-        """Free what no tensor of these sizes will take."""
+        """Free all reserved blocks, except one for each of these sizes in bytes."""
         rooms, self._rooms = self._rooms, defaultdict(list)
         for size in sizes:
             if rooms.get(size):

@@ -1,4 +1,4 @@
-"""The replica of a training as a base: which tensors are written in place, and what is done before admission."""
+"""Prepares a rank's training state for a delta transfer: its writable tensors, checksums and reserved memory."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _SIZE = re.compile(r"(\d{1,15})x(\d{1,6})")
 
 
 def base_of(state: TrainingState) -> Base:
-    """What this rank has. Writable is what `load_state_dict` would overwrite or drop anyway."""
+    """Return this rank's state as a transfer's `Base`. Only what a load would overwrite or drop is writable."""
     modules = {name for name, thing in state.registered.items() if isinstance(thing, nn.Module)}
 
     def writable(path: Path) -> bool:
@@ -40,13 +40,16 @@ def base_of(state: TrainingState) -> Base:
 
     try:
         return Base(state.state_dict(), writable)
-    except Exception as error:  # noqa: BLE001  (of the user's own state_dict, which may need a first step)
+    except Exception as error:  # noqa: BLE001  (the user's state_dict may need a first step)
         logger.debug("all of the state has to be sent to this rank: %s", error)
         return Base()
 
 
 def replicated_in(state: TrainingState) -> Callable[[Path], bool]:
-    """Says which tensors are the same on all holders. Buffers and registered objects need not be."""
+    """Return a predicate for the tensors that are equal on all holders: parameters and optimizer state.
+
+    Buffers and registered objects may differ between ranks.
+    """
     names: set[str] = set()
 
     def replicated(path: Path) -> bool:
@@ -67,13 +70,13 @@ def _sizes(leaves: Iterable[object]) -> Counter[int]:
 
 
 class SizeHints:
-    """Publishes the sizes of the optimizer's large tensors, which a rank that is restarted has not made yet."""
+    """Publishes the sizes of the optimizer's large tensors, so that a restarted rank can preallocate them."""
 
     def __init__(self, crew: CrewLike) -> None:
         self._crew, self._told, self._due = crew, "", 1
 
     def publish(self, state: TrainingState) -> None:
-        """Look at the state whenever the position has doubled."""
+        """Publish the sizes if they have changed. They are checked only each time the global step has doubled."""
         if state.position < self._due:
             return
         self._due = 2 * state.position
@@ -85,7 +88,7 @@ class SizeHints:
                 self._told = text
 
     def read(self) -> Counter[int]:
-        """Nothing if that would take more than half of the machine's memory: it is only a hint."""
+        """Return the number of tensors for each published size; nothing if they exceed half of the host's memory."""
         try:
             text = self._crew.published(OPTIMIZER_SIZES) or ""
         except CoxlessError:
@@ -98,7 +101,7 @@ class SizeHints:
 
 
 def prepared(state: TrainingState, hints: SizeHints) -> Base | None:
-    """The base of a rank that is about to join, hashed and with memory for what it lacks. None if it is small."""
+    """Hash a joining rank's state, and reserve memory for what it lacks. Return that `Base`; None if it is small."""
     base, expected = base_of(state), hints.read()
     if not expected and sum(tensor.nbytes for tensor in base.tensors.values()) <= bases.STAGED_BYTES:
         return None

@@ -1,4 +1,4 @@
-"""Who hashes and sends which piece, and in which collective. Pure: all participants compute the same."""
+"""Plans which rank hashes and sends each piece of a state, and in which collective. All ranks get the same plan."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from typing import NamedTuple
 from coxless._internal.trees.pieces import Piece
 
 EVERYBODY = -1
-"""As a receiver: the message is broadcast."""
+"""The `receiver` of a message that is broadcast."""
 MOST_SOURCES = 8
 MOST_RECEIVERS = 8
-"""With more, a broadcast is quicker than a message to each."""
+"""With more receivers than this, a broadcast is faster than a message to each."""
 WINDOW_BYTES = 256 << 20
-"""So much is hashed between two collectives."""
+"""The bytes of the state that are hashed between two collectives."""
 
 
 class Message(NamedTuple):
-    """Pieces that travel together, one after the other."""
+    """Pieces of the state that go from one rank to another in one buffer. Both ranks are group indices."""
 
     source: int
     receiver: int
@@ -28,12 +28,12 @@ class Message(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        """Its length."""
+        """The total size of the pieces in bytes."""
         return sum(piece.nbytes for piece in self.pieces)
 
 
 def batches(sizes: Iterable[int], most: int) -> Iterator[slice]:
-    """Cuts a sequence into runs whose sizes add up to `most` at most. A larger item is a run of its own."""
+    """Yields slices of consecutive items whose sizes add up to at most `most`. A larger item gets its own slice."""
     first = total = count = 0
     for count, size in enumerate(sizes, start=1):
         if total and total + size > most:
@@ -45,7 +45,7 @@ def batches(sizes: Iterable[int], most: int) -> Iterator[slice]:
 
 
 def deal(window: Sequence[Piece], sources: Sequence[int], replicated: Sequence[bool]) -> list[int]:
-    """The source of each piece: the one with the least to do. Only the first has a tensor that is not replicated."""
+    """Returns the sender of each piece: the least loaded source, or the first if its tensor is not replicated."""
     load = dict.fromkeys(sources, 0)
     dealt = []
     for piece in window:
@@ -62,7 +62,10 @@ def messages(
     wanted: Sequence[Sequence[int]],
     most: int,
 ) -> list[Message]:
-    """What has to be sent, the sources taking turns. wanted: the receivers of each piece. most: bytes of a message."""
+    """Groups the pieces into messages of at most `most` bytes, ordered so that the senders take turns.
+
+    For each piece of `window`, `dealt` has its sender, `checksums` its checksum, and `wanted` its receivers.
+    """
     routes: dict[tuple[int, int], list[int]] = {}
     for at, (source, receivers) in enumerate(zip(dealt, wanted, strict=True)):
         for receiver in receivers:
@@ -77,7 +80,10 @@ def messages(
 
 
 def next_exchange(queue: deque[Message], quantum: int) -> list[Message]:
-    """Takes the messages of one all-to-all, by source: one of each at most, and `quantum` bytes unless it is one."""
+    """Pops the messages for one all-to-all, sorted by sender: at most one from each, up to `quantum` bytes.
+
+    The first message is taken even if it is larger.
+    """
     taken = [queue.popleft()]
     room = quantum - taken[0].nbytes
     while queue and queue[0].receiver != EVERYBODY and queue[0].nbytes <= room:

@@ -1,4 +1,4 @@
-"""The collective that brings receivers to the state of their sources.
+"""The delta transfer itself: compares checksums, and sends each receiver the pieces of the state that differ.
 
 A receiver hashes its tensors before it is admitted. The sources hash theirs anew each time, because a write through
 `.data` leaves no trace. Hashing happens on the host, so a model on a GPU passes through it piece by piece. The pieces
@@ -32,11 +32,11 @@ from coxless.training.state.transfer import broadcast_header, refuse_state
 
 
 class UnsendableStateError(CollectiveError):
-    """This rank is the first source, and has told the others why it cannot send. The message is that reason."""
+    """Raised on the first sender if it cannot serialize its state. The other ranks were told the reason."""
 
 
 class UnreceivedStateError(StateTransferError):
-    """This rank could not take what came, as its cause says. The group is intact."""
+    """Raised on a receiver that could not store what arrived, as `__cause__` explains. The group is intact."""
 
 
 def synchronize(
@@ -58,21 +58,21 @@ def synchronize(
     Args:
         group: The participants.
         give: Returns the state, on a source.
-        sources: Indices. The first one's state counts. For a large state the others share its work.
-        receivers: Indices.
-        base: What this receiver has.
+        sources: The senders' group indices. The first one's state is sent, and the others help with a large one.
+        receivers: The receivers' group indices.
+        base: The tensors that this receiver has already.
         replicated: Says which tensors are the same on all sources.
-        device: Where tensors must lie to be sent.
-        home: Where new tensors lie, unless the source has them on the CPU. By default on `device`.
-        ranks: Of the participants, for the log.
+        device: The device on which the backend takes tensors.
+        home: The device for new tensors, by default `device`. Those on the CPU at the sender stay on the CPU.
+        ranks: The global rank for each group index, for the log.
 
     Returns:
         The state on a receiver, else None. Its tensors may be the writable ones of `base`.
 
     Raises:
-        CollectiveError: A collective has failed. UnsendableStateError is one.
-        StateTransferError: The first source cannot send; or UnreceivedStateError.
-        CorruptStateError: What was announced is no state.
+        CollectiveError: A collective has failed. On a sender that cannot serialize, it is UnsendableStateError.
+        StateTransferError: The first sender cannot send. On a receiver that fails, it is UnreceivedStateError.
+        CorruptStateError: The manifest is malformed.
     """
     manifest, tensors = _announce(group, give, sources[0], replicated, device)
     if manifest.nbytes > bases.STAGED_BYTES and len(sources) > 1:
@@ -104,7 +104,7 @@ def _announce(
     if group.index == source:
         try:
             text, tensors = announcement(give(), replicated, first_quantum(group.timeout))
-        except Exception as error:  # noqa: BLE001  (of the user's own state_dict, too: told to all)
+        except Exception as error:  # noqa: BLE001  (the user's state_dict may raise anything)
             reason = f"{type(error).__name__}: {error}"
             with suppress(CollectiveError):
                 refuse_state(group, reason, source, device=device)
@@ -120,7 +120,7 @@ def _recruit(
     sources: Sequence[int],
     device: torch.device | str,
 ) -> tuple[list[int], Mapping[int, Tensor]]:
-    """The sources that have all replicated tensors, and those of this one."""
+    """Returns the sources that can help, since they have all replicated tensors, and this rank's such tensors."""
     tensors: dict[int, Tensor] = {}
     able = group.index == sources[0]
     if group.index in sources[1:]:
@@ -164,14 +164,14 @@ def _compare(
     receivers: Sequence[int],
     device: torch.device | str,
 ) -> tuple[list[int], list[list[int]]]:
-    """The checksum of each piece, and the receivers that lack it.
+    """Exchanges the checksums of some pieces. Returns the senders' checksums, and the receivers that lack each.
 
     Args:
         group: The participants.
-        sums: Of the pieces that were dealt to this participant, and 0 for the others.
-        held: Of the pieces as this receiver has them; None on other participants.
-        receivers: Indices.
-        device: Where tensors must lie to be sent.
+        sums: The checksums of the pieces that this rank sends, and 0 for the others.
+        held: The checksums of this receiver's own pieces; None on other ranks.
+        receivers: The receivers' group indices.
+        device: The device on which the backend takes tensors.
     """
     nothing = [0] * len(sums)
     if len(receivers) > schedule.MOST_RECEIVERS:  # a row for each would be too much, so they take a second round
@@ -188,7 +188,7 @@ def _compare(
 
 
 def _sum(group: EpochGroup, rows: Sequence[Sequence[int]], device: torch.device | str) -> list[list[int]]:
-    """The sum of a table over the participants. Few do it in one round of messages; Gloo's ring takes many."""
+    """All-reduces a table of integers. A small group uses `DirectSum`, which takes fewer rounds than Gloo's ring."""
     total = torch.tensor(rows, dtype=torch.int64).to(device)
     if (direct := group.direct_sum(total.view(-1))) is None:
         group.start_all_reduce(total)
@@ -199,7 +199,7 @@ def _sum(group: EpochGroup, rows: Sequence[Sequence[int]], device: torch.device 
 
 
 class _Receiver:
-    """Keeps in step with the others after an error of its own, such as a lack of memory, and raises it at the end."""
+    """Stores the pieces that arrive. It raises a local error only at the end, so as not to break the collectives."""
 
     def __init__(self, manifest: Manifest, base: Base, home: torch.device | str) -> None:
         self._base, self._assembly = base, Assembly(manifest, base, home)
@@ -214,14 +214,18 @@ class _Receiver:
         return self._base.reserve
 
     def checksums(self, window: Sequence[Piece]) -> list[int]:
-        """0 for a piece that it lacks. The source's checksum is that as rarely as two checksums collide."""
+        """Returns the checksums of this rank's own pieces.
+
+        A missing one gets 0, which is as unlikely as a collision.
+        """
         return [self._assembly.own_checksum(piece) or 0 for piece in window]
 
     def deliver(self, messages: Sequence[Message], body: Tensor) -> None:
         first = 0
         for piece, expected in (pair for each in messages for pair in zip(each.pieces, each.checksums, strict=True)):
             came, first = body[first : first + piece.nbytes], first + piece.nbytes
-            if self._failure is None and self._assembly.own_checksum(piece) != expected:  # else it is for another one
+            # Else it is meant for another receiver.
+            if self._failure is None and self._assembly.own_checksum(piece) != expected:
                 try:
                     self._assembly.put(piece, came, expected)
                 except Exception as error:  # noqa: BLE001  (raised by `tree`)

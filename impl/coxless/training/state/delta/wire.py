@@ -1,7 +1,7 @@
-"""Moves messages over the group.
+"""Sends the messages of a delta transfer over the process group.
 
-What comes lands in a staging buffer, never in the model: a receive that was given up is aborted in the background, and
-may complete before that.
+Data is received into a staging buffer, never into the model: an abandoned receive is aborted in the background, and may
+still complete before that.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ from coxless.training.state.delta.schedule import EVERYBODY, Message
 from coxless.training.state.pace import Pace
 
 BUFFERS = 2
-"""One is filled while the other is read."""
+"""The number of staging buffers. One is filled while the other is read."""
 
 Deliver = Callable[[Sequence[Message], Tensor], None]
-"""Takes messages, and their bytes one after the other."""
+"""A callback that gets received messages, and their concatenated bytes."""
 
 
 class Wire:
-    """One participant's end."""
+    """One rank's sending and receiving of the messages of a delta transfer, with its staging buffers."""
 
     def __init__(self, group: EpochGroup, device: torch.device | str, room: int, reserve: Reserve) -> None:
-        """room: bytes of the largest exchange."""
+        """Allocates nothing yet. Each staging buffer has `room` bytes, the size of the largest exchange."""
         self._group, self._device, self._room, self._reserve = group, device, room, reserve
         self._buffers: deque[Tensor] = deque()
         self._nothing = torch.empty(0, dtype=torch.uint8, device=device)
 
     def carry(self, messages: Iterable[Message], tensors: Mapping[int, Tensor], deliver: Deliver, pace: Pace) -> None:
-        """Send those messages that are from this participant, and deliver those that have come to it."""
+        """Send this rank's messages from `tensors`, and pass those that it receives to `deliver`. All ranks call it."""
         queue = deque(messages)
         while queue and pace.is_wanted:
             exchange = schedule.next_exchange(queue, pace.quantum)
@@ -52,7 +52,7 @@ class Wire:
         return message.receiver in (self._group.index, EVERYBODY) and message.source != self._group.index
 
     def _start(self, exchange: Sequence[Message], sent: Tensor | None, buffer: Tensor, part: slice) -> None:
-        """part: all of the exchange, unless that is a single message."""
+        """Start the collective for the bytes `part` of an exchange. Only a single message is ever split into parts."""
         group = self._group
         output, input = buffer[part], self._nothing if sent is None else sent[part]
         if exchange[0].receiver == EVERYBODY:
