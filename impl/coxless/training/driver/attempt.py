@@ -96,7 +96,7 @@ class Attempt:
     def __init__(
         self, host: Host, digest: int | None, on_error: OnError, parcel: dict[str, Any] | None, *, own_buffers: bool
     ) -> None:
-        """Begins the attempt.
+        """Creates the `Step` for one run of the loop body, and arms the hooks that all-reduce its gradients.
 
         Args:
             host: The driver.

@@ -34,7 +34,7 @@ class RetryBudget:
     """
 
     def __init__(self, most: int, timeout: timedelta) -> None:
-        """Start counting.
+        """Starts with no failed attempts.
 
         Args:
             most: After this number of failed attempts `begins` raises an error.
@@ -64,7 +64,7 @@ class RetryBudget:
         return SLOW, told
 
     def failed_here(self, position: int, iteration: IterationLike, reason: str) -> None:
-        """Notes why an attempt failed on this rank."""
+        """Logs why an attempt failed on this rank, and keeps the reason for a later AttemptsFailedError."""
         self._reason = reason
         # Single failures are normal. Several at one position are probably not caused by the network.
         level = logging.INFO if self._count + 1 < TOLERATED else logging.WARNING

@@ -98,9 +98,7 @@ def reduce(context: Context) -> Event:
         context.budget.void(position, _EMPTY)
     elif update.total > 0:
         context.budget.void(position, None)
-    if (
-        update.early and context.policy.keeps_ranks
-    ):  # an early average is confirmed, and `keeps_ranks` repeats no attempt
+    if update.early and context.policy.keeps_ranks:  # an early average is confirmed, and no attempt is repeated
         return machine.Reduced(early=False)
     return machine.Reduced(update.early, unanimous=context.participants.group.may_be_stale)
 

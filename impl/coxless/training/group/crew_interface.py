@@ -8,7 +8,7 @@ from torch.distributed.distributed_c10d import Store
 
 
 class IterationLike(Protocol):
-    """What training reads of an iteration. `coxless.Iteration` says what each attribute means."""
+    """The part of an iteration that the training reads. `coxless.Iteration` says what each attribute means."""
 
     @property
     def number(self) -> int:
@@ -40,7 +40,7 @@ class IterationLike(Protocol):
 
 
 class CrewLike(Protocol):
-    """What training calls of a crew. `coxless.Crew` says what each method does."""
+    """The part of a crew that the training calls. `coxless.Crew` says what each method does."""
 
     @property
     def store(self) -> Store:

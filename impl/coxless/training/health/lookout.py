@@ -22,7 +22,7 @@ class Lookout:
     """Detects faults like `Crew.trouble`, for the `Sentinel` thread: on its own connection, without heartbeats."""
 
     def __init__(self, crew: Any) -> None:
-        """The connection is made at first use."""
+        """Watch for faults in `crew`. The connection to its store is opened at first use."""
         self._crew = proxy = weakref.proxy(crew)  # finalizers refer to this object
         self._connection = LazyConnection(lambda: quiet_connection(proxy.store, prefix_of(proxy.run_id)), REPLY_LIMIT)
         self._detector = FailureDetector(timeout=crew.timing.heartbeat_timeout.total_seconds(), longest_gap=REPLY_LIMIT)

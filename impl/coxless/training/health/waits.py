@@ -39,7 +39,7 @@ class Waits:
     """Watches this rank's waits in collectives. A usual wait reads nothing from the store, unless a peer seems gone."""
 
     def __init__(self, crew: CrewLike, watch: Watch, must_end: Callable[[], bool]) -> None:
-        """Prepare for the first wait.
+        """Keep the callbacks that a wait in a collective polls.
 
         Args:
             crew: The ranks that this one waits for.

@@ -43,7 +43,7 @@ class Progress:
     """Logs the progress of one phase of a transfer. It uses warnings, since a script may not configure logging."""
 
     def __init__(self, what: str, total: int, parties: Parties, index: int) -> None:
-        """Begins the phase.
+        """Starts the clock of the phase, and logs at once if it is large.
 
         Args:
             what: SENDING or COMPARING.

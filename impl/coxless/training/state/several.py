@@ -42,7 +42,7 @@ class Optimizers:
 
 
 class Schedulers:
-    """Several schedulers as one."""
+    """Several learning rate schedulers with one `state_dict`."""
 
     def __init__(self, each: Sequence[LRScheduler]) -> None:
         self.each = tuple(each)
