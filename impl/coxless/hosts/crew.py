@@ -1,4 +1,4 @@
-"""A rank's place in a crew of hosts: what training code holds and calls."""
+"""`CrewOfHosts`: one rank's handle on a two-level crew, with the methods that training code calls."""
 
 import math
 import sys
@@ -25,9 +25,9 @@ from coxless.stores.connection import Connection
 
 _TROUBLE = "trouble"
 _RELAY = 1.0
-"""How often (s) a leader that waits for its ranks asks whether they wait in vain."""
+"""How often, in seconds, a leader that waits for its ranks polls the crew of hosts for a fault."""
 _PAUSE = 0.1
-"""The time (s) between two looks at whether the host has all its ranks again."""
+"""Seconds between checks of whether the host has all its ranks again."""
 
 
 class CrewOfHosts:
@@ -39,7 +39,7 @@ class CrewOfHosts:
     """
 
     def __init__(self, local: Crew, membership: Membership) -> None:
-        """local: the crew of this host's ranks. It is advanced only here."""
+        """Combine `local`, the crew of this host's ranks, with the host's `membership`. Only this advances `local`."""
         self._local, self._membership = local, membership
         self._size = local.world.world_size
         self.store = membership.store
@@ -47,13 +47,13 @@ class CrewOfHosts:
         self.run_id = membership.run_id
         """The run that this rank belongs to."""
         self.rank = membership.hosts.rank * self._size + local.rank
-        """Which rank of the whole job this process is."""
+        """This process's global rank in the job."""
         hosts = membership.hosts
         self.world = World(self.rank, hosts.world_size * self._size, hosts.min_ranks * self._size)
         """This rank, the world size and `min_ranks` of the whole job, counted in ranks."""
         self.iteration: Iteration | None = None
         """The latest iteration that this rank takes part in; None before the first."""
-        self._stopped: tuple[steps.Steps, steps.Request] | None = None  # an advance whose time ran out
+        self._stopped: tuple[steps.Steps, steps.Request] | None = None  # an advance that timed out, to be continued
         self._over: CoxlessError | None = None
         self._left = False
         self._before_leave = LeaveCallbacks()
@@ -82,7 +82,7 @@ class CrewOfHosts:
             raise self._over
         self._before_leave.user = threading.current_thread()
         deadline, last = time.monotonic() + self._local.timing.timeout.total_seconds(), self.iteration
-        # After an exception from a signal handler nobody knows which round is next: a vote could land in another.
+        # After an exception from a signal handler the next round is unknown, so a vote could go to the wrong one.
         self._over = CoxlessError(f"an advance of rank {self.rank} was interrupted: leave the crew, and join again")
         if self._stopped is None:
             run = steps.enter() if last is None else steps.advance(ok, ok or (last.holds if holds is None else holds))
@@ -123,7 +123,7 @@ class CrewOfHosts:
         return None
 
     def _round(self, yes: bool, deadline: float) -> Iteration:
-        """Advance the crew of this host. There `holds` says only that a rank was in the round before."""
+        """Advance the crew of this host's ranks with the vote `yes`. There, a holder is any rank of the last round."""
         while True:
             crew = self._membership.crew
             until = deadline if crew is None else min(deadline, time.monotonic() + _RELAY)
@@ -132,7 +132,7 @@ class CrewOfHosts:
             except (IterationTimeoutError, StoreUnreachableError):
                 if time.monotonic() >= deadline:
                     raise
-            # The collective may have completed for the leader and hang for another rank, which does not see why.
+            # A collective may have completed on the leader and hang on another rank, which cannot see the reason.
             if crew is not None and crew.iteration is not None and (trouble := crew.trouble()) is not None:
                 self._local.publish(_TROUBLE, f"{crew.iteration.number} {trouble}")
 
@@ -185,7 +185,7 @@ class CrewOfHosts:
         self._incomplete_since = math.inf
 
     def _is_abandoned(self, present: Iteration, missing: list[int]) -> bool:
-        """Whether the supervisor has given up one of these ranks."""
+        """Whether the launcher has given up restarting one of the local ranks `missing`."""
 
         def ask(connection: Connection) -> bool:
             answers = (still_away(connection, present.number, frozenset([rank])) for rank in missing)
@@ -207,7 +207,7 @@ class CrewOfHosts:
             try:
                 number, _, told = (self._local.published(_TROUBLE) or "").partition(" ")
             except StoreUnreachableError:
-                return None  # no trouble of the collective
+                return None  # a store outage does not fail the collective
             trouble = told if number == str(self.iteration.number) else None
         return trouble and trouble.replace("rank", "host")
 
@@ -235,7 +235,7 @@ class CrewOfHosts:
         return frozenset(rank for rank in wanted if rank // self._size in away)
 
     def _lacks_a_rank(self) -> bool:
-        """Not `trouble`: a rank of this host that has waited long enough votes no, while the others may wait on."""
+        """Whether a rank of this host is gone. `trouble` would also report one that has merely stopped waiting."""
         self.send_heartbeat()
         assert self._local.iteration is not None
         with suppress(StoreUnreachableError):

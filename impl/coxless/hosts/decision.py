@@ -1,4 +1,4 @@
-"""What a leader tells the ranks of its host: an iteration of the crew of hosts, or the error that has ended it."""
+"""The message from a host's leader to its ranks: the next iteration of the crew of hosts, or a final error."""
 
 import json
 from collections.abc import Iterable
@@ -22,19 +22,19 @@ _ERRORS = {
 
 
 def encode(iteration: Iteration, previous: Iteration | None) -> str:
-    """The iteration as text. The lists are left out while the epoch stays, since they grow with the number of hosts."""
+    """Encode an iteration as JSON. The member lists, which grow with the job, are omitted within an epoch."""
     if previous is not None and not iteration.rejoined and iteration.epoch == previous.epoch:
         return json.dumps({name: getattr(iteration, name) for name in ("number", "committed", "winner")})
     return json.dumps(iteration._asdict())
 
 
 def encode_error(error: CoxlessError) -> str:
-    """The error as text."""
+    """Encode an error of the crew of hosts as JSON, so that `decode` raises it on each rank."""
     return json.dumps({"error": type(error).__name__, "message": f"in the crew of hosts, a rank is a host: {error}"})
 
 
 def decode(text: str, previous: Iteration | None, *, local_rank: int, size: int) -> Iteration:
-    """The iteration as one rank sees it: each host stands for `size` participants.
+    """Decode a leader's message into the iteration for one rank, with each host expanded to its `size` ranks.
 
     Raises:
         CoxlessError: The leader's error; CorruptStoreError for a text that no leader wrote.

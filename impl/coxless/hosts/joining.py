@@ -1,4 +1,4 @@
-"""`join`: from arguments and variables to two stores and a `CrewOfHosts`."""
+"""`join` and `join_from_env`: they connect to the host's store and the job's, and return a `CrewOfHosts`."""
 
 import math
 import os

@@ -1,4 +1,4 @@
-"""A host's place in the crew of hosts: the leader's member, and the little that the other ranks ask of that store."""
+"""A host's membership in the crew of hosts, and the few requests that its other ranks make to the job's store."""
 
 import logging
 import math
@@ -29,22 +29,22 @@ T = TypeVar("T")
 SIZE = keys.published("ranks_of_a_host")
 _CONNECT = timedelta(seconds=2)
 _RETURN_POLL = 0.2
-"""The time (s) between two looks at whether missing hosts have come back. Each rank of the job looks."""
+"""Seconds between checks of whether missing hosts have come back. Each rank of the job polls."""
 
 
 class Membership:
-    """Each rank has one. Only that of the leader ever joins."""
+    """One rank's access to the job's store. On a host's leader, it also joins the crew of hosts."""
 
     def __init__(self, store: Store, hosts: World, timing: Timing, run_id: str, *, size: int) -> None:
-        """Nothing is asked yet. `hosts` says which host this is, and `size` how many ranks it has."""
+        """Keep the options, without I/O. `hosts` says which host this is, and `size` how many ranks it has."""
         self.store, self.hosts, self.timing, self.run_id = store, hosts, timing, run_id
         self.crew: Crew | None = None
-        """None on the other ranks, and between two members."""
+        """The crew of hosts. None except on the leader, and there before a join and after a leave."""
         self._size = size
         self._hung_after: float | None = None
 
     def decide(self, ok: bool, holds: bool, deadline: float) -> str:
-        """Advance, or join. Returns the decision as text; also a final error, which all ranks have to get.
+        """Vote in the crew of hosts, joining it if need be. Return the encoded decision, or the encoded final error.
 
         Raises:
             IterationTimeoutError: The call may be repeated.
@@ -79,7 +79,7 @@ class Membership:
         return self.crew
 
     def evict_after(self, seconds: float) -> None:
-        """Have the members of this host evict another host whose loop hangs for so long."""
+        """Make this host evict another one whose loop hangs for this many seconds, also after it rejoins."""
         self._hung_after = seconds
         if self.crew is not None:
             evict_after(self.crew, seconds)
@@ -87,7 +87,10 @@ class Membership:
     def await_return(
         self, hosts: frozenset[int], iteration: int, deadline: float, needless: Callable[[], bool]
     ) -> frozenset[int]:
-        """The hosts that have not signed at this iteration's barrier by the deadline; none once it is `needless`."""
+        """Wait for `hosts` to arrive at an iteration's barrier, and return those still absent at the `deadline`.
+
+        It returns an empty set as soon as `needless()` is true. `deadline` is on time.monotonic().
+        """
         away = hosts
 
         def watch(connection: Connection) -> None:
@@ -110,17 +113,20 @@ class Membership:
         return away
 
     def leave(self) -> None:
-        """End the member, if this rank has one."""
+        """Leave the crew of hosts, if this rank has joined it."""
         crew, self.crew = self.crew, None
         if crew is not None:
             crew.leave()
 
     def mark_dead(self, member: Member) -> None:
-        """Spare the other hosts the heartbeat timeout. If the leader lives, this is only a wrong suspicion."""
+        """Mark a host's member as dead, so that the others need not wait for the heartbeat timeout.
+
+        If its leader is alive, this is only a false suspicion, which the protocol tolerates.
+        """
         self.hint(keys.heartbeat(member), DEAD)
 
     def hint(self, key: str, value: str) -> None:
-        """Write something that may be lost."""
+        """Set a key in the job's store, with best effort: a failure is only logged."""
 
         def write(connection: Connection) -> None:
             connection.set(key, value)
@@ -132,7 +138,7 @@ class Membership:
             logger.info("%s was not written: %s", key, error)
 
     def ask(self, question: Callable[[Connection], T]) -> T:
-        """Ask the job's store on a connection that is made for it: this is rare. Raises StoreUnreachableError."""
+        """Call `question` with a temporary connection to the job's store. Raises StoreUnreachableError."""
         connection = Connection(self.store, limit=_CONNECT, world_size=self.hosts.world_size)
         connection.prefix = prefix_of(self.run_id)
         try:
@@ -144,7 +150,7 @@ class Membership:
 
 
 def evict_after(crew: Crew, seconds: float) -> None:
-    """Have this crew go on without a member whose loop keeps it waiting for so long."""
+    """Make a crew evict a member whose loop keeps it waiting for this many seconds. Infinity turns that off."""
     look_every = min(0.5, crew.timing.heartbeat_timeout.total_seconds() / 10)
     driver_of(crew).peers.evictions.policy = EvictionPolicy(look_every, min(WARN_AFTER, seconds / 2), seconds)
     if math.isfinite(seconds):
@@ -152,5 +158,5 @@ def evict_after(crew: Crew, seconds: float) -> None:
 
 
 def left_until(deadline: float) -> timedelta:
-    """The time until a deadline on time.monotonic(); always enough to ask the store once."""
+    """Return the time left until a deadline on time.monotonic(), but at least 0.1 s, for one request."""
     return timedelta(seconds=max(0.1, deadline - time.monotonic()))

@@ -1,7 +1,7 @@
 """One advance of a host, as a generator that does no I/O. `coxless_model.hosts` is its model.
 
-All ranks of the host take the same steps. They branch only on the result of a `Round`, which is a decision of their own
-crew and so the same for all (S1).
+All ranks of the host take the same steps. They branch only on the result of a `Round`, which their local crew decides,
+so it is the same for all (guarantee S1).
 """
 
 from collections.abc import Generator
@@ -9,24 +9,24 @@ from typing import Any, NamedTuple
 
 
 class Round(NamedTuple):
-    """Advance the crew of this host. The reply: whether all ranks said yes; None if one has come or gone."""
+    """Request: vote in the host's local crew. The reply is whether all voted yes; None if a rank came or went."""
 
     yes: bool
 
 
 class Resign(NamedTuple):
-    """End the member that has spoken for this host, and wait until the host has all its ranks."""
+    """Request: leave the crew of hosts, and wait until this host has all its ranks."""
 
 
 class Decide(NamedTuple):
-    """The leader advances the crew of hosts, or joins it. Its reply is the decision; that of the others is None."""
+    """Request: the leader votes in the crew of hosts, or joins it. It gets the decision, and other ranks get None."""
 
     ok: bool
     holds: bool
 
 
 class Share(NamedTuple):
-    """The leader writes the decision, and who lacks it tries to read it. The reply is the decision, or None."""
+    """Request: the leader writes the decision, and the others try to read it. The reply is the decision, or None."""
 
     decision: str | None
 
@@ -36,7 +36,7 @@ Steps = Generator[Request, Any, str]
 
 
 def enter() -> Steps:
-    """Join as a new member, without the model state. Returns the decision."""
+    """Yield the requests that join the crew of hosts as a new member without state. Returns the encoded decision."""
     while True:
         yield Resign()
         if (decision := (yield from _decide(ok=False, holds=False))) is not None:
@@ -44,17 +44,20 @@ def enter() -> Steps:
 
 
 def advance(ok: bool, holds: bool) -> Steps:
-    """Vote for the whole host: it has worked, or holds the state, only if each rank has. Returns the decision."""
+    """Yield the requests of one vote of the whole host, and return the encoded decision.
+
+    The host votes `ok`, or `holds` the training state, only if each of its ranks does.
+    """
     all_ok = yield Round(ok)
     all_hold = (yield Round(holds)) if all_ok is False else all_ok
     if all_hold is not None and (decision := (yield from _decide(ok=all_ok, holds=all_hold))) is not None:
         return decision
-    # A member stands for the processes that it has joined with. A new one would be listed as a holder of the state.
+    # A member stands for the processes that it joined with. Otherwise a new process would be listed as a holder.
     return (yield from enter())
 
 
 def _decide(*, ok: bool, holds: bool) -> Generator[Request, Any, str | None]:
-    """The decision, once every rank of the host has it; None if a rank has come or gone."""
+    """Get the leader's decision, and return it once every local rank has it; None if a rank has come or gone."""
     decision: str | None = yield Decide(ok, holds)
     while True:
         decision = yield Share(decision)
