@@ -1,4 +1,4 @@
-"""Signs that a storage still answers, from which a launcher tells a slow write from a hung one."""
+"""Progress reports from storage calls, by which a caller tells a slow write from a hung one."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -9,7 +9,7 @@ _listener: ContextVar[Callable[[int], None]] = ContextVar("listener", default=la
 
 @contextmanager
 def reported_to(listener: Callable[[int], None]) -> Iterator[None]:
-    """Within the block, pass this thread's calls of `moved` on."""
+    """Within the block, pass this thread's progress reports (`moved`) to `listener`."""
     token = _listener.set(listener)
     try:
         yield
@@ -18,5 +18,5 @@ def reported_to(listener: Callable[[int], None]) -> Iterator[None]:
 
 
 def moved(silent_bytes: int = 0) -> None:
-    """Report progress. silent_bytes: the size of a call that begins now and reports none, such as `fsync`."""
+    """Report progress of storage I/O. `silent_bytes` is the size of a next call that reports none, like `fsync`."""
     _listener.get()(silent_bytes)

@@ -30,7 +30,7 @@ class TcpAddress:
 
 
 def normalized(address: str) -> str:
-    """Return the address as a kind gets it: without space around it or a slash at its end, its scheme as registered."""
+    """Return the address without surrounding space or a trailing slash, and with its scheme in the registered case."""
     address = address.strip()
     scheme, separator, rest = address.partition("://") if "://" in address else ("", "", address)
     if "?" not in rest:  # else the slash belongs to an option
@@ -53,7 +53,7 @@ def parse(address: str) -> Address:
 
 
 def is_local(address: str) -> bool:
-    """Whether the store is on this machine, as far as the text says. False for a text that is not an address."""
+    """Whether the address names a store on this machine, judged by its text. False for an invalid address."""
     try:
         return parse(address).is_local
     except ValueError:

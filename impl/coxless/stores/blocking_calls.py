@@ -4,11 +4,11 @@ TCPStore's own timeouts assume a live server. With a stopped server even `clone(
 nothing can end such a call from outside before it has a socket. So an `Attempt` makes the call in a thread of its own,
 and its caller waits only until the deadline. Afterwards the blocked thread is all that is left of the call.
 
-At the end of the process no thread of the library may be inside torch. CPython (before 3.14) ends a daemon thread that
-returns from a call without the interpreter's lock while the interpreter shuts down. Inside torch's C++ frames that is
-std::terminate ("terminate called without an active exception"): a rank that had finished well would end with SIGABRT.
-So at exit the library frees the calls in flight, and joins the threads that it cannot free, such as one that connects:
-for up to `EXIT_LIMIT`, or until their own timeout if that would fall into the shutdown.
+At exit, no thread of the library may be inside torch. During shutdown, CPython (before 3.14) kills a daemon thread that
+tries to retake the GIL. Inside torch's C++ frames that calls std::terminate ("terminate called without an active
+exception"), so a rank that had finished well would die with SIGABRT. So at exit the library unblocks the calls in
+flight, and joins the threads that it cannot unblock, such as one that connects: for up to `EXIT_LIMIT`, or until their
+own timeout if that would fall into the shutdown.
 """
 
 import atexit
@@ -29,7 +29,7 @@ SHUTDOWN = 5.0
 """Seconds that are allowed for the shutdown of the interpreter."""
 
 _threads: "weakref.WeakKeyDictionary[threading.Thread, float]" = weakref.WeakKeyDictionary()
-"""When the call of each times out, on `time.monotonic()`."""
+"""For each thread, when its call times out, on `time.monotonic()`."""
 _lock = threading.Lock()
 _with_threads: "weakref.WeakValueDictionary[int, object]" = weakref.WeakValueDictionary()
 
@@ -38,7 +38,7 @@ class Attempt(Generic[T]):
     """A call of `action` in a thread of its own, which starts at once."""
 
     def __init__(self, action: Callable[[], T], timeout: float | None = None) -> None:
-        """timeout: the seconds after which the action gives up by itself, if it does."""
+        """Start the call. `timeout` is the seconds after which the action gives up by itself, if it does."""
         self.began = time.monotonic()
         self._action = action
         self._result: T
@@ -57,7 +57,7 @@ class Attempt(Generic[T]):
         self._close_if_abandoned()
 
     def abandon(self, close: Callable[[T], object]) -> None:
-        """Nobody will take the result. `close` gets it, now or when it comes."""
+        """Give up on the result: pass it to `close`, now or when the action returns."""
         self._close.append(close)
         self._close_if_abandoned()
 
@@ -82,7 +82,10 @@ class Attempt(Generic[T]):
 
 
 def start_in_torch(target: Callable[[], object], name: str, timeout: float | None = None) -> None:
-    """Start a daemon thread that may be blocked inside torch when the process ends. timeout: of its call (s)."""
+    """Start a daemon thread that may block inside torch, and that is awaited at exit.
+
+    `timeout` is the seconds after which its call gives up by itself, if it does.
+    """
     thread = threading.Thread(target=target, name=name, daemon=True)
     timeout_at = math.inf if timeout is None else time.monotonic() + timeout
     with _lock:

@@ -33,7 +33,7 @@ class Client:
         self.fs = fs
 
     def entries(self, path: str) -> Sizes:
-        """The files and folders in a folder. The name "" is an object that only marks the folder."""
+        """List a folder as sizes by name, with None for a subfolder. The name "" is a marker object of the folder."""
         try:
             listed = self.fs.ls(path, detail=True)
         except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""Gets a store: from an address, from the environment, or inside one's own process."""
+"""Returns a store: from an address, from the environment, or with its server in this process."""
 
 import os
 import re
@@ -78,7 +78,7 @@ def store_from_env(*, timeout: timedelta = CONNECT_TIMEOUT, environment: Mapping
 
 
 def address_from_env(environment: Mapping[str, str] = os.environ) -> str:
-    """The address of `store_from_env`. Raises ValueError."""
+    """Return the address of the store that `store_from_env` would use. Raises ValueError if none is set."""
     if address := variable("COXLESS_STORE", environment):
         try:
             parse(address)
@@ -105,7 +105,7 @@ def _master(host: str, port: str) -> TcpAddress:
 
 
 def lack_of_space_at(address: str, *, timeout: timedelta = SPACE_TIMEOUT) -> str | None:
-    """Say in a sentence that the store is full or nearly so, and what to do; None if it is not, or does not tell.
+    """Return a warning with advice if the store at `address` is full or nearly so; None if not, or if unknown.
 
     It only reads, so it works where `connect` fails because the store is full.
 
@@ -114,7 +114,7 @@ def lack_of_space_at(address: str, *, timeout: timedelta = SPACE_TIMEOUT) -> str
         CoxlessError: What `StoreKind.connect_to_read` raises.
     """
     kind = kind_at(address)
-    if type(kind).lack_of_space is StoreKind.lack_of_space:  # spare a store without a quota the connection
+    if type(kind).lack_of_space is StoreKind.lack_of_space:  # a store without a quota needs no connection
         return None
     store = kind.connect_to_read(normalized(address), timeout)
     try:
@@ -127,7 +127,7 @@ def refuse_unfit(store: Store, *, timeout: timedelta = CONNECT_TIMEOUT) -> None:
     """Check that the protocol can run on a store. For a TCPStore this is one round trip, on a connection of its own.
 
     Raises:
-        UnfitStoreError: It cannot.
+        UnfitStoreError: The store lacks a guarantee that the protocol needs.
         StoreUnreachableError: The store's server does not answer within `timeout`.
     """
     base, kind = base_of(store), kind_of(store)

@@ -43,22 +43,25 @@ from coxless.stores.torch_stores import (
 from coxless.stores.watchdog import watchdog
 
 REPLY_LIMIT = 2.5
-"""How long (s) a reply may take, including the patience of a wait, before the connection is given up. That costs time,
-never safety."""
+"""The seconds that a reply may take, including the time of a wait, before the connection is dropped. Dropping it costs
+time, never safety."""
 _PER_RANK = 0.01
 """How much longer (s) a reply may take for each rank beyond 64.
 
-When the ranks found the crew, all of them ask at once, and are answered one after another. If they gave up a store that
-is only busy, all would connect again at once and make it busier still. Without this, a thousand ranks often did not
-found a crew at all. For the same reason ranks that gave up, or took too long to connect, spread their next attempts
-over half of that extra time."""
+At the first rendezvous all ranks send requests at once, and are served in turn. If they dropped a store that is merely
+busy, all would reconnect at once and overload it further. Without this, a thousand ranks often failed to meet at all.
+For the same reason, ranks that gave up or were slow to connect spread their next attempts over half of that extra time.
+"""
 ATTEMPT_LIMIT = 30.0
-"""After so long (s) an attempt to connect is abandoned, and another one is made: the host of the first may be gone.
+"""The most seconds before an attempt to connect is abandoned for a new one, since its host may be gone. The first
+attempt gets only the time of two replies, and each further one twice as much. Otherwise one lost message would stop the
+heartbeats for a whole heartbeat timeout.
 
 The first one gets only the time of two replies, and each further one twice as much. Else one lost message would stop
-the heartbeats for a whole heartbeat timeout."""
+the heartbeats for a whole heartbeat timeout.
+"""
 _SLOW = 1.0
-"""After so long (s) without an answer the log says that the store is away."""
+"""After this many seconds without an answer, an outage is logged."""
 _PROBE = keys.PROBE.encode()
 _random = random.SystemRandom()
 """Not Python's global generator: training code may have seeded that alike on all ranks."""
@@ -74,12 +77,12 @@ class Connection:
     def __init__(
         self, store: Store, *, limit: timedelta = CONNECT_TIMEOUT, outage: Outage | None = None, world_size: int = 1
     ) -> None:
-        """Connect.
+        """Open a new connection to the server of `store`.
 
         Args:
             store: The store to clone.
             limit: How long connecting may take.
-            outage: What reports that the store is away. Connections that share it report an outage once.
+            outage: Logs outages of the store. Connections that share it log each one once.
             world_size: How many ranks use the store.
 
         Raises:
@@ -90,7 +93,7 @@ class Connection:
         """On time.monotonic(): no attempt to connect begins earlier."""
         self.reply_limit = REPLY_LIMIT + self._spread
         self.broken = True
-        """No operation is possible before `reconnect`."""
+        """Whether every operation fails until `reconnect`."""
         self.deadline = math.inf
         """On time.monotonic(). An operation in flight is given up soon after it, although its reply may still be on its
         way."""
@@ -98,13 +101,13 @@ class Connection:
         """For the watchdog: grows by one when an operation begins and when it ends, so it is odd while one is in
         flight."""
         self.store = store
-        """The clone. Who calls it directly, as `fast_path` does, has to respect `broken` and to maintain `flight`."""
+        """The clone. Code that calls it directly, as `fast_path` does, must respect `broken` and maintain `flight`."""
         self.prefix = ""
         """The prefix of each key: that of the run (`run_identity.py`). Set by the owner of the connection."""
         self._owned = False
         self._slack = guard_of(store).slack
         self._refuses_writes: Callable[[], str] = str
-        """Says why the store takes no writes although it answers; "" if it does."""
+        """Returns why the store refuses writes although it answers; "" if it accepts them."""
         self._socket: socket.socket | None = None
         self._attempt: Attempt[Store] | None = None
         self._attempt_limit = ATTEMPT_LIMIT
@@ -164,7 +167,7 @@ class Connection:
     def set(self, key: str, value: str) -> None:
         """Set the key, without a reply: on a dead server only the next operation that has a reply raises.
 
-        So it is also for a store whose own `set` has a reply: the protocol and its model know no other `set`.
+        The same holds on a store whose own `set` has a reply: the protocol and its model know no other `set`.
         """
         with contextlib.suppress(ConnectionBroken):
             self._call(self.store.set, self.prefix + key, value)
@@ -175,7 +178,7 @@ class Connection:
             self._call(self.store.append, self.prefix + key, value)
 
     def compare_set(self, key: str, expected: str, desired: str) -> str:
-        """Set the key to `desired` if it holds `expected`; an empty `expected` also stands for a missing key.
+        """Compare-and-swap: set the key to `desired` if it holds `expected`. An empty `expected` matches a missing key.
 
         Returns:
             `desired` if the key was set, else what it holds, or `expected` if it is missing.
@@ -187,7 +190,7 @@ class Connection:
 
         It is a compare_set with a value that no key holds: one round trip that neither blocks nor creates the key.
         """
-        if self._refuses_writes():  # an outage: no heartbeat gets there, so what it holds makes all ranks look dead
+        if self._refuses_writes():  # treat it as an outage: without heartbeat writes, all ranks would look dead
             self.broken = True
         value = self._call(self.store.compare_set, self.prefix + key, keys.PROBE, keys.PROBE)
         return None if value == _PROBE else text_of(key, value)
@@ -234,7 +237,7 @@ class Connection:
 
     @property
     def barrier_kind(self) -> str:
-        """COMMAND where the store's barrier is one operation, else EMULATED."""
+        """The kind of barrier in use: `keys.COMMAND` if the store's is one operation, else `keys.EMULATED`."""
         return keys.COMMAND if self._native_barrier else keys.EMULATED
 
     def agree_on_barrier(self) -> None:
@@ -269,7 +272,7 @@ class Connection:
         return (key + keys.ADDED, key + keys.OPENED) if emulated else (key,)
 
     def read_surely(self, key: str) -> str | None:
-        """Read the key. Unlike `read`, take no key for missing that holds the very value with which `read` asks."""
+        """Read a key like `read`, but also if it holds `keys.PROBE`, which `read` would mistake for a missing key."""
         value = self.read(key)
         if value is None and self._call(self.store.check, [self.prefix + key]):
             return self.read(key) or keys.PROBE  # either it was created between the two, or it holds that value
@@ -291,12 +294,15 @@ class Connection:
         return text if text or self._call(self.store.check, [self.prefix + key]) else None
 
     def claim(self, expected: str, run: str) -> str:
-        """Replace the name of the run that uses the store, if it is `expected` ("": none). Return the name then."""
+        """Compare-and-swap the id of the run that owns the store from `expected` ("": none) to `run`.
+
+        Return the owner.
+        """
         return text_of(keys.RUN, self._call(self.store.compare_set, keys.RUN, expected, run))
 
     @contextlib.contextmanager
     def within(self, prefix: str) -> Iterator[None]:
-        """Use the keys of another run during the block."""
+        """Use the key prefix of another run during the block."""
         before, self.prefix = self.prefix, prefix
         try:
             yield
@@ -322,10 +328,10 @@ class Connection:
             raise NotImplementedError from error
 
     def shut_down(self, silent: float = 0.0) -> None:
-        """Free the call that is blocked on this connection. The watchdog calls it in its own thread.
+        """Break the connection, which unblocks the call in flight. The watchdog calls this from its own thread.
 
         Args:
-            silent: How long (s) the store has not answered. A short time is no outage; 0: there was another reason.
+            silent: The seconds without an answer, or 0 for another reason. Within the guard's slack, nothing happens.
         """
         if 0.0 < silent < self._slack():
             return
@@ -387,13 +393,13 @@ class Connection:
                 time.sleep(min(0.05, max(0.0, deadline - time.monotonic())))
 
     def mend(self, patience: float) -> Self:
-        """Reconnect if it is broken, within so many seconds. Raises as `reconnect`."""
+        """Reconnect within `patience` seconds if the connection is broken, and return it. Raises as `reconnect`."""
         if self.broken:
             self.reconnect(time.monotonic() + patience)
         return self
 
     def store_moved(self, where: str) -> None:
-        """See `Outage.moved`."""
+        """End a logged outage, since the store has moved to the address `where`. See `Outage.moved`."""
         self._outage.moved(where)
 
     def _hold_off(self) -> None:
@@ -413,7 +419,7 @@ class Connection:
         self._abandon_attempt()
 
     def _abandon_attempt(self) -> None:
-        """It may still succeed. An EtcdStore that nobody closes would keep the keys of the run alive."""
+        """Drop the pending attempt to connect. Its store is closed later, or an EtcdStore would keep the keys alive."""
         attempt, self._attempt = self._attempt, None
         if attempt is not None:
             attempt.abandon(close_store)
@@ -429,15 +435,15 @@ class Connection:
 
 
 class LazyConnection:
-    """A connection that is made at its first use, and mended before each later one."""
+    """A `Connection` that is opened at its first use, and reconnected before a later one if it is broken."""
 
     def __init__(self, make: Callable[[], Connection], patience: float) -> None:
-        """patience: for each attempt to mend it, in seconds."""
+        """Open nothing yet. `make` opens the connection, and each reconnect may take `patience` seconds."""
         self._make, self._patience = make, patience
         self._connection: Connection | None = None
 
     def get(self) -> Connection:
-        """Raises what `make` or `Connection.reconnect` raises, and may be called again after that."""
+        """Return a working connection. Raises what `make` or `Connection.reconnect` does, and may then be retried."""
         self._connection = self._connection or self._make()
         return self._connection.mend(self._patience)
 
@@ -448,7 +454,7 @@ class LazyConnection:
 
 
 def quiet_connection(store: Store, prefix: str = "") -> Connection:
-    """A connection that does not log an outage, since the connections of the crew do."""
+    """Open a connection that logs outages only at DEBUG, since the crew's own connections report them."""
     connection = Connection(store, outage=Outage(logging.DEBUG))
     connection.prefix = prefix
     return connection

@@ -18,7 +18,7 @@ CACHED = 5.0
 """Seconds for which a network file system may answer from a stale cache."""
 _POLL = 0.2
 _NOT_WRITTEN = {errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.ESTALE, errno.ETIMEDOUT, errno.ENOTCONN}
-"""The other errors of a folder's `fsync` mean that its file system does not support that."""
+"""The errnos of a folder's `fsync` that mean a failed write. Others mean that it is not supported."""
 
 
 class Mount(NamedTuple):
@@ -33,7 +33,7 @@ class Mount(NamedTuple):
 
 
 def mount_of(folder: Path) -> Mount:
-    """The mount of an absolute path. It does not touch the path, since a mount may hang."""
+    """Return the mount that contains an absolute path. It does not touch the path, since a mount may hang."""
     try:
         return mount_in(os.fsdecode(Path("/proc/self/mountinfo").read_bytes()), folder)
     except OSError:
@@ -41,7 +41,7 @@ def mount_of(folder: Path) -> Mount:
 
 
 def mount_in(table: str, folder: Path) -> Mount:
-    """The mount at which a walk along an absolute path ends. `table` has the format of proc_pid_mountinfo(5)."""
+    """Return the mount that contains an absolute path, given a `table` in the format of proc_pid_mountinfo(5)."""
     mounts, parents = {}, {}
     for line in filter(None, table.split("\n")):
         fields = [re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), each) for each in line.split(" ")]
@@ -78,7 +78,7 @@ def size_of(path: Path) -> int | None:
 
 
 def confirm_size(path: Path, size: int) -> None:
-    """Raise OSError unless a closed file has so many bytes. A FUSE mount may drop the error of its upload."""
+    """Raise OSError unless a closed file has `size` bytes. A FUSE mount may drop the error of its upload."""
     if not poll(lambda: path.stat().st_size == size):
         raise OSError(errno.EIO, f"the storage has {path.stat().st_size} of the {size} bytes written", str(path))
 

@@ -1,4 +1,4 @@
-"""What the owner of a store asks of all connections that descend from it, also of those after a reconnect."""
+"""Guards: checks and extra time that the owner of a store attaches to it, and that all its clones inherit."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -8,7 +8,7 @@ from torch.distributed import Store
 
 
 class Guard(NamedTuple):
-    """The default accepts each server, and lengthens no time limit."""
+    """A check of each new client's server, and extra time for a slow one. The default has neither."""
 
     check: Callable[[Store], None] = lambda client: None
     """Called with each new client before anything is written. It raises StoreUnreachableError for a wrong server."""
@@ -29,7 +29,7 @@ def guarded(client: Store, guard: Guard) -> Store:
 
 
 def guard_of(store: Store) -> Guard:
-    """The guard of a client."""
+    """Return the guard that `guarded` has attached to a store, or `NO_GUARD`."""
     try:
         return _guards.get(store, NO_GUARD)
     except TypeError:  # a user's store need not be hashable

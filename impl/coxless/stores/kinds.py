@@ -71,11 +71,11 @@ class Address(Protocol):
 
     @property
     def is_local(self) -> bool:
-        """Whether all of it is on this machine, as far as the text says."""
+        """Whether the store is on this machine only, judged by the text of the address."""
 
 
 class Readable(Protocol):
-    """What a store has to offer to somebody who only looks."""
+    """The read-only part of a store's interface, which is enough to inspect a job."""
 
     def check(self, keys: list[str], /) -> bool:
         """Whether all keys are there."""
@@ -85,7 +85,7 @@ class Readable(Protocol):
 
 
 class StoreKind:
-    """What the library has to know about the stores of one class.
+    """An adapter that tells the library how to connect to, clone and interrupt the stores of one class.
 
     Subclasses define `owns`. If their stores have addresses, they also define `address_form`, `parse` and `connect`.
     The other defaults suit a store that can be cloned and whose calls all end in time.
@@ -121,10 +121,10 @@ class StoreKind:
         raise NotImplementedError
 
     def connect_to_read(self, address: str, timeout: timedelta) -> Readable:
-        """Return a store for somebody who only looks. Raises what `connect` does.
+        """Return a read-only connection, to inspect a job. Raises what `connect` does.
 
-        It should not write anything, also while it connects. The default is `connect`. `list_keys` and `socket_of` get
-        what this returns, and `close` does.
+        It should not write anything, not even while it connects. The default is `connect`. The result is passed to
+        `list_keys`, `socket_of` and `close`.
         """
         return self.connect(address, timeout)  # type: ignore[no-any-return]  # torch's types are not followed
 
@@ -153,7 +153,7 @@ class StoreKind:
         return keys
 
     def lack_of_space(self, store: "Store", timeout: timedelta) -> str | None:
-        """Say in a sentence that the store is full or nearly so, and what to do; None if it is not, or does not tell.
+        """Return a warning with advice if the store is full or nearly so; None if not, or if unknown.
 
         `store` may be what `connect_to_read` returns. It raises nothing, and ends within `timeout`.
         """
@@ -225,7 +225,7 @@ def address_forms() -> str:
 
 
 def _entries() -> Iterator[EntryPoint]:
-    """The library's own kinds first: to look for others costs milliseconds, and nobody can replace ours."""
+    """Yield the entry points of all kinds. Ours come first, so they need no slow search, and cannot be replaced."""
     yield from _OWN
     yield from entry_points(group=GROUP)
 

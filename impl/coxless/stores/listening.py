@@ -95,7 +95,7 @@ def listen(bound: socket.socket, host: str, **options: Any) -> "TCPStore":
 
 
 def warn_if_open(address: str) -> None:
-    """Log a warning if strangers could reach a store at this address."""
+    """Log a warning if a store that listens at this IP address may be reachable from a public network."""
     if not takes_a_socket():
         logger.warning(
             "the store listens on every address of this machine, although %s was asked for, since torch %s cannot do "
@@ -143,7 +143,7 @@ def bind(host: str, port: int) -> socket.socket:
 
 
 def reason(host: str, port: int, error: OSError) -> str:
-    """Say why nothing can listen at this address, and what to do."""
+    """Return the message, with advice, for an error from binding a socket to this host and port."""
     if error.errno == errno.EADDRINUSE:
         return f"port {port} of {host} is taken by another process; give another port, or 0 for any free one"
     if error.errno == errno.EADDRNOTAVAIL:

@@ -39,7 +39,7 @@ class FileStoreKind(StoreKind):
     keeps_whole_contract = False
 
     def owns(self, store_class: type) -> bool:
-        """Whether it is FileStore."""
+        """Whether the class is FileStore or a subclass."""
         return issubclass(store_class, FileStore)
 
     def parse(self, address: str) -> FileAddress:
@@ -71,7 +71,7 @@ class FileStoreKind(StoreKind):
 
 
 class FileView:
-    """The keys in the file of a FileStore, for somebody who only looks. It takes no lock.
+    """A read-only view of the keys in a FileStore's file. It takes no lock.
 
     FileStore appends each change to the file: the length and the text of the key, the length and the value. A key
     begins with "/". For a deletion there is a "-" before that, and no value.
@@ -80,7 +80,7 @@ class FileView:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._read = 0
-        """So many bytes of the file are in `_values` already."""
+        """The number of bytes of the file that were parsed into `_values`."""
         self._values: dict[str, bytes] = {}
 
     def check(self, keys: Sequence[str]) -> bool:
@@ -130,7 +130,7 @@ class HashStoreKind(StoreKind):
     keeps_whole_contract = False
 
     def owns(self, store_class: type) -> bool:
-        """Whether it is HashStore."""
+        """Whether the class is HashStore or a subclass."""
         return issubclass(store_class, HashStore)
 
     def clone(self, store: Store) -> Store:

@@ -41,7 +41,7 @@ from coxless.stores.transfers import (
 T = TypeVar("T")
 
 DEADLINE = 120.0
-"""Seconds for which a request may stand still. The clients' own timeouts do not cover a server that stops reading."""
+"""Seconds for which a request may make no progress. The clients' timeouts miss a server that stops reading."""
 _FIRST_LOOK = 10.0
 _URL = re.compile(r"([a-zA-Z][\w+.:-]*)://(?:([^/?]*)@)?([^?]*)(?:\?(.*))?", re.DOTALL)
 _SECRET_NAME = re.compile("key|secret|token|passw|credential|sig|connection_string", re.IGNORECASE)
@@ -52,7 +52,7 @@ _clients: dict[tuple[object, ...], Any] = {}
 
 
 def locate(place: str | os.PathLike[str] | Url) -> Path | Url:
-    """What a user has given as a folder. Nothing is contacted.
+    """Parse a folder that a user has given into a local `Path` or a `Url`. Nothing is contacted.
 
     Raises:
         ValueError: It is a URL that cannot be used here.
@@ -110,7 +110,7 @@ class Url:
         return self.path.rpartition("/")[2]
 
     def with_credentials(self) -> str:
-        """The whole URL, only for the environment of a child process."""
+        """Return the whole URL, including its secrets. Use it only for the environment of a child process."""
         return f"{self.scheme}://{self.userinfo and self.userinfo + '@'}{self.path}{self.query and '?' + self.query}"
 
     def refuse_missing_bucket(self) -> None:
@@ -139,11 +139,14 @@ class Url:
         return sizes
 
     def read_bytes(self) -> bytes:
-        """All of a small file."""
+        """Return the whole content of a small file."""
         return self._find(lambda fs, path: bytes(fs.cat_file(path)))
 
     def pieces(self, start: int, end: int) -> Iterator[bytes]:
-        """These bytes of the file, in order. A client that has several connections fetches ahead on them."""
+        """Yield the file's bytes from `start` to `end` in pieces.
+
+        An asynchronous client prefetches them in parallel.
+        """
         import fsspec
 
         def fetch(first: int, last: int) -> bytes:
@@ -163,7 +166,7 @@ class Url:
         return None if info["type"] == "directory" else int(info["size"])
 
     def version(self) -> str:
-        """A text that is another one once the file is replaced: a hash of its ETag, time and size."""
+        """Return a text that changes when the file is replaced: a hash of its ETag, time and size."""
         return self._find(lambda fs, path: str(fs.ukey(path)))
 
     def write_bytes(self, data: bytes) -> None:
@@ -173,13 +176,13 @@ class Url:
 
     @contextmanager
     def reading(self) -> Iterator[BinaryIO]:
-        """The file, which can seek. If the storage fails, the block raises that, whatever a parser has made of it."""
+        """Open the file for reading and seeking. A storage error is raised as such, even if a parser has wrapped it."""
         with self._stream(self._find(lambda fs, path: fs.open(path, "rb", block_size=PART)), self._find) as stream:
             yield stream
 
     @contextmanager
     def writing(self, window: Window | None = None) -> Iterator[BinaryIO]:
-        """A new file. In a bucket it appears as a whole at the end of the block, and not at all after an error in it.
+        """Open a new file for writing. In a bucket it appears atomically at the end of the block, unless that fails.
 
         The block ends without an error only if the storage then reports the size that was written. On S3 the parts go
         up in parallel. Files that share a `window` share that memory, and end together.
@@ -254,9 +257,10 @@ class Url:
                 self._ask(lambda client, path: client.remove_folder(path), FileNotFoundError)
 
     def abort_uploads(self, abandoned: Callable[[str], bool]) -> None:
-        """Free the parts that killed writers have left below this folder on S3. No listing shows them, but they cost.
+        """Abort the S3 uploads that killed writers have left below this folder. They are billed, but not listed.
 
-        `abandoned` gets the path below this folder. Without the permission for it, nothing is done.
+        `abandoned` gets each path below this folder, and returns whether to abort it. Without permission, nothing is
+        done.
         """
 
         def abort(fs: Any, path: str) -> None:
@@ -369,7 +373,7 @@ class Url:
 
 
 def _answers(future: Future[Any], body: Body | None) -> bool:
-    """Wait for a request, unless it stands still for `DEADLINE`."""
+    """Wait for a request, and return whether it has ended. Give up after `DEADLINE` without progress."""
     left = DEADLINE
     while left > 0 and not wait([future], left).done:
         left = 0 if body is None else body.read_at + DEADLINE - time.monotonic()

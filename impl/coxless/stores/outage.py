@@ -14,10 +14,10 @@ WARN_AFTER = 30.0
 
 
 class Outage:
-    """The state of the store as the log has told it, shared by the connections of one crew."""
+    """Logs the start and the end of each store outage once, for all connections of a crew that share it."""
 
     def __init__(self, level: int = logging.WARNING, *, rank: int | None = None) -> None:
-        """rank: whose connections these are. None: an outage is logged, and is no event."""
+        """Log at `level`. With `rank`, whose connections these are, each outage is also an event."""
         self.first = True
         """Whether this rank warns of an outage on behalf of the crew.
 
@@ -32,10 +32,10 @@ class Outage:
         self._ended = 0.0
 
     def noticed(self, where: str, since: float, reason: str) -> None:
-        """Log that the store is away, unless the log says so already.
+        """Log that the store does not answer, unless this outage was logged already.
 
-        A connection that sleeps may notice an outage long after the others have found the store again. So a question
-        from before the end of the last outage belongs to that outage.
+        An idle connection may notice an outage long after the others have found the store again. So a request from
+        before the end of the last outage belongs to that outage.
 
         Args:
             where: The address of the store.
@@ -56,7 +56,7 @@ class Outage:
             logger.log(self._level, "%s", message)
 
     def over(self, where: str) -> None:
-        """Log that the store at `where` is back, if the log says that it is away."""
+        """Log that the store at `where` is back, if an outage was logged."""
         with self._lock:
             since, self._since = self._since, None
             if since is None:

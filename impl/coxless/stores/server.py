@@ -112,9 +112,9 @@ def serve(
 def _serve(
     host: str, port: int, log_file: Path | None, until_stdin_closes: bool, parent: int | None, *, all_of_torch: bool
 ) -> None:
-    """parent: the only other process whose signals stop the server.
+    """Run the server until a signal stops it. With `parent`, only signals from that pid or this process count.
 
-    A scheduler sends SIGTERM to all processes of a job, which needs its store to save its state.
+    A scheduler sends SIGTERM to all processes of a job, and the job needs its store to save its state.
     """
     # The signals are blocked and waited for, not handled: a handler could run at any point, also while a lock is held
     # that it needs. torch's threads inherit the mask, so the signals come to the main thread.
@@ -143,7 +143,7 @@ def _stop_when_stdin_ends() -> None:
     with contextlib.suppress(OSError):
         while os.read(0, 4096):
             pass
-    # To the thread: one to the process would merge with a pending one from somebody else.
+    # Signal the thread: a signal to the process would merge with a pending one from another sender.
     signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
 
 

@@ -1,4 +1,4 @@
-"""The kind of torch's TCPStore: how to connect in bounded time, and which servers are fit."""
+"""The `StoreKind` of torch's TCPStore: connects in bounded time, and refuses servers that the protocol cannot use."""
 
 import contextlib
 import os
@@ -28,11 +28,11 @@ from coxless.stores.torch_stores import CLONE_TIMEOUT, base_of, fresh_clone
 T = TypeVar("T")
 
 VANISHED_LIMIT = timedelta(seconds=0.3)
-"""How long somebody who only looks waits for a key that was deleted between two requests."""
+"""How long a read-only client waits for a key that was deleted between two requests."""
 LOCKED_LIMIT = timedelta(seconds=1)
-"""How long a call may take that keeps the interpreter lock."""
+"""How long a call that holds the GIL may take."""
 REFUSALS = 6
-"""So many times in a row a server has to hang up on a question before it counts as one that does not know it."""
+"""A server that hangs up on a command this many times in a row is taken not to support it."""
 _TORCH_RETRIES = timedelta(seconds=2)
 """How long TCPStore's constructor retries by itself. Its pauses grow, and the exit has to wait until it returns."""
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.02, 0.5
@@ -52,7 +52,7 @@ _names: WeakKeyDictionary[Store, str] = WeakKeyDictionary()
 
 
 class NoAnswerError(StoreUnreachableError):
-    """Something has accepted the connection, and has not answered in time."""
+    """A server has accepted the connection, but has not answered in time."""
 
 
 class TcpStoreKind(StoreKind):
@@ -62,7 +62,7 @@ class TcpStoreKind(StoreKind):
     native_barrier = True
 
     def owns(self, store_class: type) -> bool:
-        """Whether it is TCPStore."""
+        """Whether the class is TCPStore or a subclass."""
         return issubclass(store_class, TCPStore)
 
     def parse(self, address: str) -> TcpAddress:
@@ -77,7 +77,7 @@ class TcpStoreKind(StoreKind):
         return _connected(self.parse(address), timeout, _refuse_unfit_server)
 
     def connect_to_read(self, address: str, timeout: timedelta) -> TCPStore:
-        """Connect to a server of any version, without the questions of `connect`, one of which makes a key."""
+        """Connect to a server of any version, without the feature checks of `connect`, one of which writes a key."""
         client = _connected(self.parse(address), timeout, lambda client: client)
         client.set_timeout(VANISHED_LIMIT)
         return client
@@ -96,7 +96,7 @@ class TcpStoreKind(StoreKind):
             return _kept_alive(store.clone())
 
     def refuse_unfit(self, store: TCPStore, timeout: timedelta) -> None:
-        """Raise UnfitStoreError for a server that wakes too few waiters. One round trip, on a connection of its own."""
+        """Raise UnfitStoreError for a server without libuv, or of an older torch. It uses a connection of its own."""
         if not store.libuvBackend:
             raise UnfitStoreError(f"the TCPStore at {store.host}:{store.port} {_NO_LIBUV}")
         deadline = time.monotonic() + timeout.total_seconds()
@@ -109,24 +109,24 @@ class TcpStoreKind(StoreKind):
     def list_keys(self, store: Store) -> list[str]:
         """Return all keys. Raises DistNetworkError if the server does not answer soon.
 
-        torch keeps the interpreter lock until the reply has come. So the server first has to answer something else.
+        torch holds the GIL until the reply has come. So the server first has to answer another request.
         """
         store.check([keys.REGISTER])
         with reply_within(base_of(store)):
             return super().list_keys(store)
 
     def runs_server(self, store: TCPStore) -> bool:
-        """Whether this is the store that was made with is_master=True. Only its text says so."""
+        """Whether this store was created with is_master=True. Only its `repr` reveals that."""
         return re.search(r"server=TCPServer\(", repr(store)) is not None
 
     def socket_of(self, store: TCPStore) -> socket.socket | None:
-        """Return a duplicate of the client's socket. Only the store's text has its number."""
+        """Return a duplicate of the client's socket, or None. Only the store's `repr` has its descriptor."""
         match = re.search(r"client=.*?\bfd=(\d+)", repr(store))
         return None if match is None else tcp.wrap(os.dup(int(match.group(1))))
 
 
 def connect_guarded(address: str, timeout: timedelta, guard: Guard, *, only_reads: bool) -> TCPStore:
-    """As `TcpStoreKind.connect`, with a guard. only_reads: leave out its questions, one of which makes a key."""
+    """Connect to a TCPStore server, and attach `guard`. `only_reads` skips the feature checks, which write a key."""
     where = TcpStoreKind().parse(address)
     return _connected(where, timeout, (lambda client: client) if only_reads else _refuse_unfit_server, guard)
 
@@ -210,7 +210,7 @@ def _wait_for_listener(where: TcpAddress, deadline: float, timeout: timedelta) -
 def _connected(
     where: TcpAddress, timeout: timedelta, checked: Callable[[TCPStore], TCPStore], guard: Guard = NO_GUARD
 ) -> TCPStore:
-    """Return what `checked` makes of a new client."""
+    """Connect a new client within `timeout`, and return `checked(client)`."""
     deadline = time.monotonic() + timeout.total_seconds()
     # TCPStore applies its own time limit to each phase of connecting (3 s took 7.9 s), and not at all if the server is
     # stopped. So a plain socket finds out first whether anything listens, and the client is made under a deadline.
@@ -225,7 +225,7 @@ def _connected(
         return checked(guarded(client, guard))
 
     def listens() -> None:
-        """The slack is for a slow server. One that has ended meanwhile may have moved, which the caller has to see."""
+        """Check that the server still listens. The slack is only for a slow one: one that has ended may have moved."""
         nonlocal address
         address = _wait_for_listener(
             where, min(deadline, time.monotonic() + for_listener.total_seconds()), for_listener
@@ -283,7 +283,7 @@ def _within(
     address: str,
     before_another: Callable[[], object] = lambda: None,
 ) -> T:
-    """Return what the action returns. It is repeated when its connection is cut.
+    """Call `action` on another thread, and return its result. It is retried when its connection is cut.
 
     Raises StoreUnreachableError at the deadline, or if something else than a store answers.
     """

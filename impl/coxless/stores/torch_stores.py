@@ -1,4 +1,4 @@
-"""What the library asks of any `torch.distributed.Store`, whatever its kind, and also under a PrefixStore."""
+"""Operations on any `torch.distributed.Store`, whatever its kind, and also under a PrefixStore."""
 
 import socket
 from contextlib import closing, suppress
@@ -48,7 +48,7 @@ def fresh_clone(origin: Store) -> Store:
 
 
 def is_transient(error: BaseException) -> bool:
-    """Whether another attempt to connect may end otherwise. Of the library's own errors, only an OSError may."""
+    """Whether a retry may fix this error: any OSError, and a RuntimeError that is not one of coxless."""
     return isinstance(error, OSError) or (isinstance(error, RuntimeError) and not isinstance(error, CoxlessError))
 
 
@@ -58,7 +58,7 @@ def close_store(store: Store) -> None:
 
 
 def interrupt_waits(store: Store) -> None:
-    """End the waits of a store that another thread is blocked in, if that can be done. It is of no use afterwards."""
+    """Unblock the threads that wait in this store, if its kind allows that. The store is unusable afterwards."""
     getattr(base_of(store), "interrupt_waits", lambda: None)()
     with suppress(OSError):  # it is cut already
         if (own_socket := socket_of(store)) is not None:
@@ -87,5 +87,5 @@ def socket_of(store: Store) -> socket.socket | None:
 
 
 def lack_of_space(store: Store, timeout: timedelta = SPACE_TIMEOUT) -> str | None:
-    """Say in a sentence that the store is full or nearly so, and what to do; None if it is not, or does not tell."""
+    """Return a warning with advice if the store is full or nearly so; None if not, or if unknown."""
     return kind_of(store).lack_of_space(base_of(store), timeout)

@@ -22,14 +22,14 @@ PART = 16 << 20
 """The bytes of one request. S3 takes 10,000 parts for a file."""
 _FIRST_PIECE = 1 << 20
 _PIECE_TIME, _POLL, _DRAIN = 2.0, 0.2, 1.0
-"""Seconds."""
+"""In seconds: the target time of a downloaded piece, the poll interval, and the wait for cancelled requests."""
 
 
 class Threads(ThreadPoolExecutor):
-    """A daemon thread for each call. A pool takes no work after the script's last line, when a last upload may run."""
+    """An executor with a daemon thread for each call. A pool would refuse work at exit, when a last upload may run."""
 
     def submit(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Begin the work at once."""
+        """Start `work` at once on a new thread, and return its future."""
         future: Future[Any] = Future()
 
         def run() -> None:
@@ -70,16 +70,16 @@ def download(fetch: Callable[[int, int], bytes], start: int, end: int, *, parall
 
 
 class Body:
-    """The payload of a request. It is no stream, since s3fs would repeat a request with one that is used up."""
+    """The payload of an upload request. Unlike a stream, it can be read again when s3fs retries the request."""
 
     def __init__(self, data: bytes, cancelled: threading.Event) -> None:
         self._data, self.cancelled = data, cancelled
         self._streams: list[io.BytesIO] = []
         self.read_at = 0.0
-        """When the client has last taken bytes."""
+        """When the client last read from it, on time.monotonic()."""
 
     def open(self) -> io.BytesIO:
-        """A new stream of all the bytes, for one attempt."""
+        """Return a new stream of the whole payload, for one attempt."""
         self._streams.append(_BodyStream(self._data, self))
         return self._streams[-1]
 
@@ -124,16 +124,16 @@ def mend_retries(fs: Any) -> None:
 
 
 class Window:
-    """The requests in flight of files that one thread uploads together. If one fails, all the files do."""
+    """Limits the parallel requests of files that one thread uploads together. If one request fails, all files do."""
 
     def __init__(self, progress: Callable[[], None] = lambda: None) -> None:
-        """progress: called during a wait, if bytes have moved. What it raises ends the wait."""
+        """Start empty. `progress` is called during a wait if bytes have moved; an exception from it ends the wait."""
         self.uploads: list[Upload] = []
         self._progress, self._cancelled = progress, threading.Event()
         self._running: dict[Future[Any], Body] = {}
 
     def send(self, request: Callable[[Body], Any], data: bytes) -> Future[Any]:
-        """Begin a request as soon as there is room for it."""
+        """Start `request` with `data` on a thread, once fewer than `STREAMS` requests are in flight."""
         self._wait(STREAMS - 1)
         body = Body(data, self._cancelled)
         self._running[future := Threads().submit(request, body)] = body
@@ -163,10 +163,10 @@ class Window:
 
 
 class Upload:
-    """A new object on S3, with the methods of a file of fsspec. Its parts have one size, as Cloudflare's R2 demands."""
+    """A multipart upload to S3, with the methods of an fsspec file. Its parts have one size, as R2 demands."""
 
     def __init__(self, request: Callable[..., Any], window: Window) -> None:
-        """request: calls a method of the S3 API on this object."""
+        """Send nothing yet. `request` calls a method of the S3 API for this object."""
         self._request, self._window = request, window
         self._unsent, self._size = io.BytesIO(), 0
         self._id: str | None = None
@@ -184,14 +184,14 @@ class Upload:
         self._size += len(data)
 
     def send_rest(self) -> None:
-        """Begin the last request with data."""
+        """Start the request for the remaining bytes: the last part, or the whole of a small object."""
         if self._id is None:
             self._send("put_object")
         elif self._unsent.tell():
             self._send_part()
 
     def close(self) -> None:
-        """Make the object appear. No file of the window may be written afterwards."""
+        """Complete the upload, so that the object appears. No file of the window may be written afterwards."""
         self._window.finish()
         if self._id is not None:
             parts = [
@@ -202,7 +202,7 @@ class Upload:
             self._request("complete_multipart_upload", UploadId=self._id, MultipartUpload={"Parts": parts})
 
     def discard(self) -> None:
-        """Free the parts that were sent."""
+        """Abort the upload, which frees the parts that were sent."""
         self._window.cancel()
         if self._id is not None:
             self._request("abort_multipart_upload", UploadId=self._id)
@@ -212,7 +212,7 @@ class Upload:
         return self._size
 
     def readable(self) -> bool:
-        """It is not."""
+        """Return False: an upload is write-only."""
         return False
 
     def _send_part(self) -> None:

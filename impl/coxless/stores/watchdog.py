@@ -21,19 +21,19 @@ from coxless._internal.threads import ThreadFailure
 from coxless.stores.blocking_calls import at_end
 
 _TICK = 0.1
-"""Time (s) between two looks at the connections."""
+"""Seconds between checks of the connections."""
 _SIGNAL_TICKS = 4
-"""So many ticks after a signal the watchdog frees a call that was in flight, so that the handler can run. This is
-longer than the usual patience at a barrier: a store that answers must not lose a connection to each signal."""
+"""This many ticks after a signal, the watchdog unblocks a call in flight, so that the handler can run. That is longer
+than the usual wait at a barrier: a healthy store must not lose a connection to each signal."""
 _NOTIFICATIONS = frozenset({signal.SIGCHLD, signal.SIGCONT, signal.SIGURG, signal.SIGWINCH, signal.SIGPROF})
 """Signals whose handlers can wait for the end of a call. Each DataLoader worker that exits causes a SIGCHLD."""
 _PAST_DEADLINE = 2
-"""A call must have been in flight for so many ticks after its deadline before that ends it. So a store that answers has
-time to do so, also to a wait that ends at the deadline itself."""
+"""A call is ended only after this many ticks past its deadline. So a healthy store has time to answer, even a wait that
+ends at the deadline itself."""
 
 
 class Watched(Protocol):
-    """What the watchdog needs of a connection."""
+    """The part of a `Connection` that the watchdog uses."""
 
     @property
     def flight(self) -> int:
@@ -56,10 +56,10 @@ class Watched(Protocol):
 
 
 class Watchdog:
-    """One thread for all connections of the process.
+    """A thread that unblocks overdue store calls, on all connections of the process.
 
-    It counts its own ticks and reads no clock. So a process that was stopped (SIGSTOP) does not take its own absence
-    for the store's.
+    It measures a reply's delay in its own ticks, not by a clock. So a process that was stopped (SIGSTOP) does not take
+    its own pause for an outage of the store.
     """
 
     def __init__(self) -> None:
@@ -83,12 +83,12 @@ class Watchdog:
         threading.Thread(target=failure(self._run), name="coxless-watchdog", daemon=True).start()
 
     def _replace(self, _: Exception) -> None:
-        """The thread has died. A call that it has left unwatched fails as a broken connection does."""
+        """Restart the watchdog thread after it has died, and break all connections, since calls went unwatched."""
         self._start()
         self.free_all()
 
     def forget(self, connection: Watched) -> None:
-        """Watch the connection no longer."""
+        """Stop watching the connection."""
         with self._lock:
             self._connections.pop(connection, None)
 
@@ -99,7 +99,7 @@ class Watchdog:
         self._signals.after_fork()
 
     def free_all(self) -> None:
-        """Free every blocked call."""
+        """Break all connections, so that every blocked call returns."""
         with self._lock:
             connections = list(self._connections)
         for connection in connections:
@@ -138,7 +138,7 @@ class Watchdog:
 class SignalWakeup:
     """Tells any thread that the process has received a signal, by the file descriptor of `signal.set_wakeup_fd`.
 
-    It tells nothing before `install` was called in the main thread, or where another library (asyncio) uses that
+    It reports nothing before `install` was called in the main thread, or if another library (asyncio) uses that
     descriptor. A signal that finds the main thread blocked then waits until the reply is overdue.
     """
 

@@ -2,13 +2,13 @@
 
     store.py     the store: torch's operations, each as one transaction
     cells.py     how a key of the store is laid out in etcd's keys
-    session.py   this process's part in one run: the lease, and writes that happen exactly once
+    session.py   this process's session in one run: the lease, and writes that happen exactly once
     waiting.py   waits for a key, with watch.py
-    barrier.py   hears when barriers open, through one watch for all of them
+    barrier.py   learns when barriers open, through one watch for all of them
     cluster.py   calls to the members of etcd, with a deadline each
     space.py     how full etcd is, and what to do about it; space_watch.py warns in time
     view.py      reads the keys of a run without taking part in it
-    kind.py      what the library has to know about an EtcdStore, with address.py
+    kind.py      the `StoreKind` of an EtcdStore, with address.py
 
 Start with `store.py`. gRPC is imported only when an EtcdStore is used.
 """

@@ -24,11 +24,11 @@ class EtcdAddress:
     user: str = ""
     password: str = field(default="", repr=False)
     ca: str = ""
-    """File of the authority that signed the members' certificates. With any of these three files, it is TLS."""
+    """The file of the certificate authority. If any of `ca`, `cert` and `key` is set, TLS is used."""
     cert: str = ""
     key: str = ""
     lease: int = DEFAULT_LEASE
-    """Seconds."""
+    """The seconds for which the keys of the run outlive its last process."""
 
     @property
     def tls(self) -> bool:

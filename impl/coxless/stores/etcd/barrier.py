@@ -1,10 +1,10 @@
-"""Hears when barriers open, through one watch for all barriers of a session. The watch exists before the barriers do.
+"""Learns when barriers open, through one etcd watch for all barriers of a session, which is started in advance.
 
 A watch for a single barrier would often be late. If something else is written to etcd while a watch is being set up,
 etcd serves the watch from a queue that it handles only every 100 ms, and some rank always writes while a crew meets.
 Such a watch would also cost both sides more than the barrier itself.
 
-The watch may fail, or its member may fall silent. So only its good news counts: that a barrier is open.
+The watch may fail, or its member may stop answering. So only a reported opening counts, and silence proves nothing.
 """
 
 import threading
@@ -68,7 +68,7 @@ class Openings:
 
     @contextmanager
     def expected(self, key: bytes, deadline: Deadline) -> Iterator[Expectation]:
-        """Listen for the opening of the barrier `key` during the block. It waits for nothing but a login."""
+        """Listen for the opening of the barrier `key` during the block. Entering it blocks only for a login."""
         expectation = Expectation()
         with self._lock:
             if self._watch is None or self._watch.member != self._cluster.current:
@@ -85,7 +85,7 @@ class Openings:
                     del self._expected[key]
 
     def distrust(self) -> None:
-        """End the watch, because it did not tell of an opening. The next barrier starts a new one."""
+        """End the watch, because it has missed an opening. The next barrier starts a new one."""
         with self._lock:
             self._end()
 

@@ -1,9 +1,9 @@
 """How a key of the store is laid out in etcd: as a *cell*, all etcd keys that begin with its name and a bar.
 
-    /coxless/{run}/key/{name}|          the value that was set /coxless/{run}/key/{name}|+{token}  the value of one
-    append; etcd's order of creation is their order /coxless/{run}/key/{name}|#         its version, which etcd counts,
-    is the number of callers at the barrier of this name /coxless/{run}/open/{name}          exists when that barrier is
-    open
+    /coxless/{run}/key/{name}|          the value that was set
+    /coxless/{run}/key/{name}|+{token}  the value of one append; etcd's order of creation is their order
+    /coxless/{run}/key/{name}|#         its version, which etcd counts, is the number of callers at this barrier
+    /coxless/{run}/open/{name}          exists when that barrier is open
 
 So `append` and `barrier` need not read what they change: each is one transaction, however many clients do it at once.
 `set` writes the first key of a cell and deletes the others in one transaction, so the first key is always the oldest.
@@ -129,7 +129,7 @@ class Layout:
         return self.root + b"slot/" + name.encode()
 
     def delete_nothing(self) -> Any:
-        """Return a write without effect."""
+        """Return a write operation without effect, which forces a transaction through etcd's log."""
         return rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=self.root + b"nothing"))
 
     def list_parts(self) -> Any:

@@ -38,7 +38,7 @@ GRACE = 0.5
 LONGEST_ATTEMPT = 5.0
 """The time limit (s) of one attempt at one member."""
 PROMPT = 0.2
-"""An attempt with a time limit below this (s) says nothing about the member if it gets no answer."""
+"""If an attempt with a time limit below this many seconds gets no answer, the member is not blamed."""
 _FOREVER = 10 * 365 * 86400.0
 _QUOTA_LASTS = 600.0
 """For how long (s) a member's quota is remembered. It changes only when the member is restarted."""
@@ -103,15 +103,15 @@ WATCH = Method("/etcdserverpb.Watch/Watch", rpc.WatchRequest, rpc.WatchResponse)
 
 
 class Unanswered(Exception):
-    """One attempt at one member brought no reliable answer. Whether the member did what was asked is not known."""
+    """One attempt at one etcd member got no reliable answer. The request may or may not have taken effect."""
 
 
 class TurnedAway(Unanswered):
-    """The member did not do it, and may do it later: etcd is full or overloaded."""
+    """The etcd member has rejected the request for now, since etcd is full or overloaded."""
 
 
 class Behind(Unanswered):
-    """The member answered with the past. A transaction that may write gets an answer from the present."""
+    """The etcd member has answered with a stale revision. A transaction that may write gets a current answer."""
 
 
 class Replaced(DistNetworkError):  # type: ignore[misc]
@@ -153,7 +153,7 @@ class Deadline:
 
 
 class Cluster:
-    """Channels to the members, for all threads of a process. It cannot be used across a fork."""
+    """The gRPC channels to the members of an etcd cluster, shared by all threads. It cannot be used across a fork."""
 
     def __init__(self, address: EtcdAddress) -> None:
         self.address = address
@@ -172,7 +172,7 @@ class Cluster:
         self.trouble = ""
         """The reason of the last failed attempt."""
         self.revision = 0
-        """The highest revision of any answer: what this client has seen."""
+        """The highest revision in any answer so far."""
         self._seeing = threading.Lock()
         self._id = 0
         self._quotas: dict[int, tuple[int | None, float]] = {}
@@ -182,7 +182,10 @@ class Cluster:
     # --- calls
 
     def call(self, method: Method, request: Any, deadline: Deadline) -> Any:
-        """Return the answer of any member. Use it only for what may be done twice. Raises DistNetworkError, Refused."""
+        """Call a method, retrying on other members until the deadline. Use it only for idempotent requests.
+
+        Raises DistNetworkError or Refused.
+        """
         for _ in self.attempts(deadline):
             try:
                 return self.once(method, request, deadline)
@@ -191,7 +194,7 @@ class Cluster:
         raise self.unreachable(deadline)
 
     def once(self, method: Method, request: Any, deadline: Deadline) -> Any:
-        """Ask one member once: the one that answered last.
+        """Call a method once, on the member that answered last, and return its answer.
 
         Raises:
             Unanswered: The next attempt will ask another member.
@@ -225,9 +228,9 @@ class Cluster:
             raise Unanswered(str(error)) from None
 
     def space(self, deadline: Deadline, *, everywhere: bool = True) -> Space | None:
-        """Return the fullest database of the members that answer, or None. It does not change whom other calls ask.
+        """Return the database size of the fullest member that answers, or None. Other calls keep their member.
 
-        `everywhere`: ask all members, and not only the one that answered last.
+        Without `everywhere`, only the member that answered last is asked.
         """
         found, members = [], range(len(self._channels)) if everywhere else [self.current]
         for asked, member in enumerate(members):
@@ -262,7 +265,10 @@ class Cluster:
         return quota
 
     def saw(self, header: Any) -> bool:
-        """Return whether the answer is from this cluster. If so, older answers are rejected from now on."""
+        """Record the revision in an answer's header, and return whether the answer is from the expected cluster.
+
+        Answers with an older revision are rejected from now on.
+        """
         if header.cluster_id != self._id:
             if not header.cluster_id:
                 return True  # etcd's own proxy may invent the header of a watch; its revision means nothing
@@ -314,7 +320,7 @@ class Cluster:
                 pause = min(2 * pause, _LONGEST_PAUSE)
 
     def judged(self, error: Any, member: int, metadata: Any, limit: float) -> Exception:
-        """Translate an error of gRPC, which came after at most `limit` seconds.
+        """Return the exception for a gRPC error from `member`, in a call with a timeout of `limit` seconds.
 
         Returns:
             Refused, or Unanswered; after the latter the next attempt asks another member.
@@ -334,12 +340,12 @@ class Cluster:
         return (TurnedAway if code is grpc.StatusCode.RESOURCE_EXHAUSTED else Unanswered)(self.trouble)
 
     def move_on(self, member: int) -> None:
-        """Ask another member from now on, unless another thread has changed it already."""
+        """Switch from the failed `member` to the next one, unless another thread has done so already."""
         if self.current == member:
             self.current = (member + 1) % len(self._channels)
 
     def unreachable(self, deadline: Deadline, reason: str = "") -> DistNetworkError:
-        """Return the error for a call that no member answered. `reason`: if it is not that of the last attempt."""
+        """Return the error for a call that no member answered. `reason` defaults to that of the last attempt."""
         if (reason or self.trouble) == FULL:
             return DistNetworkError(FULL)
         return DistNetworkError(
@@ -400,7 +406,7 @@ class Cluster:
 
 
 def gone_back(revision: int) -> str:
-    """Return the reason why a session is lost when a revision is missing that was seen."""
+    """Return the message for a session that is lost because etcd no longer has a revision that it had reported."""
     return f"etcd has lost revision {revision}, as when a backup is restored"
 
 

@@ -1,4 +1,4 @@
-"""What the library has to know about an EtcdStore. Imports gRPC only when one is made."""
+"""The `StoreKind` of an EtcdStore. It imports gRPC only when a store is created."""
 
 import sys
 from datetime import timedelta
@@ -20,7 +20,7 @@ class EtcdStoreKind(StoreKind):
     native_barrier = True
 
     def owns(self, store_class: type) -> bool:
-        """Whether it is EtcdStore. Where its module was never imported, there is no such store."""
+        """Whether the class is EtcdStore or a subclass. If that module was never imported, it cannot be."""
         module = sys.modules.get("coxless.stores.etcd.store")
         return module is not None and issubclass(store_class, module.EtcdStore)
 
@@ -52,11 +52,11 @@ class EtcdStoreKind(StoreKind):
         return EtcdView(parsed, timeout)
 
     def address_of(self, store: "EtcdStore") -> str:
-        """Return the members and the run."""
+        """Return the store's address, with the endpoints and the run, but without a login."""
         return str(store.etcd)
 
     def lack_of_space(self, store: "EtcdStore | EtcdView", timeout: timedelta) -> str | None:
-        """Say that etcd has raised its alarm, or is near its quota."""
+        """Return a warning with advice if etcd is full or near its quota; otherwise None."""
         from coxless.stores.etcd.space import warning
 
         space = store.space(timeout)

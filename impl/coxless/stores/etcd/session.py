@@ -1,4 +1,4 @@
-"""This process's part in one run: the lease of the run's keys, and reads and writes that notice when it is gone.
+"""This process's session in one run on etcd: the lease of the run's keys, and reads and writes that check it.
 
 All keys of a run are under one lease. The first process creates it and writes its number into a key, which is under the
 lease, too. The others find it there. Every process renews the lease. When none has done so for the lease's time, etcd
@@ -51,7 +51,7 @@ _TRIAL_PAUSE = 0.25
 
 
 class Outcome(NamedTuple):
-    """The outcome of a write."""
+    """The result of `Session.write`: whether the conditions held, at which revision, and with which responses."""
 
     applied: bool
     revision: int
@@ -81,14 +81,14 @@ class _Slot:
 
 
 class Session:
-    """What all stores of this process with the same address share. Made by `join`."""
+    """The lease and the connections that all EtcdStores of this process with one address share. Made by `join`."""
 
     def __init__(self, cluster: Cluster, deadline: Deadline, *, after: int = 0) -> None:
-        """Take part in the run.
+        """Find or create the run's lease, and start to renew it.
 
         Args:
-            cluster: Where the run is.
-            deadline: That of the caller.
+            cluster: The etcd cluster.
+            deadline: The caller's deadline.
             after: The lease that this process had before; 0: none.
 
         Raises:
@@ -172,10 +172,10 @@ class Session:
         """Do `success` if the conditions hold, else `failure`, exactly once.
 
         Args:
-            conditions: Of the transaction.
+            conditions: The comparisons of the transaction.
             success: The operations if they hold.
             failure: The operations if not; these only read.
-            deadline: That of the caller.
+            deadline: The caller's deadline.
 
         Raises:
             DistNetworkError: Nobody answered in time. The write may take effect late or never.
@@ -347,7 +347,7 @@ class Session:
             raise DistNetworkError(self.lost)
 
     def _disown(self, reason: object, deadline: Deadline) -> DistNetworkError:
-        """End the run's lease, because the store has gone back to the past, or is another one.
+        """Revoke the run's lease, because etcd has gone back to older data, or is another cluster. Returns the error.
 
         Nobody may continue from the old keys: neither a process that comes now, nor one that has not noticed. When the
         lease ends, the keys are gone for all of them.

@@ -24,7 +24,7 @@ FULL = (
     f"etcd is full (database space exceeded) and refuses every write. To go on, {MAKE_ROOM}; to prevent it, {KEEP_ROOM}"
 )
 SHORTEST_PAUSE, LONGEST_PAUSE = 1.0, 30.0
-"""Seconds between two looks of a process at the size."""
+"""The limits of the pause between a process's checks of the database size, in seconds."""
 _METRICS = (
     b"etcd_mvcc_db_total_size_in_bytes",
     b"etcd_mvcc_db_total_size_in_use_in_bytes",
@@ -35,19 +35,19 @@ _QUOTA_FIELD = 12
 
 
 class Space(NamedTuple):
-    """What one member says about its database. Sizes are in bytes."""
+    """The size and the quota of one etcd member's database, in bytes."""
 
     size: int
-    """Of the file. The quota is about this."""
+    """The size of the file, to which the quota applies."""
     in_use: int
     """Without the pages that a compaction has freed, which etcd uses again before the file grows."""
     quota: int | None
-    """None: the member does not tell."""
+    """None if the member does not report it."""
     alarm: bool
 
     @classmethod
     def of(cls, status: Any) -> "Space":
-        """Read a StatusResponse."""
+        """Parse etcd's StatusResponse."""
         told = [field.data for field in UnknownFieldSet(status) if field.field_number == _QUOTA_FIELD]
         quota = getattr(status, "dbSizeQuota", 0) or (told[0] if told else 0)
         alarm = any("NOSPACE" in error for error in status.errors)
@@ -63,9 +63,9 @@ class Space(NamedTuple):
 
 
 def space_in_metrics(address: EtcdAddress, endpoint: str, limit: float) -> Space | None:
-    """Return what a member's page of metrics says, or None. The alarm is not on it.
+    """Return the database size and quota from a member's metrics page, or None. That page lacks the alarm.
 
-    Before 3.6 etcd tells its quota nowhere else. And 3.5.30 tells its status to no user but root.
+    Before 3.6, etcd reports its quota nowhere else. And 3.5.30 reports its status only to root.
     """
     try:
         if address.tls:
@@ -85,9 +85,9 @@ def space_in_metrics(address: EtcdAddress, endpoint: str, limit: float) -> Space
 
 
 def next_pause(pause: float, before: float, share: float) -> float:
-    """Return the seconds until the next look, from the growth of the share during the last pause.
+    """Return the seconds until the next size check, given that the used share grew from `before` in `pause`.
 
-    The pauses double, and are shorter where the database would otherwise be full before the look after the next.
+    The pauses double, but are shorter if the database would otherwise be full before the check after the next.
     """
     growth = (share - before) / pause
     until_full = (1 - share) / growth if growth > 0 else LONGEST_PAUSE * 4
@@ -95,12 +95,12 @@ def next_pause(pause: float, before: float, share: float) -> float:
 
 
 def fullest(spaces: Iterable[Space]) -> Space:
-    """Return the member that matters: one that is full stops the writes of all."""
+    """Return the fullest of the members' databases, since one full member stops the writes of all."""
     return max(spaces, key=lambda space: (space.alarm, space.share))
 
 
 def warning(space: Space) -> str | None:
-    """Say that the database is full or nearly so, and what to do. None if it has room."""
+    """Return a warning with advice if the database is full or nearly so; None if it has room."""
     if space.alarm:
         return FULL
     if space.share < NEARLY_FULL:

@@ -1,4 +1,4 @@
-"""Warns before etcd's quota is reached: every process of a run looks now and then, and one of them tells."""
+"""Warns before etcd's quota is reached: every process of a run polls the size, and one of them logs."""
 
 import contextlib
 import logging
@@ -21,13 +21,13 @@ _ROOMY = NEARLY_FULL - 0.1
 
 
 def watch_space(cluster: Cluster, layout: Layout, lease: int, stop: threading.Event) -> None:
-    """Look at the size of the database until `stop` is set."""
+    """Poll the size of etcd's database until `stop` is set, and warn once for the run if it is nearly full."""
     pause, share, told = SHORTEST_PAUSE, 0.0, False
     while not stop.wait(pause):
         space = cluster.space(Deadline(_LIMIT), everywhere=False)
         now = share if space is None else space.share
         pause, share = next_pause(pause, share, now), now
-        if space is None or space.alarm:  # whoever wants to write tells of the alarm
+        if space is None or space.alarm:  # the next write reports the alarm
             continue
         with contextlib.suppress(Unanswered, DistError):  # the next look tries again
             if not told and share >= NEARLY_FULL:

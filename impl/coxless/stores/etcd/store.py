@@ -152,7 +152,7 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
         self._write(key, [], [fragment], [], self._deadline())
 
     def compare_set(self, key: str, expected: str | bytes, desired: str | bytes) -> bytes:
-        """Set the key to `desired` if it holds `expected`; an empty `expected` also stands for a missing key.
+        """Compare-and-swap: set the key to `desired` if it holds `expected`. An empty `expected` matches a missing key.
 
         Returns:
             `desired` if the key was set, else what it holds, or `expected` if it is missing.
@@ -252,15 +252,18 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
         return layout.names(response.response_range.kvs)
 
     def has_extended_api(self) -> bool:
-        """Whether the store has `append`, `multi_get` and `multi_set`: it has."""
+        """Return True: the store has `append`, `multi_get` and `multi_set`."""
         return True
 
     def refuses_writes(self) -> str:
-        """Say why etcd has refused this process's last write, if it is full; else return "". It asks nobody."""
+        """Return the reason if etcd has refused this process's last write because it is full; else "".
+
+        It does no I/O.
+        """
         return FULL if self._session.full else ""
 
     def space(self, timeout: timedelta) -> Space | None:
-        """Return how full etcd is; None if no member tells within `timeout`."""
+        """Return the size and quota of etcd's fullest member; None if none answers within `timeout`."""
         self._here()
         return self._session.cluster.space(Deadline(timeout))
 

@@ -1,4 +1,4 @@
-"""The keys of a run in etcd, for somebody who only looks: without a lease, and without a write of any kind.
+"""A read-only view of a run's keys in etcd. It takes no lease, and never writes.
 
 An EtcdStore takes part in its run. It makes the lease of the keys if there is none, and renews it. So it would keep the
 keys of a job alive that has ended.
@@ -46,7 +46,7 @@ class EtcdView:
         return self._layout.names(response.response_range.kvs)
 
     def space(self, timeout: timedelta) -> Space | None:
-        """Return how full etcd is; None if no member tells within `timeout`."""
+        """Return the size and quota of etcd's fullest member; None if none answers within `timeout`."""
         return self._cluster.space(Deadline(timeout))
 
     def close(self) -> None:

@@ -1,8 +1,8 @@
-"""Waits for a key: looks whether it is there, watches it, and looks again if etcd has changed between the two.
+"""Waits for a key in etcd: reads it, watches it, and reads it again if etcd has changed in between.
 
-A watch "from revision R" would need no second look. But if R is already in the past, etcd serves the watch from a queue
-that it handles only every 100 ms. So the watch is opened for what comes from now on. etcd's confirmation says from
-which revision on that is. If anything in etcd has changed since the first look, there is another look.
+A watch "from revision R" would need no second read. But if R is already in the past, etcd serves the watch from a queue
+that it handles only every 100 ms. So the watch is opened for future changes only, and etcd's confirmation says at which
+revision it begins. If anything in etcd has changed since the first read, the key is read again.
 """
 
 from collections.abc import Iterator
@@ -16,8 +16,8 @@ from coxless.stores.etcd.session import Session
 from coxless.stores.etcd.watch import Watch
 
 SLICE = 3.0
-"""After so long (s) without news a watch is replaced by another look, which asks another member if this one has fallen
-silent."""
+"""After this many seconds without an event, a watch is replaced by another read, which moves to another member if this
+one no longer answers."""
 
 
 class Interrupt:
@@ -28,14 +28,14 @@ class Interrupt:
         self._watches: list[Watch] = []
 
     def fire(self) -> None:
-        """End them."""
+        """Interrupt all present and future waits of the store."""
         self._fired = True
         for watch in list(self._watches):
             watch.close()
 
     @contextmanager
     def ending(self, watch: Watch) -> Iterator[Watch]:
-        """Close the watch after the block, or when this is fired. Raises DistStoreError if it has been."""
+        """Close the watch after the block, or at `fire`. Raises DistStoreError if `fire` was already called."""
         self._watches.append(watch)
         try:
             if self._fired:

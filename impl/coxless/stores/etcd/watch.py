@@ -1,4 +1,4 @@
-"""A watch: etcd tells of keys as they are put."""
+"""An etcd watch: a stream of the puts to a range of keys."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ _FOREVER = float("inf")
 
 
 class Watch:
-    """The puts of one run on a range of keys.
+    """A stream of etcd's put events on a range of keys, filtered to one run.
 
     The range begins at `first` and ends before `end`; if `end` is empty, it is the key `first` alone.
     """
@@ -19,7 +19,7 @@ class Watch:
     def __init__(
         self, cluster: Cluster, lease: int, first: bytes, end: bytes, *, limit: float | None, deadline: Deadline
     ) -> None:
-        """Ask for the watch, and do not wait for an answer. An error is raised where the answers are read.
+        """Request the watch, without waiting for an answer. Errors are raised by `revision` and `puts`.
 
         Args:
             cluster: Where the keys are.
@@ -27,7 +27,7 @@ class Watch:
             first: The first key.
             end: The key after the last one, or empty.
             limit: After how many seconds the watch ends; None: when it is closed.
-            deadline: That of the caller.
+            deadline: The caller's deadline.
         """
         self._cluster = cluster
         self._lease = lease
