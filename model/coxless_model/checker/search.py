@@ -236,9 +236,13 @@ class Search:
         known = CachedSteps(differences, self.names.setdefault(names, names), lively) if names else IDLE
         cache.learned(own).add(code, steps.read_masks, known)
         self._make_room()
+        self.on_learned(known, key, rank, steps)
+        return known
+
+    def on_learned(self, known: CachedSteps, key: int, rank: int, steps: Steps) -> None:
+        """Look for situations in the steps that were just cached. A subclass may keep more of them."""
         if self.missing:
             self._look_for_situations(known, key, rank, steps)
-        return known
 
     def _make_room(self) -> None:
         new = len(self.packed.locals) - len(self.caches[0].known)

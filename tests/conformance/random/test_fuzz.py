@@ -84,7 +84,7 @@ def test_ctrl_c_ends_with_what_was_seen_so_far(monkeypatch: pytest.MonkeyPatch) 
 
     take = Run.take
     monkeypatch.setattr(Run, "take", interrupted)
-    result = run(*SMALL, "--seed", "1")
+    result = run(*SMALL, "--seed", "1", "--target", "memory")
     assert result.exit_code == 130
     assert ", 7 steps, " in result.output
     assert "interrupted; no run had failed" in result.output

@@ -25,7 +25,7 @@ from coxless_model.runs import itf
 from coxless_model.testing.counterexamples import headline, trace_file
 from coxless_model.testing.run import Failure
 from coxless_traces.cli.random_runs import RandomRuns, random_options
-from coxless_traces.conformance.random.coverage import LATELY
+from coxless_traces.conformance.random.coverage import LATELY, Coverage
 from coxless_traces.conformance.random.search import Search
 
 SHORTENING = 60.0
@@ -69,23 +69,24 @@ def fuzz(context: click.Context, /, what: str, output: Path, **options: Any) -> 
     with runs.begun(err=True) as new_run, progress() as show:
         seed, started = runs.seed, time.monotonic()
         search = Search(
-            runs.system, new_run, seed, length=options["steps"], on_step=lambda now: show(lambda: _doing(now, started))
+            runs.system,
+            new_run if runs.in_lockstep else None,
+            seed,
+            length=options["steps"],
+            coverage=Coverage(runs.system) if options["verbose"] else None,
+            on_step=lambda now: show(lambda: _doing(now, started)),
         )
         interrupted = False
         try:
             search.look(options["max_examples"] or sys.maxsize, started + options["seconds"])
-            said = f"{_so_far(search, started, options['verbose'])}; seed {seed}"
+            said = f"{_so_far(search, started)}; seed {seed}"
             if search.failure is not None:
                 search.shorten(time.monotonic() + SHORTENING)
         except KeyboardInterrupt:
-            said, interrupted = f"{_so_far(search, started, options['verbose'])}; seed {seed}", True
+            said, interrupted = f"{_so_far(search, started)}; seed {seed}", True
     click.echo(said)
-    for text, names in (
-        ("never taken", [name for name, times in search.coverage.actions.items() if not times]),
-        ("never met", list(map(situation, search.coverage.missing))),
-    ):
-        if names and options["verbose"]:
-            click.echo(f"{text}: {', '.join(names)}")
+    if search.coverage:
+        _tell_gaps(search.coverage)
     if search.failure is not None:
         _tell(search.system, search.failure, output, f"fuzz-{seed}")
         context.exit(1)
@@ -93,6 +94,15 @@ def fuzz(context: click.Context, /, what: str, output: Path, **options: Any) -> 
         click.echo("interrupted; no run had failed")
         context.exit(130)
     click.echo(runs.nothing_found())
+
+
+def _tell_gaps(coverage: Coverage) -> None:
+    for text, names in (
+        ("never taken", [name for name, times in coverage.actions.items() if not times]),
+        ("never met", list(map(situation, coverage.missing))),
+    ):
+        if names:
+            click.echo(f"{text}: {', '.join(names)}")
 
 
 def _tell(system: System, failure: Failure, output: Path, name: str) -> None:
@@ -119,15 +129,19 @@ def _draw(trace: itf.TraceFile, picture: Path) -> None:
         click.echo(f"Warning: {quoted(str(picture))} cannot be written ({error.strerror})", err=True)
 
 
-def _so_far(search: Search, started: float, verbose: bool = False) -> str:
-    covered, seconds = search.coverage, max(time.monotonic() - started, 0.01)
-    speed = f"{counted(search.runs, 'runs')}, {search.steps} steps, {search.steps / seconds:.0f} steps/s"
-    if not verbose:
+def _speed(search: Search, started: float) -> str:
+    seconds = max(time.monotonic() - started, 0.01)
+    return f"{counted(search.runs, 'runs')}, {search.steps} steps, {search.steps / seconds:.0f} steps/s"
+
+
+def _so_far(search: Search, started: float) -> str:
+    covered, speed = search.coverage, _speed(search, started)
+    if covered is None:
         return speed
     taken = sum(times > 0 for times in covered.actions.values())
     known = f" of {len(covered.actions)}" if expected_actions(search.system) else ""
     pairs = f", {len(covered.pairs)} pairs of steps"
-    if seconds > LATELY:
+    if time.monotonic() - started > LATELY:
         pairs += f", {covered.lately()} of them new in the last {LATELY:.0f} s"
     met = covered.situations - len(covered.missing)
     return f"{speed}; {taken}{known} actions, {met} of {covered.situations} situations{pairs if covered.pairs else ''}"
@@ -136,4 +150,4 @@ def _so_far(search: Search, started: float, verbose: bool = False) -> str:
 def _doing(search: Search, started: float) -> str:
     if search.failure is not None:
         return f"a run failed after {len(search.failure.trace.actions)} steps: looking for a shorter one"
-    return _so_far(search, started)
+    return _speed(search, started)

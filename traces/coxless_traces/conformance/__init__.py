@@ -18,5 +18,5 @@ These serve several models:
     drivers.py      the lockstep driver of each model in the registry
     targets.py      the stores on which a replay can run
     job_runs.py     lockstep runs of `savepoints`, `mirrors` and `failover`
-    random/         the random search of `coxless fuzz`
+    random/         the library beside the random search of `coxless fuzz`
 """

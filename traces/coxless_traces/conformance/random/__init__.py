@@ -1,6 +1,5 @@
-"""Fuzzing: makes random runs of a model, optionally with the library in lockstep, until one fails.
+"""What `coxless fuzz` adds to the model's random search, `coxless_model.checker.simulation`.
 
-coverage.py   counts what the runs have covered
-chance.py     chooses the next step
-search.py     makes runs until one fails, and shrinks that one
+search.py     lets the library follow each walk, and shrinks the one that fails
+coverage.py   counts what the walks have covered
 """

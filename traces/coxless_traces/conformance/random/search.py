@@ -1,14 +1,19 @@
-"""Fuzzes a model: makes random runs until one fails, and then shrinks that run."""
+"""Runs the random search with the preset FUZZ, optionally with the library in lockstep, and shrinks a failure."""
 
 import time
 from collections.abc import Callable
+from contextlib import closing, nullcontext
 from functools import partial
 
-from coxless_model.checker.system import System
-from coxless_model.testing.run import Failure, Run
+from coxless_model.checker.mapping import TooMany
+from coxless_model.checker.simulation import FUZZ, RandomSearch
+from coxless_model.checker.system import System, violations
+from coxless_model.testing.run import Failure, Run, violation
 from coxless_model.testing.shrink import in_a_smaller_job, shrunk
-from coxless_traces.conformance.random.chance import Chance
 from coxless_traces.conformance.random.coverage import Coverage
+
+CACHED = 50_000
+"""How many states and steps the search may cache. It runs for hours, so its memory needs a bound."""
 
 
 class Search:
@@ -28,6 +33,7 @@ class Search:
         seed: int,
         *,
         length: int,
+        coverage: Coverage | None = None,
         on_step: Callable[["Search"], None] = lambda search: None,
     ) -> None:
         """Prepare a random search for a failing run of the model, without starting it.
@@ -37,14 +43,12 @@ class Search:
             new_run: Begins a run with the library in lockstep. None: only the model runs.
             seed: The random seed. The same one makes the same runs.
             length: The most steps of a run.
+            coverage: Is told each step, which slows the search.
             on_step: Is called after each step.
         """
-        self.system = system
-        self._new_run = new_run or partial(Run, system)
-        self._length = length
-        self._on_step = on_step
-        self.coverage = Coverage(system)
-        self._chance = Chance(seed)
+        self.system, self.coverage = system, coverage
+        self._new_run, self._on_step = new_run, on_step
+        self._walks = RandomSearch(system, FUZZ, seed=seed, length=length)
         self.runs = self.steps = 0
         self.failure: Failure | None = None
 
@@ -56,25 +60,34 @@ class Search:
         """
         while self.runs < runs and self.failure is None and time.monotonic() < until:
             self.runs += 1
-            self._chance.begin()
-            run = self._new_run()
-            try:
-                self._walk(run, until)
-            finally:
-                run.close()
-            self.failure = run.failure
+            with closing(self._new_run()) if self._new_run else nullcontext() as run:
+                try:
+                    self.failure = self._walk(run, until)
+                    is_full = len(self._walks.cache.moves) + len(self._walks.cache.checked) > CACHED
+                except TooMany:
+                    is_full = True
+            if is_full:
+                self._walks.forget()
 
-    def _walk(self, run: Run, until: float) -> None:
-        for _ in range(self._length):
-            options = run.options()
-            if not options or time.monotonic() >= until:
-                return
-            before = run.state
-            option = self._chance.choose(options)
-            run.take(option)
+    def _walk(self, run: Run | None, until: float) -> Failure | None:
+        """Take one walk, which `run` follows, and return its failure."""
+        walks, before = self._walks, self.system.initial()
+        offered = {option.action: option for option in run.options()} if run else {}
+        for action in walks.walk(allowed=offered.__contains__ if run else None):
+            if run:
+                run.take(offered[action])
+                offered.clear()  # it stays empty after a failure, which ends the walk
+                offered.update((option.action, option) for option in run.options())
             self.steps += 1
-            self.coverage.note(before, option.action, option.after)
+            if self.coverage:
+                self.coverage.note(before, action, before := walks.state)
             self._on_step(self)
+            if time.monotonic() >= until:
+                break
+        if run:
+            return run.failure
+        found = walks.counterexamples()
+        return violation(found[0].trace, *violations(self.system, walks.state)[0]) if found else None
 
     def shorten(self, until: float) -> None:
         """Shrink the failing run, as long as it fails in the same way, until `time.monotonic()` reaches `until`.
@@ -88,4 +101,5 @@ class Search:
             self._on_step(self)
             return time.monotonic() >= until
 
-        self.system, self.failure = in_a_smaller_job(self.system, shrunk(self.failure, self._new_run, over), over)
+        shorter = shrunk(self.failure, self._new_run or partial(Run, self.system), over)
+        self.system, self.failure = in_a_smaller_job(self.system, shorter, over)
