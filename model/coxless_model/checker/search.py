@@ -218,11 +218,6 @@ class Search:
         other = packed.number_of_code(packed.codes[number] + difference[0])
         return key + difference[1] + ((other - number) << packed.shift)
 
-    def known(self, cache: StepCache, key: int) -> CachedSteps:
-        """The enabled steps of the actor in this state."""
-        found = cache.known[key >> cache.place & cache.mask].find(self.packed.codes[key >> self.packed.shift])
-        return found or self.learn(cache, key)
-
     def learn(self, cache: StepCache, key: int) -> CachedSteps:
         """Ask the specification for the enabled steps of an actor, and store them."""
         system, rank, packed = self.system, cache.actor, self.packed

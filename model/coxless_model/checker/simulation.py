@@ -6,13 +6,13 @@ the shortest one. Most steps come from the cache of the exhaustive search (`make
 
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from coxless_model.checker.interning import Steps
 from coxless_model.checker.mapping import TooMany
 from coxless_model.checker.results import NO_LIMITS, Counterexample, Limits, Progress, Result, Trace, Verdict
 from coxless_model.checker.search import LimitReached, Search
-from coxless_model.checker.step_cache import IDLE, CachedSteps
+from coxless_model.checker.step_cache import IDLE, CachedSteps, CacheNode
 from coxless_model.checker.system import Action, State, System
 
 REMEMBERED = 1_000_000
@@ -46,7 +46,7 @@ class _Cache(Search):
 
     def __init__(self, system: System, preset: Preset, properties: Iterable[str] | None) -> None:
         super().__init__(system, properties=properties)
-        self.moves: dict[CachedSteps, tuple[_Move, ...]] = {IDLE: ()}
+        self.moves: dict[CachedSteps, tuple[_Move, ...]] = {}
         self.checked: set[int] = set()
         self._stutters = preset.stutters
         if not preset.whole_verdict:
@@ -63,12 +63,15 @@ class _Cache(Search):
     def enabled(self, key: int) -> tuple[_Move, ...]:
         """Return the steps of a state, and note a deadlock in it."""
         moves: tuple[_Move, ...] = ()
-        lively, look_up, table = False, self.known, self.moves
-        for cache in self.caches:
-            known = look_up(cache, key)
-            known.uses += 1
-            lively = lively or known.lively
-            moves += table[known]
+        lively, code = False, self.packed.codes[key >> self.packed.shift]
+        for cache, place, mask, branches in self.all_caches:
+            known: Any = branches[key >> place & mask]
+            while type(known) is CacheNode:  # `CacheNode.find`, inlined: this is the innermost loop
+                known = known.known.get(code & known.mask)
+            if (known := known or self.learn(cache, key)) is not IDLE:
+                known.uses += 1
+                lively = lively or known.lively
+                moves += self.moves[known]
         if not lively:
             self.note_stuck(key)
         return moves
@@ -123,16 +126,17 @@ class RandomSearch:
         cache, key = self.cache, self.cache.packed.initial
         keys, actions = self._keys, self._actions = [key], list[Action]()
         rate = self._random.choice(self._preset.fault_rates) if self._preset.fault_rates else None
+        checked, found, chance = cache.checked, cache.found, self._random.random
         while True:
-            if key not in cache.checked:
+            if key not in checked:
                 self._check(key, limits)
-            moves = () if cache.found else cache.enabled(key)
+            moves = () if found else cache.enabled(key)
             if allowed is not None:
                 moves = tuple(move for move in moves if allowed(move.action))
-            if cache.found or not moves or len(actions) >= self._length:
+            if found or not moves or len(actions) >= self._length:
                 self.depth = max(self.depth, len(actions))
                 return
-            move = moves[int(self._random.random() * len(moves))] if rate is None else self._weighted(moves, rate)
+            move = moves[int(chance() * len(moves))] if rate is None else self._weighted(moves, rate)
             key = cache.after(key, move.difference)
             keys.append(key)
             actions.append(move.action)

@@ -84,6 +84,10 @@ class Run:
             return _options(self._key, self.state)
         return _options_paid_by(self._key, self.state, frozenset(paid_by))
 
+    def can_take(self, action: Action) -> bool:
+        """Return whether this run can take an action that the model enables next. A library in lockstep may not."""
+        return self.failure is None
+
     def take(self, option: Option) -> None:
         """Take `option`, one of the run's possible next steps, and set `failure` if that violates a property."""
         self.actions.append(option.action)

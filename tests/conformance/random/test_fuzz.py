@@ -1,18 +1,23 @@
 """`coxless fuzz`: it finds what is wrong, shortens it, and leaves a trace that shows it again."""
 
+import math
 import re
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
 
 from coxless.errors import StoreUnreachableError
+from coxless_model.checker.simulation import RandomSearch
 from coxless_model.checker.system import violations
 from coxless_model.narration.words import sentence
 from coxless_model.runs import itf
+from coxless_model.spec.mutants import by_name
 from coxless_model.testing.run import Option, Run
 from coxless_traces.cli.fuzz_command import fuzz
 from coxless_traces.cli.replay_command import replay
+from coxless_traces.conformance.random import search
 from coxless_traces.conformance.targets import Memory
 from tests.conformance.protocol.library_mutants import MUTANTS, apply
 from tests.conftest import needs_etcd
@@ -61,7 +66,7 @@ def test_a_seed_makes_the_same_runs_again_and_the_intact_library_does_what_the_m
     told = [re.sub(r"\d+ steps/s|\d+ of them new", "", result.stdout) for result in (first, second)]
     assert told[0] == told[1]
     assert told[0].startswith("3 runs, ") and "never met: " in told[0]
-    assert "no run failed, which proves nothing" in told[0]
+    assert "no run failed. That is no proof." in told[0]
 
 
 @pytest.mark.processes
@@ -113,3 +118,17 @@ def test_a_store_that_dies_is_no_failure_of_the_library(monkeypatch: pytest.Monk
     result = run("--target", "memory")
     assert result.exit_code == 2
     assert "the store at 127.0.0.1:1 does not answer" in result.output
+
+
+def test_a_full_cache_is_emptied_and_the_search_finds_the_same_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    def found() -> object:
+        looking = search.Search(by_name("raise_compare").system, None, 1, length=300)
+        looking.look(1000, math.inf)
+        assert looking.failure is not None and looking.runs > 1
+        return looking.runs, looking.failure
+
+    usual, forget = found(), Mock(side_effect=RandomSearch.forget)
+    monkeypatch.setattr(search, "CACHED", 0)
+    monkeypatch.setattr(RandomSearch, "forget", lambda walks: forget(walks))
+    assert found() == usual
+    assert forget.call_count > 2

@@ -3,7 +3,7 @@
 from collections.abc import Collection
 
 from coxless.errors import StoreUnreachableError
-from coxless_model.checker.system import State
+from coxless_model.checker.system import Action, State
 from coxless_model.spec.environment import Hardened
 from coxless_model.testing.run import Failure, Option, Run
 from coxless_traces.conformance.protocol.crew_replica import CrewLockstep
@@ -24,7 +24,10 @@ class LockstepRun(Run):
         self._lockstep = CrewLockstep(system, target)
 
     def options(self, paid_by: Collection[str] | None = None) -> tuple[Option, ...]:
-        return tuple(option for option in super().options(paid_by) if replayable(self.state, option.action))
+        return tuple(option for option in super().options(paid_by) if self.can_take(option.action))
+
+    def can_take(self, action: Action) -> bool:
+        return super().can_take(action) and replayable(self.state, action)
 
     def take(self, option: Option) -> None:
         before = self.state

@@ -8,7 +8,7 @@ from functools import partial
 from coxless_model.checker.mapping import TooMany
 from coxless_model.checker.simulation import FUZZ, RandomSearch
 from coxless_model.checker.system import System, violations
-from coxless_model.testing.run import Failure, Run, violation
+from coxless_model.testing.run import Failure, Run, option, violation
 from coxless_model.testing.shrink import in_a_smaller_job, shrunk
 from coxless_traces.conformance.random.coverage import Coverage
 
@@ -72,12 +72,9 @@ class Search:
     def _walk(self, run: Run | None, until: float) -> Failure | None:
         """Take one walk, which `run` follows, and return its failure."""
         walks, before = self._walks, self.system.initial()
-        offered = {option.action: option for option in run.options()} if run else {}
-        for action in walks.walk(allowed=offered.__contains__ if run else None):
+        for action in walks.walk(allowed=run.can_take if run else None):
             if run:
-                run.take(offered[action])
-                offered.clear()  # it stays empty after a failure, which ends the walk
-                offered.update((option.action, option) for option in run.options())
+                run.take(option(self.system, run.state, action, walks.state))
             self.steps += 1
             if self.coverage:
                 self.coverage.note(before, action, before := walks.state)
