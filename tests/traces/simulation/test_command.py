@@ -41,6 +41,18 @@ def test_the_page_of_a_failing_seed_is_one_command_away(tmp_path: Path, monkeypa
     assert (out / "seed-1" / "report.html").is_file()
 
 
+def test_a_file_in_the_way_of_the_recording_gives_one_error(tmp_path, monkeypatch):
+    monkeypatch.setattr(simulate_command, "sweep", sweep)
+    monkeypatch.chdir(tmp_path)
+    Path("out").touch()
+    result = CliRunner().invoke(main, ["simulate", "--seeds", "1"])
+    assert (result.exit_code, type(result.exception)) == (1, SystemExit)
+    assert result.output.endswith(
+        "Error: the recording of seed 1 cannot be saved in out/simulate (Not a directory): "
+        "name another folder with --out\n"
+    )
+
+
 def test_a_campaign_counts_the_faults_and_names_the_seed_that_fails(tmp_path, monkeypatch):
     def run(task):
         return Outcome(task.seed, faults={"kill": 2}, wrong=["S2"] if task.setup == Setup(4, hosts=2) else [])

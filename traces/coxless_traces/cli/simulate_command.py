@@ -179,10 +179,22 @@ def simulate(
         click.echo(f"reached: {', '.join(f'{case} {count}' for case, count in sorted(total.reached.items()))}")
     if failed:
         first = min(failed, key=lambda task: task.seed)
+        _make_folder(out, first.seed)
         click.echo(f"\nSearching for the smallest schedule with which seed {first.seed} fails (a minute at most).")
         for line in _reported(first, out):
             click.echo(line)
     context.exit(1 if failed else 3 if interrupted else 0)
+
+
+def _make_folder(out: Path, seed: int) -> None:
+    """Create the folder for the recording of a failing seed. If that fails, the exit code is still 1."""
+    try:
+        (out / f"seed-{seed}").mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise click.ClickException(
+            f"the recording of seed {seed} cannot be saved in {quoted(str(out))} ({error.strerror}): "
+            "name another folder with --out"
+        ) from None
 
 
 def _cores() -> int:
