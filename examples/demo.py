@@ -76,7 +76,7 @@ def compare_model_and_library(console: Console, folder: Path, replayed: str) -> 
         "TCPStore, and has to do exactly what the model does.\n"
     )
     line = f"hypothesis {FAULTS} --seed 1 --target tcp --max-examples 10"
-    command(console, folder, line, shown="examples|injected|no run failed")
+    command(console, folder, line, shown="examples|injected|The search")
 
 
 def train_through_kills(console: Console, folder: Path) -> list[Check]:

@@ -15,10 +15,12 @@ Exit codes:
 
 import importlib.metadata
 import re
+from functools import partial
 from typing import Any
 
 import click
 
+from coxless.cli import grouped_help, help_pages
 from coxless.cli.checkpoints_command import checkpoints
 from coxless.cli.run_command import run
 from coxless.cli.store_commands import serve, status
@@ -29,20 +31,20 @@ from coxless.protocol.version import __version__
 
 ENTRY_POINTS = "coxless.commands"
 
-# The commands in `coxless --help`, by use. Taken from the commands themselves, the summaries would need imports that
-# take a second or two.
+# The commands by use. `coxless --help` leads with the first two of each. Taken from the commands themselves, the
+# summaries would need imports that take a second or two.
 _USES = {
     "Train": {
         "run": "Run a script as several ranks, and restart the ranks that fail.",
-        "doctor": "Check that this cluster can run a job, and say what to fix.",
         "status": "Show what a job's ranks are doing, and whom they wait for.",
+        "doctor": "Check that this cluster can run a job, and say what to fix.",
         "checkpoints": "List the checkpoints of a folder, and verify them.",
         "serve": "Run a store server until Ctrl-C or SIGTERM.",
     },
     "Run property tests": {
         "hypothesis": "Search for a failing run with Hypothesis, and shrink it.",
-        "fuzz": "Check the properties on random runs, and save a failure.",
         "check": "Check the properties in every state, and save a failure.",
+        "fuzz": "Check the properties on random runs, and save a failure.",
         "verify": "Check the model within large bounds, and print a table.",
         "mutants": "Remove each safety measure in turn, and expect a violation.",
         "simulate": "Run the whole library in a simulated world, with faults.",
@@ -56,12 +58,13 @@ _USES = {
     },
     "Compare model with implementation": {
         "replay": "Let the library take the steps of a trace on a real store.",
-        "cover": "Replay every transition of the model on a real store.",
         "validate": "Check the recording of a real run against the model.",
+        "cover": "Replay every transition of the model on a real store.",
         "report": "Write an HTML report on a recorded run.",
         "mapping": "Print which model action is which store operation.",
     },
 }
+_LEADING = 2
 # Distributions whose name is not that of their module.
 _DISTRIBUTIONS = {"sklearn": "scikit-learn", "z3": "z3-solver"}
 
@@ -98,7 +101,12 @@ class _Commands(click.Group):
         quiet_torch()  # before the command's module can import torch, which reads its log level once
         if _usual_spelling(args[0]) in ("run", "status", "doctor"):
             hide_torch_backtraces()
-        return super().resolve_command(ctx, args)
+        name, command, rest = super().resolve_command(ctx, args)
+        if command is not None and not ctx.resilient_parsing and any(name in names for names in _USES.values()):
+            own = partial(help_pages.page_of, command) if name in ("run", "doctor") else None
+            context = click.Context(command, ctx, name, **command.context_settings)
+            grouped_help.print_if_asked(context, rest, getattr(command, "help_page", own))
+        return name, command, rest
 
     def invoke(self, ctx: click.Context) -> Any:
         try:
@@ -114,10 +122,24 @@ class _Commands(click.Group):
         installed = self.list_commands(ctx)
         others = {name: "" for name in installed if not any(name in summaries for summaries in _USES.values())}
         width = max(map(len, installed))
+        more = []
         for use, summaries in (*_USES.items(), ("Other commands", others)):
-            if rows := [(name.ljust(width), summary) for name, summary in summaries.items() if name in installed]:
+            names = [name for name in summaries if name in installed]
+            leading = names if ctx.meta.get("help_all") or use not in _USES else names[:_LEADING]
+            if leading:
                 with formatter.section(use):
-                    formatter.write_dl(rows)
+                    formatter.write_dl([(name.ljust(width), summaries[name]) for name in leading])
+            more += names[len(leading) :]
+        if more:
+            with formatter.section("More commands"):
+                formatter.write_text(", ".join(more))
+
+
+def _print_all_commands(context: click.Context, _: click.Parameter, asked: bool) -> None:
+    if asked and not context.resilient_parsing:
+        context.meta["help_all"] = True
+        click.echo(context.get_help())
+        context.exit()
 
 
 def _usual_spelling(token: str) -> str:
@@ -154,6 +176,14 @@ def _missing(command: str, module: str) -> str:
     cls=_Commands, context_settings={"help_option_names": ["-h", "--help"], "token_normalize_func": _usual_spelling}
 )
 @click.version_option(__version__, package_name="coxless", message="%(package)s %(version)s")
+@click.option(
+    "--help-all",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_all_commands,
+    help="Say what each command does, and exit.",
+)
 def main() -> None:
     """Fault-tolerant PyTorch training, and the tools that check its protocol. There are two ways to train.
 

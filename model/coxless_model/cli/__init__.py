@@ -1,4 +1,4 @@
 """The commands `coxless check`, `mutants`, `trace` and `verify`.
 
-Start with `commands.py`. May import everything in the model.
+Start with `commands.py`. `help_pages.py` fits their help to the chosen model. May import everything in the model.
 """

@@ -95,10 +95,11 @@ def job_bounds(command: Callable[..., Any]) -> Callable[..., Any]:
 
 def model_argument(command: str) -> Callable[..., Any]:
     """The argument that names one of the models that the command takes, and its paragraph of the help."""
-    known = ", ".join(f"`{each.name}`" for each in taken_by(command))
+    *others, last = (each.name for each in taken_by(command)[1:])
     paragraph = (
-        f"MODEL is one of {known}. The default, `hardened`, is the library's protocol. A MUTANT is a model without one "
-        "of its safety measures: `coxless mutants --list` names them."
+        f"MODEL is hardened (the library's protocol, and the default), {', '.join(others)} or {last}. Name it with "
+        "--help to see its options. A MUTANT is a model without one of its safety measures: `coxless mutants --list` "
+        "names them."
     )
 
     def decorated(function: Callable[..., Any]) -> Callable[..., Any]:

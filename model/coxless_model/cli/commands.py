@@ -7,7 +7,8 @@ found nothing, which proves nothing).
 import json
 import re
 import warnings
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ from coxless_model.cli.bounds import (
     JOB_HELP,
     bounds,
     bounds_given,
+    flag,
     job_bounds,
     model_argument,
     seconds_option,
@@ -32,6 +34,7 @@ from coxless_model.cli.bounds import (
     subject_for,
     system_for,
 )
+from coxless_model.cli.help_pages import Page, PagedCommand, chosen, model_page, texts
 from coxless_model.cli.next_commands import as_given, command_line, next_commands
 from coxless_model.cli.progress import of_states, progress
 from coxless_model.cli.scope import Judged, bounds_of, judged, scope
@@ -68,7 +71,16 @@ def _deprecated(context: click.Context, option: click.Parameter, value: object) 
         click.echo(f"DeprecationWarning: {message}", err=True)  # Python shows the warning only on request
 
 
-@click.command()
+_CHECK_GROUPS = {
+    "The search": "--liveness --property --max-seconds --max-states --max-memory --symmetry",
+    "Random walks": "--simulate --length --seed",
+    "Output": "--output --json --actions",
+}
+
+
+@click.command(
+    cls=PagedCommand, page=partial(model_page, groups=_CHECK_GROUPS, common="--liveness --property --max-seconds")
+)
 @model_argument("check")
 @bounds
 @job_bounds
@@ -106,11 +118,15 @@ def _deprecated(context: click.Context, option: click.Parameter, value: object) 
 def check(context: click.Context, /, what: str, **options: Any) -> None:
     """Search all states of a model, and check its properties in each.
 
-    `naive` is the design that fails, and `two-phase-commit` tests the checker. If no fault is given, one rank may crash
-    (and restart, in `hardened`). A violation is printed with a shortest run that leads to it. The run is saved as a
-    trace, for `coxless picture`, `coxless replay` and `coxless explore`.
+    A violation is printed with a shortest run that leads to it. The run is saved as a trace, for `coxless picture`,
+    `coxless replay` and `coxless explore`. The verdict is followed by the bounds and the faults within which it is
+    valid, and by the verdict on each property.
 
-    The verdict is followed by the bounds and the faults within which it is valid, and by the verdict on each property.
+    `hardened` has 2 ranks and 2 iterations by default. If no fault is given, one rank may crash and restart.
+
+    `naive` is the design that fails. If no fault is given, one rank may crash.
+
+    `two-phase-commit` is a textbook model that tests the checker.
 
     `training` is the state machine behind `DataParallel`, with the properties T1 to T5. If no fault is given, any one
     may happen. There `--crashes` counts SIGTERM too, and `--failed-votes` counts exceptions and failed collectives,
@@ -282,12 +298,12 @@ def mutants(context: click.Context, /, names: tuple[str, ...], only_list: bool, 
         _list_mutants([subject_for("check", name) for name in names] or [*map(Subject, taken_by("mutants"))])
         return
     subjects = [subject_for("mutants", name) for name in names] or [Subject(PROTOCOL)]
-    chosen = [each for model, guard in subjects for name, each in model.mutants().items() if guard in ("", name)]
+    named = [each for model, guard in subjects for name, each in model.mutants().items() if guard in ("", name)]
     limits = Limits(seconds=options["seconds"], memory=_mebibytes(options["max_memory"]))
     results: list[MutantResult] = []
     with progress() as show:
-        for number, each in enumerate(chosen, start=1):
-            results.append(check_mutant(each, limits, of_states(show, f"{each.guard} ({number} of {len(chosen)}): ")))
+        for number, each in enumerate(named, start=1):
+            results.append(check_mutant(each, limits, of_states(show, f"{each.guard} ({number} of {len(named)}): ")))
     survivors = [
         each.mutant.guard for each in results if each.verdict is Verdict.HOLDS and each.mutant not in EQUIVALENT
     ]
@@ -315,7 +331,21 @@ def _list_mutants(subjects: Sequence[Subject]) -> None:
         click.echo()
 
 
-class _TraceCommand(click.Command):
+def _trace_page(command: click.Command, given: Mapping[str, str]) -> Page:
+    subject = chosen(command, given) or Subject(PROTOCOL)
+    model, (short, whole) = subject.model, texts(command, "")
+    sizes = [flag(model.term(each)) for each in ("ranks", "iterations")]
+    groups = {"Output": ["--output"]}
+    if not subject.guard:
+        groups = {f"Random runs of {model.name}": ["--kind", *sizes, "--length", "--seed", "--count"], **groups}
+        short = short.replace("Exit code", f"For --kind, {_kinds_of(model)}.\n\nExit code")
+    if "what" not in given:
+        groups["The named traces"] = ["--list", "--corpus", "--check"]
+    common = ("--kind", *sizes, "--seed", "--count", "--output", "--list")
+    return Page(subject.name if "what" in given else "", short, whole, groups, common)
+
+
+class _TraceCommand(PagedCommand):
     """Answers a fault budget of the other commands, such as --losses, with the option that serves here."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -331,7 +361,7 @@ class _TraceCommand(click.Command):
             ) from None
 
 
-@click.command(cls=_TraceCommand)
+@click.command(cls=_TraceCommand, page=_trace_page)
 @model_argument("trace")
 @click.option(
     "--corpus",

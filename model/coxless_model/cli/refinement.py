@@ -3,6 +3,7 @@
 import sys
 import time
 from collections.abc import Iterable
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -11,6 +12,7 @@ from rich.console import Console
 from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
 from coxless_model.cli.bounds import bounds, subject_for, system_for
+from coxless_model.cli.help_pages import PagedCommand, model_page
 from coxless_model.cli.verify import JOBS, Job
 from coxless_model.proof.ties.graph import Comparison, Transition, all_transitions, walked_transitions
 from coxless_model.runs import names
@@ -29,7 +31,10 @@ def verified() -> dict[str, Hardened]:
     }
 
 
-@click.command()
+_GROUPS = {"The comparison": "--sample --seed"}
+
+
+@click.command(cls=PagedCommand, page=partial(model_page, groups=_GROUPS, common="--sample --seed", refused=NOT_PROVED))
 @click.argument("what", metavar="[hardened|verified|MUTANT]", default="hardened")
 @bounds
 @click.option(

@@ -25,13 +25,13 @@ def test_help_is_readable_and_imports_neither_torch_nor_the_model() -> None:
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert ended.returncode == 0, ended.stderr
     assert "run       " in ended.stdout or "run  " in ended.stdout
-    assert "Run a store server until" in ended.stdout
+    assert "Run a script as several ranks" in ended.stdout
 
 
 def test_the_help_says_what_each_command_does() -> None:
     project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
     commands = project["entry-points"]["coxless.commands"]
-    sections = CliRunner().invoke(cli.main, ["--help"], terminal_width=80).output.partition("exit.\n\n")[2]
+    sections = CliRunner().invoke(cli.main, ["--help-all"], terminal_width=80).output.partition("exit.\n\n")[2]
     uses = {
         head: dict(row.split(maxsplit=1) for row in rows) for head, *rows in map(str.splitlines, sections.split("\n\n"))
     }

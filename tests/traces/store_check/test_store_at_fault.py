@@ -107,7 +107,7 @@ def test_a_failed_vote_that_the_store_hid_is_the_stores_fault(folder: Path, serv
     assert "without '0.1-" in first and "which had been appended before: rank0." in first
     assert others[-1] == "verdict: the store's fault"
     assert "whether the crew did as it should is not claimed" in others[0]
-    for blamed in ("the run broke", "explained", "the model could have", "the model allows"):
+    for blamed in ("the run broke", "explained", "the model could have", "model allows"):
         assert blamed not in result.output
     told = json.loads(CliRunner().invoke(command, [str(folder), "--json"]).output)
     assert (told["verdict"], told["holds"], told["broken"]) == ("the store's fault", False, [])

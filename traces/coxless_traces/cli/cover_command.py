@@ -8,6 +8,7 @@ import statistics
 import sys
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from rich.table import Table
 from coxless.protocol.operations import Add
 from coxless_model.checker.mapping import TooMany
 from coxless_model.cli.bounds import FAULT_HELP, subject_for
+from coxless_model.cli.help_pages import PagedCommand, model_page
 from coxless_model.cli.next_commands import as_given
 from coxless_model.cli.trace_files import WrongInput
 from coxless_model.cli.values import COUNT, POSITIVE, Real
@@ -50,7 +52,14 @@ def _budgets(command: Any) -> Any:
     return command
 
 
-@click.command()
+_GROUPS = {
+    "The store": "--target --address",
+    "Which transitions": "--share --seed --action --symmetry --against",
+    "Output": "--save --json",
+}
+
+
+@click.command(cls=PagedCommand, page=partial(model_page, groups=_GROUPS, common="--target --share --action"))
 @click.argument("what", metavar="[hardened]", default="hardened")
 @click.option("--ranks", type=click.IntRange(1, 6), default=2, show_default=True, help="The number of ranks.")
 @click.option("--iterations", type=POSITIVE, default=2, show_default=True, help="Iterations per run.")

@@ -2,6 +2,7 @@
 
 import os
 from contextlib import closing
+from functools import partial
 from typing import Any
 
 import click
@@ -9,6 +10,7 @@ import click
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import System
 from coxless_model.cli.bounds import GUARDS, bounds, spelled, subject_for, system_for
+from coxless_model.cli.help_pages import PagedCommand, model_page
 from coxless_model.cli.next_commands import is_explorable, next_commands
 from coxless_model.cli.trace_files import opened_to_show
 from coxless_model.explorer.exploration import Exploration
@@ -22,7 +24,7 @@ from coxless_model.runs.opening import Opened, name_in_corpus, named_traces
 COMMANDLINE = click.core.ParameterSource.COMMANDLINE
 
 
-@click.command()
+@click.command(cls=PagedCommand, page=partial(model_page, groups={"The page": "--port --from"}, common="--port"))
 @click.argument("what", metavar="[naive|hardened|MUTANT|TRACE[@STEP]]", default="hardened")
 @click.option(
     "--from", "begin", metavar="TRACE[@STEP]", help="Begin with this trace, as the argument TRACE[@STEP] does."

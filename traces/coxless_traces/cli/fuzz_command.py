@@ -5,6 +5,7 @@ Exit codes: 0 no run failed, 1 one did, 2 the command was wrong or the store gon
 
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import click
 from coxless_model.checker.system import System, expected_actions
 from coxless_model.cli import report
 from coxless_model.cli.bounds import model_argument
+from coxless_model.cli.help_pages import PagedCommand
 from coxless_model.cli.next_commands import quoted, why_undrawable
 from coxless_model.cli.progress import progress
 from coxless_model.cli.trace_files import about_saved, save_counterexamples
@@ -24,7 +26,7 @@ from coxless_model.registry.causes import explanation
 from coxless_model.runs import itf
 from coxless_model.testing.counterexamples import headline, trace_file
 from coxless_model.testing.run import Failure
-from coxless_traces.cli.random_runs import RandomRuns, random_options
+from coxless_traces.cli.random_runs import RandomRuns, random_options, random_page
 from coxless_traces.conformance.random.coverage import LATELY, Coverage
 from coxless_traces.conformance.random.search import Search
 
@@ -32,7 +34,7 @@ SHORTENING = 60.0
 """Seconds until the search for a shorter run ends."""
 
 
-@click.command()
+@click.command(cls=PagedCommand, page=partial(random_page, more="--steps"))
 @model_argument("fuzz")
 @click.option(
     "--seconds",
@@ -59,9 +61,10 @@ def fuzz(context: click.Context, /, what: str, output: Path, **options: Any) -> 
     If --target names a store, the library takes each step as well, and has to do what the model does. A run that
     fails is shortened, written as a trace, and drawn.
 
-    Unless you say otherwise, there are 4 ranks and 6 iterations, and each fault may happen twice, except for stale
-    reads, hangs, link faults and wrong blames. A mutant has its own bounds. `savepoints`, `mirrors` and `failover`
-    have those of `coxless hypothesis`.
+    `hardened` has 4 ranks and 6 iterations by default. Each fault may happen twice, except for stale reads, hangs, link
+    faults and wrong blames.
+
+    A mutant has its own bounds. `savepoints`, `mirrors` and `failover` have those of `coxless hypothesis`.
 
     Exit code: 0 no run failed, 1 one did, 2 wrong usage, or the store does not answer, 130 Ctrl-C.
     """

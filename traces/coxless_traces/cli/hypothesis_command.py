@@ -1,6 +1,7 @@
 """`coxless hypothesis`: the two Hypothesis state machines, on the model or with the library in lockstep."""
 
 import math
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -10,6 +11,8 @@ from hypothesis import strategies as st
 
 from coxless_model import hypothesis_machine
 from coxless_model.cli.bounds import model_argument, seconds_option
+from coxless_model.cli.help_pages import Page, PagedCommand, texts
+from coxless_model.cli.next_commands import quoted
 from coxless_model.cli.progress import progress
 from coxless_model.cli.values import Real
 from coxless_model.testing.counterexamples import CounterexampleError
@@ -19,7 +22,7 @@ from coxless_model.testing.rare_runs import follow_rare_runs
 from coxless_model.testing.reach import nothing_yet, report
 from coxless_model.testing.run import Failure
 from coxless_traces.cli import code_commands, training_scripts
-from coxless_traces.cli.random_runs import MODEL, RandomRuns, random_options
+from coxless_traces.cli.random_runs import MODEL, RandomRuns, random_options, random_page
 
 _OF_A_MUTANT, _OF_A_CREW = 1000, 25
 _OTHER_SEEDS = 1 << 32
@@ -27,7 +30,20 @@ _BEFORE_EVENTS = 0.75
 """The share of a time limit after which `ProtocolMachine` begins."""
 
 
-@click.command()
+def _page(command: click.Command, given: Mapping[str, str]) -> Page:
+    search, output = {"The search": ["--seconds", "--max-examples", "--seed"]}, {"Output": ["--output", "--verbose"]}
+    if "code" in given:
+        own = ["--code", "--ranks", "--iterations", "--crashes", "--restarts", "--max-delay", "--store-in-rank-0"]
+        groups = {"Your code and its faults": own, **search, **output}
+        return Page(f"--code {quoted(given['code'])}", *texts(command, "--code"), groups, own + search["The search"])
+    if given.get("what") == "training" and given.get("kind", MODEL) != MODEL:
+        groups = {"The simulated store (tcp or etcd)": ["--target"], **search, **output}
+        common = ["--target", *search["The search"]]
+        return Page(f"training --target {quoted(given['kind'])}", *texts(command, "training"), groups, common)
+    return random_page(command, given, {None: "--code", "training": "--target"}.get(given.get("what"), ""))
+
+
+@click.command(cls=PagedCommand, page=_page)
 @model_argument("hypothesis")
 @seconds_option("Stop the search after this many seconds. Shrinking a failure may take as long again.", positive=True)
 @click.option(
@@ -39,7 +55,7 @@ _BEFORE_EVENTS = 0.75
     "--code",
     metavar="FILE.py:FUNCTION",
     is_eager=True,
-    help="Check your own code in place of a model: a generator `train(store, rank, world_size)` that yields each "
+    help="Check your own code, not a model. It is a generator `train(store, rank, world_size)` that yields each "
     "iteration that it enters.",
 )
 @click.option(
@@ -62,17 +78,19 @@ def hypothesis(context: click.Context, /, what: str, seconds: float | None, **op
     `coxless.join` and its `Crew`, and has to do what the model does. A run that fails is shrunk, and saved as a trace.
     The protocol gets two state machines: one takes random steps, and `ProtocolMachine` also finds a job that hangs.
 
-    Unless you say otherwise, there are 3 ranks and 3 iterations, and each fault that the protocol tolerates may happen
-    once. With a store and no bounds of yours, Hypothesis draws the ranks, `min_ranks`, the iterations and the faults of
+    `hardened` has 3 ranks and 3 iterations by default, and each fault that it tolerates may happen once.
+
+    With a store and no bounds of yours, Hypothesis draws the protocol's ranks, `min_ranks`, iterations and faults for
     each run. Before that come the steps of the named traces, one long run, rare replies of the store, and drawn calls
     of `vote` and `advance`. A mutant has its own bounds. `savepoints`, `mirrors`, `failover` and their mutants have
     longer runs, with more faults.
 
-    With --code there are 2 ranks, no crash and no restart unless you ask for them, and up to 1000 runs or 60 seconds.
-    Code that cannot be simulated, or of which a property was never checked, gives exit code 2.
+    `--code` has 2 ranks, no crash and no restart unless you ask for them, and up to 1000 runs or 60 seconds. Code that
+    cannot be simulated, or of which a property was never checked, gives exit code 2.
 
-    `training` with --target lets Hypothesis write training loops and their faults for 60 seconds. They run on the real
-    `DataParallel` in a simulation, and are compared with plain torch. One that fails is saved as a script.
+    `training` is the state machine behind `DataParallel`. With --target, Hypothesis instead writes training loops and
+    their faults for 60 seconds, and takes no size or fault from you. The loops run on the real `DataParallel` in a
+    simulation, and are compared with plain torch. One that fails is saved as a script.
 
     Exit code: 0 no run failed, 1 one did, 2 wrong usage, or the store does not answer, 130 Ctrl-C.
     """
@@ -134,7 +152,7 @@ def _search(runs: RandomRuns, seconds: float | None, options: dict[str, Any]) ->
                     seed = runs.seed + _OTHER_SEEDS
                     search(runs.system, profile(examples), folder, seed=seed, new_run=new_run, reach=reach, watch=watch)
             if cut_short or watch.is_over():
-                verdict = f"came to the limit of {seconds:g} s; {verdict}"
+                verdict = runs.nothing_found(seconds)
     except CounterexampleError as error:
         code, verdict = 1, str(error)
     except KeyboardInterrupt:

@@ -2,7 +2,7 @@
 
 import contextlib
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -10,6 +10,7 @@ import click
 
 from coxless.errors import StoreUnreachableError
 from coxless_model.cli.bounds import bounds, bounds_given, job_bounds, subject_for, system_for
+from coxless_model.cli.help_pages import Page, chosen, model_page
 from coxless_model.cli.next_commands import command_line
 from coxless_model.cli.scope import bounds_in_words
 from coxless_model.cli.trace_files import WrongInput, output_option
@@ -52,6 +53,18 @@ def random_options(command: Callable[..., Any]) -> Callable[..., Any]:
     ):
         command = parameter(command)
     return command
+
+
+def random_page(command: click.Command, given: Mapping[str, str], more: str = "") -> Page:
+    """Return the help of either command for the chosen model. `more` has further flags for its first group."""
+    subject = chosen(command, given)
+    driver = DRIVERS.get(subject.name) if subject else None
+    groups = {
+        "The search": f"--seconds --max-examples --seed {more}",
+        "The library in lockstep": "" if driver is None else "--target --address" if driver.uses_store else "--target",
+        "Output": "--output --verbose",
+    }
+    return model_page(command, given, groups, "--seconds --max-examples --seed --target --code")
 
 
 class RandomRuns:
@@ -112,9 +125,11 @@ class RandomRuns:
         goals = {each.id for each in self.system.goals} - {each.id for each in self.system.invariants}
         return (mutant := self.subject.mutant) is not None and (mutant.liveness or mutant.killed_by in goals)
 
-    def nothing_found(self) -> str:
-        """The last line of a search in which no run has failed."""
+    def nothing_found(self, limit: float | None = None) -> str:
+        """The last lines of a search in which no run has failed. `limit` is the time limit (s), if that ended it."""
         check, mutant = command_line(["check", self.subject.name]), self.subject.mutant
+        ended = "has ended" if limit is None else f"came to the limit of {limit:g} s"
+        passed = f"The search {ended}, and no run failed."
         if mutant and self.only_hangs and not self.has_events:
-            return f"no run failed: this mutant hangs ({mutant.killed_by}), which only `{check}` finds"
-        return f"no run failed, which proves nothing: `{check}` searches all states within smaller bounds"
+            return f"{passed}\nThis mutant hangs ({mutant.killed_by}), which only `{check}` finds."
+        return f"{passed} That is no proof.\nTo search all states within smaller bounds, run `{check}`."

@@ -11,6 +11,7 @@ from typing import NamedTuple
 import click
 
 from coxless.errors import CoxlessError, StoreUnreachableError
+from coxless_model.cli.help_pages import Page, PagedCommand, texts
 from coxless_model.cli.next_commands import argument, command_line, next_commands
 from coxless_model.cli.picture import opened_code_trace
 from coxless_model.cli.trace_files import WrongInput, opened_trace
@@ -61,7 +62,12 @@ The intact library follows the counterexample of the model without such a guard 
 """
 
 
-@click.command()
+def _page(command: click.Command, given: Mapping[str, str]) -> Page:
+    flags = [each.opts[0] for each in command.params if isinstance(each, click.Option)]
+    return Page("", *texts(command, ""), {"Options": flags}, flags)
+
+
+@click.command(cls=PagedCommand, page=_page)
 @click.argument("files", metavar="TRACE...", nargs=-1, required=True)
 @target_options
 @click.option("--processes", is_flag=True, help="Run each rank as a process of its own. A crash is then a SIGKILL.")

@@ -46,7 +46,7 @@ def search(context: click.Context) -> int:
         code = 130
     click.echo(f"\n{_report(running.total)}\n")
     if running.failure is None:
-        click.echo("interrupted" if code else "all values were those of plain torch in one process")
+        click.echo("interrupted" if code else "No loop failed: every value was that of plain torch in one process.")
         return code
     source, path = running.failure.source, Path(options["output"], f"failing_loop_{seed}.py")
     click.echo(printable(f"{source[source.index('def train(') : source.index('if __name__')].strip()}\n"))

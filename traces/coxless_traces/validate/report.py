@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
+from coxless_model.narration.faults import counted
 from coxless_traces.validate.verdict import Verdict
 
 MOST = 10
@@ -25,7 +26,7 @@ def report(verdict: Verdict, seconds: float, replay: str = "") -> Iterator[str]:
     if not verdict.runs:
         yield from _of_run(verdict, f"{seconds:.1f} s, ", replay)
     if verdict.launchers and verdict.holds:
-        yield f"the models of savepoints and mirrors allow each step of {verdict.launchers}"
+        yield f"The models of savepoints and mirrors allow each step of {verdict.launchers}."
     yield f"verdict: {verdict.word}"
 
 
@@ -40,10 +41,10 @@ def _of_run(verdict: Verdict, took: str, replay: str) -> Iterator[str]:
     if verdict.faults:
         yield f"{verdict.lines} lines: whether the crew did as it should is not claimed"
     elif verdict.admitted:
-        suspected = f" ({verdict.wrong_suspicions} wrong suspicions inferred)" if verdict.wrong_suspicions else ""
-        recorded = " that was recorded" if verdict.undetermined else ""
-        lines = "lines of the protocol" if verdict.launchers else "lines"
-        yield f"{verdict.explained} {lines}: the model allows every step{recorded}{suspected}"
+        lines = counted(verdict.explained, "lines") + " of the protocol" * bool(verdict.launchers)
+        yield f"The model allows every step in the {lines} that the run recorded."
+        if verdict.wrong_suspicions:
+            yield f"The model explains the run with {counted(verdict.wrong_suspicions, 'suspicions')}."
     else:
         effort = f"{took}{verdict.steps_back} backtracks in the search"
         yield f"{verdict.explained} of {verdict.lines} lines explained ({effort}): {verdict.why}"
@@ -54,12 +55,13 @@ def _of_run(verdict: Verdict, took: str, replay: str) -> Iterator[str]:
     if verdict.admitted and any(not flaw.harmless and not flaw.open_end for flaw in verdict.flaws):
         yield "the lines named above contradict the run: if nobody has changed them, report it, with this folder"
     elif verdict.admitted and verdict.updates:
-        again = f"; {verdict.repeated} of them repeat what a restart of the job had lost" if verdict.repeated else ""
         if verdict.savepoints:
-            yield f"{verdict.updates} savepoints are recorded: each was committed once{again}"
-            yield "what the script does between two savepoints, such as a step of its optimizer, is not checked"
+            yield f"The run recorded {counted(verdict.updates, 'savepoints')}, and committed each once."
+            yield "What the script does between two savepoints, such as a step of its optimizer, is not checked."
         else:
-            yield f"{verdict.updates} updates are recorded: each was applied once{again}"
+            yield f"The run recorded {counted(verdict.updates, 'updates')}, and applied each once."
+        if verdict.repeated:
+            yield f"It repeated {verdict.repeated} of them, which a restart of the job had lost."
     if verdict.admitted:
         yield from _at_most([f"training not checked: {why}" for why in verdict.unchecked], "processes")
 

@@ -30,7 +30,7 @@ def test_a_deferral_is_accepted(recordings, name, event):
     assert any(event in line["events"] for line in lines(files))
     assert check(files) == (SAVEPOINTS, 0, (), ())
     said = CliRunner().invoke(validate, [str(recordings / name)])
-    assert (said.exit_code, f"{SAVEPOINTS} savepoints are recorded" in said.stdout) == (0, True)
+    assert (said.exit_code, f"recorded {SAVEPOINTS} savepoints" in said.stdout) == (0, True)
     assert "training not checked" not in said.stdout
 
 

@@ -118,7 +118,7 @@ def test_a_short_search_injects_faults_and_finds_no_difference():
     code, output = apart(command, "--target", "tcp", "--seed", 1, "--max-examples", 20)
     assert code == 0, output
     assert "scripts:     20, with" in output and "kill" in output and "collective" in output
-    assert output.endswith("all values were those of plain torch in one process\n")
+    assert output.endswith("No loop failed: every value was that of plain torch in one process.\n")
 
 
 @pytest.mark.slow
