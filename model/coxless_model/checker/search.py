@@ -218,11 +218,6 @@ class Search:
         other = packed.number_of_code(packed.codes[number] + difference[0])
         return key + difference[1] + ((other - number) << packed.shift)
 
-    def known(self, cache: StepCache, key: int) -> CachedSteps:
-        """The enabled steps of the actor in this state."""
-        found = cache.known[key >> cache.place & cache.mask].find(self.packed.codes[key >> self.packed.shift])
-        return found or self.learn(cache, key)
-
     def learn(self, cache: StepCache, key: int) -> CachedSteps:
         """Ask the specification for the enabled steps of an actor, and store them."""
         system, rank, packed = self.system, cache.actor, self.packed
@@ -236,9 +231,13 @@ class Search:
         known = CachedSteps(differences, self.names.setdefault(names, names), lively) if names else IDLE
         cache.learned(own).add(code, steps.read_masks, known)
         self._make_room()
+        self.on_learned(known, key, rank, steps)
+        return known
+
+    def on_learned(self, known: CachedSteps, key: int, rank: int, steps: Steps) -> None:
+        """Look for situations in the steps that were just cached. A subclass may keep more of them."""
         if self.missing:
             self._look_for_situations(known, key, rank, steps)
-        return known
 
     def _make_room(self) -> None:
         new = len(self.packed.locals) - len(self.caches[0].known)

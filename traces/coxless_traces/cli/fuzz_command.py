@@ -5,6 +5,7 @@ Exit codes: 0 no run failed, 1 one did, 2 the command was wrong or the store gon
 
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import click
 from coxless_model.checker.system import System, expected_actions
 from coxless_model.cli import report
 from coxless_model.cli.bounds import model_argument
+from coxless_model.cli.help_pages import PagedCommand
 from coxless_model.cli.next_commands import quoted, why_undrawable
 from coxless_model.cli.progress import progress
 from coxless_model.cli.trace_files import about_saved, save_counterexamples
@@ -24,15 +26,15 @@ from coxless_model.registry.causes import explanation
 from coxless_model.runs import itf
 from coxless_model.testing.counterexamples import headline, trace_file
 from coxless_model.testing.run import Failure
-from coxless_traces.cli.random_runs import RandomRuns, random_options
-from coxless_traces.conformance.random.coverage import LATELY
+from coxless_traces.cli.random_runs import RandomRuns, random_options, random_page
+from coxless_traces.conformance.random.coverage import LATELY, Coverage
 from coxless_traces.conformance.random.search import Search
 
 SHORTENING = 60.0
 """Seconds until the search for a shorter run ends."""
 
 
-@click.command()
+@click.command(cls=PagedCommand, page=partial(random_page, more="--steps"))
 @model_argument("fuzz")
 @click.option(
     "--seconds",
@@ -59,9 +61,10 @@ def fuzz(context: click.Context, /, what: str, output: Path, **options: Any) -> 
     If --target names a store, the library takes each step as well, and has to do what the model does. A run that
     fails is shortened, written as a trace, and drawn.
 
-    Unless you say otherwise, there are 4 ranks and 6 iterations, and each fault may happen twice, except for stale
-    reads, hangs, link faults and wrong blames. A mutant has its own bounds. `savepoints`, `mirrors` and `failover`
-    have those of `coxless hypothesis`.
+    `hardened` has 4 ranks and 6 iterations by default. Each fault may happen twice, except for stale reads, hangs, link
+    faults and wrong blames.
+
+    A mutant has its own bounds. `savepoints`, `mirrors` and `failover` have those of `coxless hypothesis`.
 
     Exit code: 0 no run failed, 1 one did, 2 wrong usage, or the store does not answer, 130 Ctrl-C.
     """
@@ -69,23 +72,24 @@ def fuzz(context: click.Context, /, what: str, output: Path, **options: Any) -> 
     with runs.begun(err=True) as new_run, progress() as show:
         seed, started = runs.seed, time.monotonic()
         search = Search(
-            runs.system, new_run, seed, length=options["steps"], on_step=lambda now: show(lambda: _doing(now, started))
+            runs.system,
+            new_run if runs.in_lockstep else None,
+            seed,
+            length=options["steps"],
+            coverage=Coverage(runs.system) if options["verbose"] else None,
+            on_step=lambda now: show(lambda: _doing(now, started)),
         )
         interrupted = False
         try:
             search.look(options["max_examples"] or sys.maxsize, started + options["seconds"])
-            said = f"{_so_far(search, started, options['verbose'])}; seed {seed}"
+            said = f"{_so_far(search, started)}; seed {seed}"
             if search.failure is not None:
                 search.shorten(time.monotonic() + SHORTENING)
         except KeyboardInterrupt:
-            said, interrupted = f"{_so_far(search, started, options['verbose'])}; seed {seed}", True
+            said, interrupted = f"{_so_far(search, started)}; seed {seed}", True
     click.echo(said)
-    for text, names in (
-        ("never taken", [name for name, times in search.coverage.actions.items() if not times]),
-        ("never met", list(map(situation, search.coverage.missing))),
-    ):
-        if names and options["verbose"]:
-            click.echo(f"{text}: {', '.join(names)}")
+    if search.coverage:
+        _tell_gaps(search.coverage)
     if search.failure is not None:
         _tell(search.system, search.failure, output, f"fuzz-{seed}")
         context.exit(1)
@@ -93,6 +97,15 @@ def fuzz(context: click.Context, /, what: str, output: Path, **options: Any) -> 
         click.echo("interrupted; no run had failed")
         context.exit(130)
     click.echo(runs.nothing_found())
+
+
+def _tell_gaps(coverage: Coverage) -> None:
+    for text, names in (
+        ("never taken", [name for name, times in coverage.actions.items() if not times]),
+        ("never met", list(map(situation, coverage.missing))),
+    ):
+        if names:
+            click.echo(f"{text}: {', '.join(names)}")
 
 
 def _tell(system: System, failure: Failure, output: Path, name: str) -> None:
@@ -119,15 +132,19 @@ def _draw(trace: itf.TraceFile, picture: Path) -> None:
         click.echo(f"Warning: {quoted(str(picture))} cannot be written ({error.strerror})", err=True)
 
 
-def _so_far(search: Search, started: float, verbose: bool = False) -> str:
-    covered, seconds = search.coverage, max(time.monotonic() - started, 0.01)
-    speed = f"{counted(search.runs, 'runs')}, {search.steps} steps, {search.steps / seconds:.0f} steps/s"
-    if not verbose:
+def _speed(search: Search, started: float) -> str:
+    seconds = max(time.monotonic() - started, 0.01)
+    return f"{counted(search.runs, 'runs')}, {search.steps} steps, {search.steps / seconds:.0f} steps/s"
+
+
+def _so_far(search: Search, started: float) -> str:
+    covered, speed = search.coverage, _speed(search, started)
+    if covered is None:
         return speed
     taken = sum(times > 0 for times in covered.actions.values())
     known = f" of {len(covered.actions)}" if expected_actions(search.system) else ""
     pairs = f", {len(covered.pairs)} pairs of steps"
-    if seconds > LATELY:
+    if time.monotonic() - started > LATELY:
         pairs += f", {covered.lately()} of them new in the last {LATELY:.0f} s"
     met = covered.situations - len(covered.missing)
     return f"{speed}; {taken}{known} actions, {met} of {covered.situations} situations{pairs if covered.pairs else ''}"
@@ -136,4 +153,4 @@ def _so_far(search: Search, started: float, verbose: bool = False) -> str:
 def _doing(search: Search, started: float) -> str:
     if search.failure is not None:
         return f"a run failed after {len(search.failure.trace.actions)} steps: looking for a shorter one"
-    return _so_far(search, started)
+    return _speed(search, started)

@@ -18,5 +18,5 @@ These serve several models:
     targets.py      the stores on which a replay can run
     job_runs.py     lockstep runs of `savepoints`, `mirrors` and `failover`
     network.py      calls between launchers without sockets, and scratch.py the folder of a run
-    random/         the random search of `coxless fuzz`
+    random/         the library beside the random search of `coxless fuzz`
 """
