@@ -29,6 +29,7 @@ Public:
 """
 
 from importlib import import_module
+from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 import coxless_deprecated as deprecated
@@ -103,6 +104,11 @@ _HOME = {
 def __getattr__(name: str) -> object:
     if name not in __all__:
         return deprecated.getattr_of(__name__)(name)
-    value = getattr(import_module(f".{_HOME.get(name, 'errors')}", __name__), name)
+    home = _HOME.get(name, "errors")
+    if home.startswith("savepoints.") and find_spec(f"{__name__}.savepoints") is None:
+        raise AttributeError(
+            f"coxless.{name} needs the package coxless.savepoints, which is missing: reinstall coxless"
+        )
+    value = getattr(import_module(f".{home}", __name__), name)
     globals()[name] = value
     return value

@@ -38,7 +38,7 @@ _USES = {
         "run": "Run a script as several ranks, and restart the ranks that fail.",
         "status": "Show what a job's ranks are doing, and whom they wait for.",
         "doctor": "Check that this cluster can run a job, and say what to fix.",
-        "checkpoints": "List the checkpoints of a folder, and verify them.",
+        "checkpoints": "List and verify the checkpoints of a job with savepoints.",
         "serve": "Run a store server until Ctrl-C or SIGTERM.",
     },
     "Run property tests": {
@@ -158,6 +158,8 @@ def _lacks_a_module(error: BaseException | None) -> bool:
 
 def _missing(command: str, module: str) -> str:
     """Return the error message for a command that lacks a module, with the pip extra that installs it."""
+    if module == "coxless.savepoints":
+        return f"this use of 'coxless {command}' needs the package {module}, which is missing: reinstall coxless"
     distribution = _DISTRIBUTIONS.get(module.partition(".")[0], module.partition(".")[0]).lower().replace("_", "-")
     extras: dict[str, set[str]] = {}
     for requirement in importlib.metadata.requires("coxless") or ():
@@ -188,7 +190,7 @@ def main() -> None:
     """Fault-tolerant PyTorch training, and the tools that check its protocol. There are two ways to train.
 
     1. On the protocol: the ranks call `coxless.join`, alone or with `DataParallel`, and agree on each iteration over a
-    store such as `coxless serve`. The survivors of a crash go on.
+    store such as `coxless serve`. The survivors of a crash go on, and `coxless run` can restart the dead.
 
     2. An existing script, with any parallelism: start it with `coxless run` in place of torchrun. After a fault all
     ranks restart from a savepoint, which is a checkpoint in host memory.

@@ -12,7 +12,7 @@ from coxless.protocol.text import printable
 @click.argument("folder")
 @click.option("--quick", is_flag=True, help="Verify only the files' sizes. By default every byte is read.")
 def checkpoints(folder: str, quick: bool) -> None:
-    """List the checkpoints in FOLDER, a path or a URL, with step, time, size and integrity.
+    """List the checkpoints of a job with savepoints in FOLDER, a path or a URL, with step, time, size and integrity.
 
     The command only reads, so a job may be using the folder. To roll back to a checkpoint, give its step or its name to
     `coxless run --resume-from`.

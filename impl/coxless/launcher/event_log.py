@@ -21,7 +21,7 @@ class EventLog:
         self._reporting = threading.RLock()  # reentrant: `on_event` may call a method that reports an event
 
     def report(self, event: Event) -> None:
-        """Report an event of a rank's process, the store or the run."""
+        """Log and record an event of a rank, the store or the run, and pass it to the callback."""
         fields = {name: getattr(event, name) for name in ("pid", "restarts", "code", "signal", "detail")}
         happened(event.name, logger, logging.DEBUG, "%s", event, rank=event.rank, **fields)
         if self.recorder is not None:

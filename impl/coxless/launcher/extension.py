@@ -8,18 +8,20 @@ from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from coxless.errors import CoxlessError
 from coxless.launcher.auth_token import AuthToken
 from coxless.launcher.event_log import EventLog
-from coxless.launcher.failover.service import Failover
 from coxless.launcher.identity import Line
 from coxless.launcher.rank import Rank
 from coxless.launcher.source_snapshot.ledger import Ledger
 from coxless.launcher.tenancy import Tenancy
 from coxless.launcher.terminal.console import Console
 from coxless.runtime.config import Settings
+
+if TYPE_CHECKING:  # a job on one machine does not load it
+    from coxless.launcher.failover.service import Failover
 
 USES_SAVEPOINTS = "COXLESS_USES_SAVEPOINTS"
 """The variable by which `coxless run` says that the script keeps savepoints."""
@@ -43,7 +45,7 @@ class Launch(NamedTuple):
     """The folder for a state that no checkpoint folder has."""
     sources: Ledger
     events: EventLog
-    failover: Failover | None
+    failover: "Failover | None"
     tenancy: Tenancy | None
     auth_token: AuthToken | None
     console: Console | None

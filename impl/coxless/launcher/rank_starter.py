@@ -96,13 +96,13 @@ class RankStarter:
         return environment | self.extension.variables(local_rank, self.number_of(rank), {**os.environ, **environment})
 
     def _seed_of(self, rank: int) -> dict[str, str]:
-        """Any script may turn out to keep savepoints. One that is restarted without them draws anew."""
+        """Return the variable with the seed. Any first start gets it, since the script may turn out to need it."""
         is_first = not self.ranks[rank].restarts.count and is_own_python(self.command)
         seed = self.extension.seed(self.number_of(rank)) if self.extension.status.in_charge or is_first else None
         return {SEED: seed} if seed else {}
 
     def _snapshot_variables(self, rank: int) -> dict[str, str]:
-        """As with the seed, the Pythons of another program get it only in a job with savepoints."""
+        """Return the variable for the source snapshot. Behind another program, a rank gets it only with savepoints."""
         has_savepoints = self.extension.status.in_charge
         if self.sources is None or not (has_savepoints or is_own_python(self.command)):
             return {}

@@ -10,16 +10,17 @@ import contextlib
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from coxless.errors import StoreUnreachableError
 from coxless.launcher import supervisor
 from coxless.launcher.auth_token import AuthToken, read_token
-from coxless.launcher.failover.service import Failover
-from coxless.launcher.node import JobEnded, Node, Say
 from coxless.launcher.placement import Placement
 from coxless.launcher.replica import Replica, ReplicaSupervisor
 from coxless.launcher.signals import handling
+
+if TYPE_CHECKING:  # a job on one machine does not load it
+    from coxless.launcher.failover.service import Failover
 
 
 @dataclass(frozen=True)
@@ -35,7 +36,7 @@ class Place:
     run_id: str | None
     supervisors: list[supervisor.Supervisor] = field(default_factory=list)
     """Those that `supervisor` has made."""
-    failover: Failover | None = None
+    failover: "Failover | None" = None
     auth_token: AuthToken | None = None
     meet_again: "Callable[..., Place | None]" = lambda outage=None: None
     """Waits for another place if this one is void (`Failover.is_displaced`), or after this outage of its store."""
@@ -84,7 +85,7 @@ class Place:
 def met(
     placement: Placement,
     environ: Mapping[str, str],
-    say: Say,
+    say: Callable[[str], None],
     *,
     with_spares: bool = False,
     command: Sequence[str] = (),
@@ -112,6 +113,8 @@ def met(
     if meeting is None or (meeting.fixed and meeting.endpoint is None and not with_spares):
         yield place
         return
+    from coxless.launcher.node import JobEnded, Node  # with the failover, which one machine does not need
+
     node = Node(placement, meeting, environ, say, place.supervisors, place.auth_token, with_spares, command)
     with contextlib.closing(node):
 

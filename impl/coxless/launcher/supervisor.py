@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
 from types import TracebackType
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 from coxless.launcher.auth_token import AuthToken, read_token
 from coxless.launcher.command_line import line_of, script_of, wrappers_of
@@ -26,7 +26,6 @@ from coxless.launcher.dead_marks import DeadMarker, expect_ranks, mark_dead
 from coxless.launcher.event_log import EventLog
 from coxless.launcher.events import Event, Exited, Kind, RestartPolicy, backoff
 from coxless.launcher.extension import USES_SAVEPOINTS, Extension, Launch, extension_for
-from coxless.launcher.failover.service import Failover
 from coxless.launcher.identity import Line
 from coxless.launcher.output import OnLine, OutputForwarder, print_line, without_colors
 from coxless.launcher.rank import Rank
@@ -49,6 +48,9 @@ from coxless.runtime.run_identity import prefix_of, wanted_run, without_run
 from coxless.stores.address import normalized, parse
 from coxless.stores.server import StoreServer
 from coxless_deprecated.signatures import with_max_restarts
+
+if TYPE_CHECKING:  # a job on one machine does not load it
+    from coxless.launcher.failover.service import Failover
 
 __all__ = ["INTERRUPTED", "Event", "Exited", "Kind", "RestartPolicy", "Supervisor", "backoff", "mark_dead"]
 

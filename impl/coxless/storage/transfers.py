@@ -191,7 +191,7 @@ class Upload:
             self._send_part()
 
     def close(self) -> None:
-        """Complete the upload, so that the object appears. No file of the window may be written afterwards."""
+        """Wait for all transfers of the `Window`, and complete this upload. None of its files may be written later."""
         self._window.finish()
         if self._id is not None:
             parts = [

@@ -57,12 +57,19 @@ def test_each_process_imports_only_what_it_needs_and_the_store_does_not_wait_for
 
     assert launcher.index("(store)") < launcher.index("torch")
     assert not within(
-        launcher, "torch._dynamo", "coxless.savepoints.rank", "coxless.savepoints.inferred_state", "coxless.training"
+        launcher,
+        "torch._dynamo",
+        "coxless.launcher.failover.service",
+        "coxless.savepoints.rank",
+        "coxless.savepoints.inferred_state",
+        "coxless.training",
     )
     assert len(within(launcher, "coxless")) <= 295
 
     assert within(rank, "coxless.runtime") == {"coxless.runtime", "coxless.runtime.config", "coxless.runtime.launchers"}
-    assert not within(rank, "coxless.stores", "coxless.metrics", "coxless.savepoints.checkpoints", "coxless.cli")
+    assert not within(
+        rank, "coxless.stores", "coxless.storage", "coxless.metrics", "coxless.savepoints.checkpoints", "coxless.cli"
+    )
     assert not within(
         rank,
         "coxless.savepoints.launcher.drivers",

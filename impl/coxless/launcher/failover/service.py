@@ -21,7 +21,7 @@ from coxless.launcher.failover.election import Role, Survey
 from coxless.launcher.failover.finder import Finder
 from coxless.launcher.failover.paxos import Request
 from coxless.launcher.failover.slowness import Slowness
-from coxless.launcher.failover.terms import Peer, Replacement, Roster, Term
+from coxless.launcher.failover.terms import JobView, Peer, Replacement, Roster, Term
 from coxless.launcher.failover.voter import CALL_TIMEOUT, Standing, Voter
 from coxless.launcher.identity import Identity, Line, refusal
 from coxless.launcher.peers import within
@@ -60,18 +60,6 @@ class Options(NamedTuple):
     run: str = ""
     line: Line = ()
     auth_token: AuthToken | None = None
-
-
-class JobView(NamedTuple):
-    """What a launcher knows of the job while it is a member of the launchers' crew."""
-
-    roster: Roster = Roster()
-    nonces: tuple[str, ...] = ()
-    """Those of all members, if this launcher is one of those that apply for the term."""
-    server: tuple[str, int] | None = None
-    """The store in which this crew meets."""
-    identity: Identity | None = None
-    has_state: bool = False
 
 
 class Failover:

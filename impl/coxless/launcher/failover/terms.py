@@ -5,6 +5,7 @@ from enum import StrEnum, auto
 from typing import NamedTuple
 
 from coxless._internal.processes import ProcessId
+from coxless.launcher.identity import Identity
 
 WITNESS = "the checkpoint folder"
 """Its name among the acceptors. A launcher's name is its token."""
@@ -153,3 +154,15 @@ def is_quorum(term: Term, acceptors: Collection[str]) -> bool:
 
 def _may_use_witness(term: Term, side: Collection[str]) -> bool:
     return bool(term.roster.owner and side) and (len(side) > 1 or len(term.voters) <= 2 or can_train(term, side))
+
+
+class JobView(NamedTuple):
+    """What a launcher knows of the job while it is a member of the launchers' crew."""
+
+    roster: Roster = Roster()
+    nonces: tuple[str, ...] = ()
+    """Those of all members, if this launcher is one of those that apply for the term."""
+    server: tuple[str, int] | None = None
+    """The store in which this crew meets."""
+    identity: Identity | None = None
+    has_state: bool = False

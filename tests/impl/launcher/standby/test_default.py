@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from coxless.launcher.rank_starter import RankStarter
 from coxless.launcher.standby import decisions, keeper
-from coxless.launcher.supervisor import Kind, Standby, Supervisor
+from coxless.launcher.supervisor import Kind, Standby
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -21,7 +22,7 @@ def job(project, monkeypatch):
     """A project whose ranks count as training with savepoints, so that they need no torch."""
     check = keeper.Keeper.check
     monkeypatch.setattr(keeper.Keeper, "check", lambda *given, trains: check(*given, trains=project.all_have_told()))
-    monkeypatch.setattr(Supervisor, "_restarts_warm", True)
+    monkeypatch.setattr(RankStarter, "restarts_warm", True)
     monkeypatch.setattr(decisions, "START_AFTER", 0)
     project.library("later")
     return project

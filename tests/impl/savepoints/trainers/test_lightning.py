@@ -23,9 +23,10 @@ from lightning.pytorch.plugins.environments import SLURMEnvironment  # noqa: E40
 from lightning.pytorch.plugins.io import AsyncCheckpointIO  # noqa: E402
 from lightning.pytorch.strategies import FSDPStrategy  # noqa: E402
 
-from coxless.integrations.lightning import Trainer, cluster, packages, protect, protection  # noqa: E402
+from coxless.integrations.lightning import Trainer  # noqa: E402
 from coxless.savepoints.messages import ADDRESS  # noqa: E402
 from coxless.savepoints.rank import session  # noqa: E402
+from coxless.savepoints.trainers.lightning import cluster, packages, protect, protection  # noqa: E402
 from coxless.savepoints.trainers.lightning.arguments import Arguments  # noqa: E402
 from coxless.savepoints.trainers.lightning.outputs import Outputs  # noqa: E402
 from coxless_traces.testkit import CrewFailed, kill_at  # noqa: E402

@@ -14,7 +14,10 @@ from typing import Any
 
 from coxless._internal import processes
 from coxless.errors import CoxlessError
-from coxless.launcher import rendezvous
+from coxless.launcher import (
+    node,  # noqa: F401  (only loaded modules get the stand-ins)
+    rendezvous,
+)
 from coxless.launcher import supervisor as supervising
 from coxless.launcher.events import Event, RestartPolicy
 from coxless.launcher.extension import USES_SAVEPOINTS, extension_for

@@ -3,10 +3,9 @@
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from coxless.launcher.auth_token import AuthToken
-from coxless.launcher.failover.service import Failover
 from coxless.launcher.identity import Line
 from coxless.launcher.tenancy import Tenancy
 from coxless.runtime.config import REJOIN_TIMEOUT, SETUP_TIMEOUT, STALL_TIMEOUT, Settings, Timing
@@ -18,6 +17,9 @@ from coxless.savepoints.launcher.lifecycle.events import Config
 from coxless.savepoints.launcher.lifecycle.planning import Limits
 from coxless.savepoints.messages import Elastic
 from coxless.storage.files import Place
+
+if TYPE_CHECKING:  # a job on one machine does not load it
+    from coxless.launcher.failover.service import Failover
 
 _TIMING = {
     "heartbeat_interval": timedelta(seconds=1),
@@ -51,7 +53,7 @@ class Job(NamedTuple):
     record: Callable[..., None] | None = None
     """Takes the kind and the fields of a line of the `journal`."""
     line: Line = ()
-    failover: Failover | None = None
+    failover: "Failover | None" = None
     """Moves the store, if one of the launchers runs it."""
     entropy: Entropy = ()
     """See `Report.entropy`."""

@@ -20,7 +20,8 @@ from coxless.launcher import contacts, peers
 from coxless.launcher.auth_token import AuthToken, Mismatch, NotAdmittedError, TokenMismatchError, read_token
 from coxless.launcher.contacts import Listing, check_token
 from coxless.launcher.failover.discovery import ask_member
-from coxless.launcher.failover.service import Failover, JobView, Options
+from coxless.launcher.failover.service import Failover, Options
+from coxless.launcher.failover.terms import JobView
 from coxless.launcher.rank_process import whole_environment
 from coxless.launcher.records import Machine
 from coxless.launcher.supervisor import Supervisor

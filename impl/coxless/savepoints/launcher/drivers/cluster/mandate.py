@@ -4,18 +4,21 @@ import json
 import logging
 import math
 import time
+from typing import TYPE_CHECKING
 
 import xxhash
 
 from coxless.errors import CoxlessError, SupersededError
 from coxless.launcher.failover import board
 from coxless.launcher.failover.access import StoreMovedError
-from coxless.launcher.failover.service import Failover, JobView
-from coxless.launcher.failover.terms import Roster, Term
+from coxless.launcher.failover.terms import JobView, Roster, Term
 from coxless.runtime.iteration import Iteration
 from coxless.savepoints.launcher.drivers.driver import Driver
 from coxless.savepoints.launcher.lifecycle.events import QuorumLost
 from coxless.stores.connection import Connection
+
+if TYPE_CHECKING:  # a job on one machine does not load it
+    from coxless.launcher.failover.service import Failover
 
 logger = logging.getLogger("coxless.launcher.drivers.cluster.mandate")
 
@@ -32,7 +35,7 @@ class NoQuorumError(CoxlessError):
 class Mandate:
     """The crew's thread uses it, for one store."""
 
-    def __init__(self, launcher: Driver, failover: Failover) -> None:
+    def __init__(self, launcher: Driver, failover: "Failover") -> None:
         term = failover.voter.term
         self.store = failover.store_of(term)
         self.is_voter = term is not None and failover.voter.me.member in term.members
