@@ -152,7 +152,11 @@ class Context(ABC):
         self.at_break: dict[int, FinalState] = {}  # by position: the checkpoint that another rank is writing
         self.unmet: frozenset[int] = frozenset()  # ranks to wait for if no rank holds the state
         self.trained = False  # whether this process has applied an update
-        self.undone: tuple[int, set[str]] = -1, set()  # a global step, and the changes that its rollback undid
+        self.undone: tuple[tuple[int, int] | None, set[str]] = None, set()
+        """The trainer call and global step of a rollback, and the changes that it undid.
+
+        The global step alone is ambiguous: after a `break`, the next loop begins at the same one.
+        """
         self._warned: set[str] = set()
         if storage.saver is not None:
             weak = weakref.ref(self)

@@ -77,7 +77,7 @@ def reduce(context: Context) -> Event:
     context.since = time.monotonic()
     context.snapshot.note_writes()
     update = attempt.finish()
-    if context.undone[0] == position and context.undone[1]:
+    if context.undone[0] == (context.machine.call, position):
         _warn_of_lost_changes(context)
     if update.total > 0:
         context.body_guard.check_gradients()
@@ -136,7 +136,7 @@ def roll_back(context: Context) -> Event:
         context.attempt.pending_buffers.hide()
     has_ended = context.attempt is not None and context.attempt.has_ended
     if changes := context.snapshot.changes(lasting=has_ended):
-        context.undone = context.state.position, changes
+        context.undone = (context.machine.call, context.state.position), changes
     # The body may have left an EMA swapped in. After an error a merged adapter counts too, or it would be saved.
     needed = (
         context.snapshot if context.machine.interrupted and not context.policy.keeps_ranks else context.snapshot.weights
@@ -153,12 +153,12 @@ def roll_back(context: Context) -> Event:
 
 
 def _warn_of_lost_changes(context: Context) -> None:
-    (position, undone), context.undone = context.undone, (-1, set())
+    (_, undone), context.undone = context.undone, (None, set())
     for lost in sorted(undone - context.snapshot.changes(lasting=True)):
         logger.warning(
             "position %d: a failed attempt had changed %s. That was put back, and the next attempt did not change it "
             "again. Set it by the position, not by a variable",
-            *(position, lost),
+            *(context.state.position, lost),
         )
 
 

@@ -124,3 +124,9 @@ def test_a_rank_that_joins_a_skipped_batch_rolls_its_buffers_back_too():
     before_the_sum = Injection("kill", 0, step=2, line=-4, at="line", after=0, lasts=0.1)
     loop = Loop(4, "skipped batch", averages=True, after=statements("sum"), faults=(before_the_sum,))
     assert survives(loop).counts["transfers"] == 1
+
+
+def test_a_rollback_in_a_step_with_a_break_is_not_held_against_the_next_loop():
+    kill = Injection("kill", 0, step=2, line=0, at="line", after=0, lasts=0.1)
+    first = Loop(2, before=statements("lower the rate"), with_step=True, stop="sum", faults=(kill,))
+    assert survives(first, Loop(1), features=(), cluster=Cluster(2)).counts["failed attempts"]
