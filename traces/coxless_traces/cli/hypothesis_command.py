@@ -38,8 +38,8 @@ def _page(command: click.Command, given: Mapping[str, str]) -> Page:
         return Page(f"--code {quoted(given['code'])}", *texts(command, "--code"), groups, own + search["The search"])
     if given.get("what") == "training" and given.get("kind", MODEL) != MODEL:
         groups = {"The simulated store (tcp or etcd)": ["--target"], **search, **output}
-        common = ["--target", *search["The search"]]
-        return Page(f"training --target {quoted(given['kind'])}", *texts(command, "training"), groups, common)
+        common, text = ["--target", *search["The search"]], training_scripts.HELP
+        return Page(f"training --target {quoted(given['kind'])}", text, text, groups, common)
     return random_page(command, given, {None: "--code", "training": "--target"}.get(given.get("what"), ""))
 
 
@@ -49,7 +49,8 @@ def _page(command: click.Command, given: Mapping[str, str]) -> Page:
 @click.option(
     "--max-examples",
     type=click.IntRange(1),
-    help="How many examples each state machine tries.  [default: up to 25; 1000 for a mutant]",
+    help="How many examples to try.  [default: up to 25 for each state machine; 1000 for a mutant; no limit for "
+    "training loops]",
 )
 @click.option(
     "--code",
@@ -88,9 +89,9 @@ def hypothesis(context: click.Context, /, what: str, seconds: float | None, **op
     `--code` has 2 ranks, no crash and no restart unless you ask for them, and up to 1000 runs or 60 seconds. Code that
     cannot be simulated, or of which a property was never checked, gives exit code 2.
 
-    `training` is the state machine behind `DataParallel`. With --target, Hypothesis instead writes training loops and
-    their faults for 60 seconds, and takes no size or fault from you. The loops run on the real `DataParallel` in a
-    simulation, and are compared with plain torch. One that fails is saved as a script.
+    `training` is an abstract model of `DataParallel`, without tensors. With --target tcp or etcd, Hypothesis instead
+    writes training loops and their faults for 60 seconds. They run on the real `DataParallel` and a simulated store,
+    and are compared with plain torch. One that fails is saved as a script. If none has run, the exit code is 3.
 
     Exit code: 0 no run failed, 1 one did, 2 wrong usage, or the store does not answer, 130 Ctrl-C.
     """
@@ -101,6 +102,13 @@ def hypothesis(context: click.Context, /, what: str, seconds: float | None, **op
     if what == "training" and options["kind"] != MODEL:
         context.exit(training_scripts.search(context))
     context.exit(_search(RandomRuns("hypothesis", what, options), seconds, options))
+
+
+# Unlike the other commands with this option, this one may save a script.
+next(each for each in hypothesis.params if isinstance(each, click.Option) and each.name == "output").help = (
+    "The folder in which to save a failure. A trace, but no training loop, may get a file that ends in .json.  "
+    "[default: .]"
+)
 
 
 def _search(runs: RandomRuns, seconds: float | None, options: dict[str, Any]) -> int:

@@ -2,7 +2,6 @@
 
 import math
 import random
-from collections import Counter
 from pathlib import Path
 from textwrap import fill
 from typing import TYPE_CHECKING
@@ -13,14 +12,38 @@ from coxless_model.cli.next_commands import argument
 from coxless_model.cli.progress import progress
 from coxless_model.cli.trace_files import WrongInput, names_a_file
 from coxless_model.runs.files import printable
+from coxless_traces.report.words import counted
 
 if TYPE_CHECKING:
     from coxless_traces.simulation.generated.simulated import Verdict
 
 SECONDS = 60.0
 """The default time limit of the search, if neither --seconds nor --max-examples is given."""
+HELP = f"""\
+Let Hypothesis write training loops with faults, and compare `DataParallel` with plain torch.
+
+The loops run on the real `DataParallel`. The ranks, the network and the store are simulated in this process. Hypothesis
+draws the ranks and faults of each loop. The search takes {SECONDS:g} seconds unless you set a limit. A loop that fails is
+shrunk, and saved as a script that you can edit and run.
+
+Exit code: 0 no loop failed, 1 one did, 2 wrong usage, 3 the time ran out before the first loop, 130 Ctrl-C."""
 _STORES = {"tcp": "TCPStore", "etcd": "etcd"}
 _OPTIONS = ("what", "kind", "seconds", "max_examples", "seed", "output", "verbose")
+_WHY_REFUSED = {
+    "address": "the store is simulated",
+    "beyond": "the loops get only faults that the guarantees cover",
+}
+_MOMENTS = {
+    "line": "at a line of the script",
+    "collective": "in a collective",
+    "store": "at a store command",
+    "transfer": "in a state transfer",
+    "save": "during a save",
+}
+_KINDS = (
+    'After "kill" the launcher tells the other ranks, and after "die" nobody does. "error" is an exception in the '
+    "script. `coxless simulate --list-faults` explains the others."
+)
 
 
 def search(context: click.Context) -> int:
@@ -37,16 +60,19 @@ def search(context: click.Context) -> int:
     def so_far() -> str:
         if running.failure:
             return f"a script of {len(running.failure.source.splitlines())} lines fails: looking for a shorter one"
-        return f"{running.total.counts['scripts']} scripts, {running.total.faults.total()} faults"
+        return f"{counted(running.total.counts['scripts'], 'script')}, {counted(running.total.faults.total(), 'fault')}"
 
     try:
         with progress() as show:
             running.run(lambda: show(so_far))
     except KeyboardInterrupt:
         code = 130
-    click.echo(f"\n{_report(running.total)}\n")
+    if not (code or running.total.counts["scripts"]):
+        click.echo(f"\nNothing was checked: the limit of {seconds:g} s came before the first loop. Raise --seconds.")
+        return 3
+    click.echo(f"\n{_report(running.total, verbose=options['verbose'])}\n")
     if running.failure is None:
-        click.echo("interrupted" if code else "No loop failed: every value was that of plain torch in one process.")
+        click.echo("interrupted" if code else _passed(running.total))
         return code
     source, path = running.failure.source, Path(options["output"], f"failing_loop_{seed}.py")
     click.echo(printable(f"{source[source.index('def train(') : source.index('if __name__')].strip()}\n"))
@@ -65,23 +91,36 @@ def _refuse_bad_options(context: click.Context) -> None:
     for each in context.command.params:
         is_given = context.get_parameter_source(each.name or "") is click.core.ParameterSource.COMMANDLINE
         if is_given and each.name not in _OPTIONS:
-            raise click.UsageError(f"{each.opts[0]} does not apply: Hypothesis draws the ranks and faults of each loop")
+            why = _WHY_REFUSED.get(each.name or "", "Hypothesis draws the size and the faults of each loop")
+            raise click.UsageError(f"{each.opts[0]} does not apply to training with --target: {why}")
     if options["kind"] not in _STORES:
         raise click.UsageError(f"the simulation has no store {options['kind']}: give --target tcp or --target etcd")
     if names_a_file(options["output"]):
         raise click.UsageError(f"a failing loop is saved as a script, not as {options['output']}: give a folder")
 
 
-def _report(total: "Verdict") -> str:
+def _passed(total: "Verdict") -> str:
+    passed = "No loop failed: every value was that of plain torch in one process."
+    if total.faults.total():
+        return passed
+    return f"{passed}\nBut no fault has struck, so no recovery was tested. Raise --max-examples or --seconds."
+
+
+def _report(total: "Verdict", *, verbose: bool) -> str:
     counts = total.counts
+    updates, transfers = counted(counts["updates"], "update"), counted(counts["transfers"], "state transfer")
     rows = {
-        "scripts": f"{counts['scripts']}, with {counts['updates']} updates and {counts['transfers']} state transfers",
-        "compared": f"{counts['values']} states and results, and {counts['states']} checkpoints",
-        "faults": _listed(total.faults),
-        "struck at": _listed(total.moments),
+        "scripts": f"{counts['scripts']}, with {updates} and {transfers}",
+        "compared": f"{counted(counts['values'], 'value')} and {counted(counts['states'], 'checkpoint')}",
+        "faults": "none",
     }
+    if total.faults.total():
+        rows["faults"] = ", ".join(f'{count} "{kind}"' for kind, count in total.faults.most_common())
+        rows["they struck"] = ", ".join(f"{count} {_MOMENTS[at]}" for at, count in total.moments.most_common())
+        rows["kinds"] = _KINDS
+    if verbose:
+        rows["also"] = (
+            f"{counted(counts['failed attempts'], 'failed attempt')}, {counted(counts['restarts'], 'restart')}, and "
+            f"{counted(counts['faults left out'], 'fault')} left out, at moments that the guarantees do not cover"
+        )
     return "\n".join(fill(f"{name + ':':12} {text}", 110, subsequent_indent=" " * 13) for name, text in rows.items())
-
-
-def _listed(counts: Counter[str]) -> str:
-    return ", ".join(f"{name} {count}" for name, count in counts.most_common()) or "none"

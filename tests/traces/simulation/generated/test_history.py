@@ -65,7 +65,7 @@ def test_a_value_is_compared_with_the_updates_that_were_in_the_model_when_it_was
     assert differences(history) == []
     see(history, 1, 2.0)
     assert differences(history) == [
-        "rank 0 sees the state at position 1 of call 0: model.weight is 2, and in plain torch 1"
+        "rank 0 sees the state at position 1 in loop 1 of the script: model.weight is 2, and in plain torch 1"
     ]
 
 
@@ -85,7 +85,9 @@ def test_a_checkpoint_has_to_be_a_state_of_its_position():
 
 
 def test_a_job_that_has_ended_has_to_have_run_each_once():
-    assert differences(History(), is_complete=True) == ["no rank has seen the state in once() at position 0 of call 0"]
+    assert differences(History(), is_complete=True) == [
+        "no rank has seen the state in once() at position 0 in loop 1 of the script"
+    ]
 
 
 @pytest.mark.parametrize(

@@ -1,10 +1,16 @@
 """Each word of the vocabulary gives the values of plain torch through faults, and so do the loops that once failed."""
 
+import runpy
+from contextlib import redirect_stderr
+from io import StringIO
+
 import pytest
 
 from coxless_traces.simulation.generated import vocabulary as words
 from coxless_traces.simulation.generated.program import NEVER, Cluster, Injection, Loop, Program, Statement
 from coxless_traces.simulation.generated.search import check_program
+from coxless_traces.simulation.generated.simulated import check
+from coxless_traces.simulation.generated.source import source_of
 from tests.traces.simulation.apart import apart
 
 pytestmark = pytest.mark.slow
@@ -130,3 +136,32 @@ def test_a_rollback_in_a_step_with_a_break_is_not_held_against_the_next_loop():
     kill = Injection("kill", 0, step=2, line=0, at="line", after=0, lasts=0.1)
     first = Loop(2, before=statements("lower the rate"), with_step=True, stop="sum", faults=(kill,))
     assert survives(first, Loop(1), features=(), cluster=Cluster(2)).counts["failed attempts"]
+
+
+def complaint_of(script):
+    with pytest.raises(SystemExit) as ending, redirect_stderr(StringIO()) as told:
+        runpy.run_path(str(script), run_name="__main__")
+    return ending.value.code, told.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("edit", "told"), [({"rank": 7}, "the ranks 0 to 1"), ({"kind": "kil"}, "--list-faults")], ids=["rank", "kind"]
+)
+def test_an_invalid_fault_in_a_saved_script_is_told_with_its_line(edit, told, tmp_path):
+    source = source_of(Program(Cluster(2), (Loop(2, with_step=True, faults=(IN_A_COLLECTIVE._replace(**edit),)),)))
+    (script := tmp_path / "script.py").write_text(source)
+    line = source.partition("job.fault(")[0].count("\n") + 1
+    code, complaint = apart(complaint_of, script)
+    assert code == 2 and complaint.startswith(f"job.fault in line {line}: ") and told in complaint
+
+
+def test_a_difference_is_told_with_the_number_of_its_loop():
+    assert "at position 1 in loop 2 of the script" in apart(first_difference_in_a_second_loop)
+
+
+def first_difference_in_a_second_loop():
+    source = source_of(Program(Cluster(2), (Loop(1, then=("once",)), Loop(1))))
+    loop = "    for step in trainer.steps(2):\n"
+    source = source.replace(loop, f"{loop}        job.compare('the class', type(job).__name__)\n")
+    exec(source, script := {"__name__": "script"})
+    return check(script["train"], Cluster(2)).wrong[0]

@@ -2,6 +2,7 @@
 
 import ast
 import runpy
+from collections import Counter
 from contextlib import contextmanager, redirect_stdout
 from importlib import import_module
 from pathlib import Path
@@ -9,9 +10,12 @@ from types import CodeType
 
 import pytest
 from click.testing import CliRunner
+from hypothesis import Phase, settings
 
 from coxless.cli import main
+from coxless_traces.simulation.generated import search as searching
 from coxless_traces.simulation.generated.search import Search
+from coxless_traces.simulation.generated.simulated import Verdict
 from tests.project.faults.catalogue.in_training_loops import FAULTS
 from tests.project.faults.fault import LIBRARY, Fault
 from tests.traces.simulation.apart import apart
@@ -137,12 +141,38 @@ def test_a_failure_shrinks_to_a_short_script_that_fails_only_with_the_fault(tmp_
     [
         (["--target", "hash"], "give --target tcp or --target etcd"),
         (["--target", "tcp", "--ranks", 5], "--ranks does not apply"),
+        (["--target", "tcp", "--address", "127.0.0.1:1"], "the store is simulated"),
+        (["--target", "tcp", "--beyond"], "only faults that the guarantees cover"),
         (["--target", "tcp", "--output", "trace.json"], "give a folder"),
     ],
 )
 def test_an_option_that_does_not_apply_is_refused(arguments, told):
     code, output = command(*arguments)
     assert code == 2 and told in output
+
+
+def test_a_search_that_has_run_no_loop_does_not_pass():
+    code, output = command("--target", "tcp", "--seconds", 1e-9)
+    assert code == 3 and "Nothing was checked" in output and "No loop failed" not in output
+
+
+@pytest.mark.parametrize("faults", [0, 1])
+def test_the_verdict_says_if_no_fault_has_struck(faults, monkeypatch):
+    verdict = Verdict(counts=Counter(updates=1, restarts=2), faults=Counter(die=faults), moments=Counter(line=faults))
+    monkeypatch.setattr(searching, "check_program", lambda _: verdict)
+    code, output = command("--target", "tcp", "--max-examples", 1, "--verbose")
+    assert code == 0 and "with 1 update and 0 state transfers" in output and "2 restarts" in output
+    assert ("no fault has struck" in output, "1 at a line of the script" in output) == (not faults, bool(faults))
+
+
+def test_a_saved_script_has_only_the_faults_that_it_needs_even_if_hypothesis_has_not_shrunk_it(monkeypatch):
+    def kinds(program):
+        return [fault.kind for loop in program.loops for fault in loop.faults]
+
+    monkeypatch.setattr(searching, "check_program", lambda each: Verdict(["wrong"] * ("die" in kinds(each))))
+    monkeypatch.setattr(searching, "_SETTINGS", settings(searching._SETTINGS, phases=[Phase.generate]))
+    assert len(kinds(Search("tcp", seed=1, shrinks=False).run().program)) > 1
+    assert kinds(Search("tcp", seed=1).run().program) == ["die"]
 
 
 def test_each_known_fault_still_fits_the_library():

@@ -29,6 +29,13 @@ class Place(NamedTuple):
     call: int
     """How many loops, and calls of the trainer outside of loops, came before."""
     position: int
+    loop: int = 0
+    """How many loops came before."""
+
+    def __str__(self) -> str:
+        if self.position != OUTSIDE:
+            return f"at position {self.position} in loop {self.loop + 1} of the script"
+        return f"after loop {self.loop} of the script" if self.loop else "before the first loop"
 
 
 class Site(NamedTuple):
@@ -40,8 +47,7 @@ class Site(NamedTuple):
     what: str
 
     def __str__(self) -> str:
-        call, position = self.place
-        return f"{self.what} at " + (f"call {call}" if position == OUTSIDE else f"position {position} of call {call}")
+        return f"{self.what} {self.place}"
 
 
 Rosters = Mapping[Place, Roster]
@@ -147,7 +153,15 @@ class History:
             self.updates = self._before(attempt.place) | {attempt.place: attempt.roster}
 
     def saw(self, who: str, site: Site, value: Flat, attempt: Attempt | None, *, if_committed: bool) -> None:
-        """Note a value. It depends on the updates before its site, and on the roster of the `attempt`, if given."""
+        """Record a value that a rank has seen, with the rosters that the reference needs to compute it.
+
+        Args:
+            who: The rank, as a message names it.
+            site: Where the script got the value. The value depends on all updates before that.
+            value: Its numbers.
+            attempt: The running attempt, if the value depends on its roster too.
+            if_committed: Compare the value only if `attempt` is committed in the end.
+        """
         rosters = self._before(site.place) | ({attempt.place: attempt.roster} if attempt else {})
         self.observations.append(Observation(who, site, value, rosters, attempt if if_committed else None))
 

@@ -184,7 +184,10 @@ class Step:
         return whole
 
     def _finish_gathers(self) -> None:
-        """The loss of every rank depends on this rank's rows."""
+        """Backpropagate into each tensor that this rank gave to `all_gather` its rows of all ranks' gradients.
+
+        Those are summed by the ranks' weights, and divided by this rank's, which the average multiplies in again.
+        """
         while self._gathered:
             tensor, whole, rows = self._gathered.pop()
             total = _weighted(self.gather((whole.grad, self.weight)))

@@ -4,7 +4,7 @@ import math
 import time
 import warnings
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -35,8 +35,12 @@ _SETTINGS = hypothesis.settings(
 class Failure(NamedTuple):
     """A script that fails, and why."""
 
-    source: str
+    program: Program
     wrong: str
+
+    @property
+    def source(self) -> str:
+        return source_of(self.program)
 
 
 class _FailedError(Exception):
@@ -52,6 +56,13 @@ def check_program(program: Program) -> Verdict:
     script: dict[str, Any] = {"__name__": "script"}
     exec(compile(source_of(program), "<script>", "exec"), script)
     return check(script["train"], program.cluster)
+
+
+def _with_one_fault_less(program: Program) -> Iterator[Program]:
+    for number, loop in enumerate(program.loops):
+        for dropped in range(len(loop.faults)):
+            shorter = loop._replace(faults=loop.faults[:dropped] + loop.faults[dropped + 1 :])
+            yield program._replace(loops=(*program.loops[:number], shorter, *program.loops[number + 1 :]))
 
 
 @dataclass
@@ -78,12 +89,27 @@ class Search:
             batches: The numbers of the batches to try. The scripts of each depend only on that and the seed.
         """
         self._deadline = time.monotonic() + self.seconds
-        with frozen_heap(), without_local_constants(), warnings.catch_warnings(), suppress(_Stop, _FailedError):
+        with frozen_heap(), without_local_constants(), warnings.catch_warnings():
             warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")  # after a scaler has skipped one
-            for batch in batches:
-                test = hypothesis.given(programs(self.store))(lambda program: self._try(program, on_progress))
-                hypothesis.seed(f"{self.seed} {batch}")(_SETTINGS(test))()
+            with suppress(_Stop, _FailedError):
+                for batch in batches:
+                    test = hypothesis.given(programs(self.store))(lambda program: self._try(program, on_progress))
+                    hypothesis.seed(f"{self.seed} {batch}")(_SETTINGS(test))()
+            while self.shrinks and self._drop_a_fault():
+                on_progress()
         return self.failure
+
+    def _drop_a_fault(self) -> bool:
+        """Drop a fault that the failure does not need, and return whether there was one.
+
+        Hypothesis may run out of time before it has tried that, and it draws some faults in pairs.
+        """
+        failure = self.failure
+        for program in _with_one_fault_less(failure.program) if failure else ():
+            self._note(program, check_program(program))
+            if self.failure is not failure:
+                return True
+        return False
 
     def _try(self, program: Program, on_progress: Callable[[], object]) -> None:
         if program not in self._failed:
@@ -103,4 +129,4 @@ class Search:
             self.total.moments += verdict.moments
             self._deadline = time.monotonic() + self.seconds if verdict.wrong else self._deadline
         if verdict.wrong and (self.failure is None or len(source_of(program)) <= len(self.failure.source)):
-            self.failure = Failure(source_of(program), verdict.wrong[0])
+            self.failure = Failure(program, verdict.wrong[0])

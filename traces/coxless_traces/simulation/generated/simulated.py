@@ -47,16 +47,24 @@ _STANDS_STILL = 300.0
 _DEATHS = ("kill", "die", "lose machine", "terminate", "interrupt", "leave", "kill supervisor")
 _GOES_ON_WITHIN = 16.0
 """The longest pause (s) that deaths may cause in a loop without sums. Each can take the heartbeat timeout."""
-_FALSE_ALARMS = re.compile(
+_WARNINGS_OF_MISTAKES = re.compile(
     "changed gradients|have set other hyperparameters|a failed attempt had changed|too much to be put back|"
     "weights its pieces by their rows|state is lost|cannot be sent|the script has changed|what the set-up gives|"
     "some samples come twice|did you mean|has reported"
 )
-"""Warnings of mistakes that no generated script makes."""
+"""Words of the library's warnings about mistakes that no generated script makes."""
+_WHY_LEFT_OUT = (
+    "it would void the guarantees now (no other rank or checkpoint is sure to have the state), or its rank is not "
+    "running, or the job is ending"
+)
 
 
 class InjectedError(ArithmeticError):
     """The exception of the fault "error"."""
+
+
+class InvalidFaultError(ValueError):
+    """A call of `job.fault` has an invalid argument."""
 
 
 @dataclass
@@ -92,6 +100,7 @@ class Run:
         self.has_checkpoints = False
         self.mistake: tuple[str, str] | None = None
         """The class of the error that the script has announced, and words of its text."""
+        self.invalid_fault: InvalidFaultError | None = None
         self._errors: list[Exception] = []
         """The documented errors that have ended the job."""
         self._gone: set[int] = set()
@@ -99,7 +108,9 @@ class Run:
         self._finished: set[int] = set()
 
     def _tell(self, what: str, fault: Fault) -> None:
-        self.verdict.log.append(f"{self.scheduler.now:9.3f} fault {what}: {str(fault).partition(' s  ')[2]}")
+        line = f"{self.scheduler.now:9.3f} fault {what}: {str(fault).partition(' s  ')[2]}"
+        self.verdict.log.append(line if what == "done" else f"{line}: {_WHY_LEFT_OUT}")
+        self.verdict.counts["faults left out"] += what != "done"
 
     def _read_back(self, file: Path) -> None:
         if file.exists():  # an older one may be deleted at once
@@ -154,12 +165,14 @@ class Run:
         )
 
     def watch(self) -> list[str]:
-        """Run the world to its end, or until something is wrong."""
+        """Run the world to its end, or until something is wrong. Raises InvalidFaultError."""
         world, scheduler = self.world, self.scheduler
         for host in range(len(world.hosts)):
             world.start(host)
         while not self._has_ended():
             scheduler.run(scheduler.now + 0.5)
+            if self.invalid_fault:
+                raise self.invalid_fault
             if wrong := self.history.wrong + world.observer.wrong + world.errors():
                 return wrong
             if scheduler.now > self.last_update + _STANDS_STILL:
@@ -179,7 +192,8 @@ class Run:
         history, done, error = self.history, self.injector.done, next(iter(self._errors), None)
         reference = partial(run_reference, self.train, self.cluster.ranks, history)
         yield from history.differences(reference, is_complete=error is None)
-        yield from (f"a false alarm: {line.strip()}" for line in self.verdict.log if _FALSE_ALARMS.search(line))
+        for line in filter(_WARNINGS_OF_MISTAKES.search, self.verdict.log):
+            yield f"the library has warned of a mistake, although the script is correct: {line.strip()}"
         end = 1 + max((each.position for each in history.updates), default=-1)
         if isinstance(error, IncompleteSumError):  # a rank that was away may have trained on alone since
             end = int(re.findall(r"position (\d+)", str(error))[0])
@@ -232,14 +246,7 @@ class SimulatedJob(Job):
         return self._trainer._driver.is_in_call
 
     def fault(self, kind: str, **details: Any) -> None:
-        """Inject a fault, the first time that this line is reached at the `position`.
-
-        Args:
-            kind: "error", or one of `coxless simulate`.
-            details: `rank` is whom it strikes, and `lasts` the seconds until it is over or the rank is restarted; None
-                for never. With `at`, it waits for that rank's next "collective", "store" command, or collective of a
-                "transfer", or for the next "save" of any rank. `after` lets so many of those pass.
-        """
+        """Inject a fault, the first time that this line is reached. The header in source.py explains the arguments."""
         self._fault(kind, **details)
 
     def _fault(
@@ -253,8 +260,10 @@ class SimulatedJob(Job):
         lasts: float | None = 0.1,
     ) -> None:
         run, caller = self._run, sys._getframe(2)
-        if kind not in (ERROR, *kinds_in(run.cluster.setup)) or at not in MOMENTS or not 0 <= rank < run.cluster.ranks:
-            raise ValueError(f"there is no fault {kind!r} of rank {rank} at {at!r}: see `coxless simulate --help`")
+        if reason := _why_invalid(run.cluster, kind, rank, at, lasts):
+            # Not raised here, where `with step:` would take it for a failed attempt.
+            run.invalid_fault = InvalidFaultError(f"job.fault in line {caller.f_lineno}: {reason}")
+            return
         is_here = position in (None, self._trainer.position) and (at != "line" or rank == self.rank)
         if not is_here or caller.f_lineno in run.fired:
             return
@@ -266,8 +275,11 @@ class SimulatedJob(Job):
         elif kind != ERROR:
             run.scheduler.call_at(run.scheduler.now, partial(run.injector.strike, fault, at))
             run.scheduler.sleep(1e-3)
-        elif (self.is_in_loop() and self._step._work.unwinds) or run.injector.strike(fault._replace(kind="leave"), at):
+        elif (is_caught := self.is_in_loop() and self._step._work.unwinds) or run.injector.strike(
+            fault._replace(kind="leave"), at
+        ):
             run.verdict.faults[ERROR] += 1
+            run.injector.moments[at] += bool(is_caught)  # `strike` has counted the other
             raise InjectedError("an injected error")
 
     def mistake(self, error: str, *, saying: str) -> None:
@@ -334,6 +346,21 @@ class SimulatedJob(Job):
         return load
 
 
+def _why_invalid(cluster: Cluster, kind: str, rank: int, at: str, lasts: float | None) -> str:
+    """Return what is wrong with these arguments of `job.fault`, or ""."""
+    if kind not in (kinds := (ERROR, *kinds_in(cluster.setup))):
+        return f"the kind {kind!r} is not one of {', '.join(kinds)}. `coxless simulate --list-faults` explains them"
+    if rank not in range(cluster.ranks):
+        return f"there is no rank {rank!r}: this job has the ranks 0 to {cluster.ranks - 1}"
+    if at not in MOMENTS:
+        return f"at={at!r} is not one of {', '.join(MOMENTS)}"
+    if kind == ERROR and at != "line":
+        return f"an error is raised at its line: leave out at={at!r}"
+    if lasts is not None and not 0 <= lasts < math.inf:
+        return f"lasts={lasts!r} is neither a number of seconds nor None"
+    return ""
+
+
 @contextlib.contextmanager
 def _gathers_may_block(scheduler: Scheduler, train: Train) -> Iterator[None]:
     """The backward pass of `step.all_gather` waits for a collective inside of torch."""
@@ -364,14 +391,21 @@ def check(train: Train, cluster: Cluster) -> Verdict:
         with _gathers_may_block(run.scheduler, train), installed(run.world, recorder, verdict.log, named=True):
             verdict.wrong = run.watch()
     verdict.wrong = verdict.wrong or list(run.judge())
-    verdict.counts.update(updates=len(run.firsts), values=len(run.history.observations), states=len(run.history.saved))
+    verdict.counts.update(updates=len(run.firsts), restarts=max(0, verdict.counts["processes"] - cluster.ranks))
+    if not run.mistake:  # else only its error is checked
+        verdict.counts.update(values=len(run.history.observations), states=len(run.history.saved))
     verdict.faults.update(each.kind for each in run.injector.done if each.kind != "leave")
     verdict.moments = run.injector.moments
     return verdict
 
 
 def main(train: Train, **cluster: Any) -> None:
-    """Check a saved script, print the log and the verdict, and exit with 1 if something is wrong."""
-    verdict = check(train, Cluster(**cluster))
-    print(*verdict.log, "", *verdict.wrong[:1] or ["all values are those of plain torch"], sep="\n")
+    """Check a saved script, and print the log and the verdict. Exit with 1 if it fails, and 2 for an invalid fault."""
+    try:
+        verdict = check(train, Cluster(**cluster))
+    except InvalidFaultError as error:
+        print(error, file=sys.stderr)
+        sys.exit(2)
+    passed = "all values are those of plain torch" + ("" if verdict.moments.total() else ", but no fault has struck")
+    print(*verdict.log, "", *verdict.wrong[:1] or [passed], sep="\n")
     sys.exit(int(bool(verdict.wrong)))

@@ -8,7 +8,18 @@ from coxless_traces.simulation.generated.program import NEVER, Cluster, Injectio
 from coxless_traces.simulation.generated.vocabulary import Code, Feature
 
 _SCRIPT = '''\
-"""A training loop with faults. Run this file to compare `DataParallel` on simulated ranks with plain torch."""
+"""A training loop with faults. Run this file to compare `DataParallel` on simulated ranks with plain torch.
+
+Each line with `job.fault` injects one fault, the first time that it is reached. Its arguments are:
+
+kind      "error" raises an exception there. `coxless simulate --list-faults` explains the others, such as "kill".
+rank      The rank that it strikes.
+position  It waits until the line is reached at this `step.position`. Default: at any.
+lasts     The simulated seconds until it is over, or until the rank is restarted. None: for ever. Default: 0.1.
+at        "line" strikes at once, and is the default. "collective", "store" and "transfer" wait for the rank's next
+          collective, store command or state transfer, and "save" strikes the next rank that writes a checkpoint.
+after     How many of those moments pass first. Default: 0.
+"""
 
 import random
 
@@ -142,7 +153,11 @@ def _lines(program: Program, loop: Loop, number: int, start: int) -> Iterator[st
 
 
 def _with_faults(lines: list[str], loop: Loop, start: int) -> list[str]:
-    """Return the lines with a call of `job.fault` before some of them, at the end of the body, or after all."""
+    """Return the lines of a loop, with a call of `job.fault` inserted for each of its faults.
+
+    A call stands before a line, at the end of the loop body, or after all lines. `start` is the position of the loop's
+    first step, from which the faults count their steps.
+    """
     depth = "    " * (1 + loop.with_step)
     end = next((number for number, line in enumerate(lines) if number and line[0] != " "), len(lines))
     places = [(number, line[: -len(line.lstrip())]) for number, line in enumerate(lines)][1 + loop.with_step :]

@@ -60,7 +60,12 @@ class Job(ABC):
         """Inject a fault. The reference has none."""
 
     def mistake(self, error: str, *, saying: str) -> None:  # noqa: B027
-        """Announce that the script is about to break a rule. A rank has to get an error of this class."""
+        """Announce that the script is about to break a rule, so that some rank has to end with an exception.
+
+        Args:
+            error: The name of the exception's class.
+            saying: Words that its message has to contain.
+        """
 
     def computes(self, share: float) -> None:  # noqa: B027
         """Let this share of a step's time pass."""
@@ -95,11 +100,22 @@ class Job(ABC):
 
     @abstractmethod
     def saw(self, site: Site, value: Callable[[], Any], *, in_attempt: bool, if_committed: bool = False) -> None:
-        """Note a value. in_attempt: it depends on the present step's roster. if_committed: and on its success."""
+        """Record a value that the script gets, for the comparison.
+
+        Args:
+            site: Where the script gets it.
+            value: Returns it.
+            in_attempt: It depends on the roster of the running attempt.
+            if_committed: Compare it only if that attempt is committed.
+        """
 
     @abstractmethod
     def draws(self, site: Site, seed: int | None) -> None:
-        """Note that the library seeds the global generators here, from the script's `seed` if that is given."""
+        """Mark a site at which the library has seeded the global generators.
+
+        A simulated rank records their states, and the reference restores those, so both draw the same numbers. `seed`
+        is the script's own seed, or None where the states must be the same on all ranks.
+        """
 
 
 class WatchedTrainer:
@@ -111,7 +127,7 @@ class WatchedTrainer:
         self._registered = {"scaler": options["scaler"]} if "scaler" in options else {}
         self._kept: Any = None
         self._place, self._calls, self._ordinal = Place(0, OUTSIDE), 0, 0
-        self._has_trained = self._is_averaged = False
+        self._loops, self._is_averaged = 0, False
         self._trainer = job.make_trainer(crew, model, optimizer, scheduler, observer=self._observe, **options)
         listed(optimizer)[0].register_step_pre_hook(lambda *_: job.draws(Site(self._place, 0, "the update"), None))
 
@@ -152,10 +168,10 @@ class WatchedTrainer:
 
     def next_call(self) -> None:
         """Note that the script has come to a call outside of a loop, or to its end."""
-        self._place, self._ordinal, self._is_averaged = Place(self._calls, OUTSIDE), 0, False
+        self._place, self._ordinal, self._is_averaged = Place(self._calls, OUTSIDE, self._loops), 0, False
         self._calls += 1
         self._job.computes(0.2)
-        if self._has_trained and self._trainer.first:  # only that rank is promised the state of this moment
+        if self._loops and self._trainer.first:  # only that rank is promised the state of this moment
             self._job.saw(self.site(STATE), self._state, in_attempt=False)
 
     def keep(self, **initial: Any) -> Any:
@@ -171,11 +187,11 @@ class WatchedTrainer:
 
     def steps(self, total: int) -> Iterator["WatchedStep"]:
         self.next_call()
-        self._has_trained = True
+        self._loops += 1
         return map(self._begin, self._trainer.steps(total))  # a generator would hide a `break` from the library
 
     def _begin(self, step: Any) -> "WatchedStep":
-        self._place, self._ordinal, self._is_averaged = Place(self._place.call, step.position), 0, False
+        self._place, self._ordinal, self._is_averaged = self._place._replace(position=step.position), 0, False
         self._job.began(self._place, step)
         self._job.saw(self.site(STATE), self._state, in_attempt=False)
         self._job.draws(self.site("the loop body"), self._seed)
