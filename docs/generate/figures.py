@@ -12,6 +12,8 @@ from bench.goodput.systems import DEFAULT
 from bench.publish import RESULTS, column
 
 _RESULTS = Path(__file__).resolve().parents[2] / RESULTS
+_KILL = "the survivors' pause, frozen, tiny, by its sockets"
+"""The row of recovery.md that has no launcher, and the default timeouts."""
 _SAMPLES = {
     "random_mutants": ("launcher and checkpoints", "the tests", 90),
     "random_mutants-core": ("protocol and runtime", "the tests", 95),
@@ -41,6 +43,45 @@ def _overhead(name: str) -> str:
     return f"{_range(percent, 0)} % longer with steps of {_range(_tracked('unmodified step', name), 0)} ms"
 
 
+def _figure(name: str, *labels: str) -> float:
+    """The first number after these leading cells of a result's row. Raises ValueError if there is no such row."""
+    start = re.escape(f"| {' | '.join(labels)} | ")
+    if (found := re.search(rf"^{start}([\d.]+)", _read(name), re.MULTILINE)) is None:
+        raise ValueError(f"{name} has no row {', '.join(labels)!r}")
+    return float(found[1])
+
+
+def _iteration() -> str:
+    milliseconds = [each / 1000 for each in column(_read("advance.md"), "median")]
+    return f"{_range(milliseconds, 1)} ms with {_range(column(_read('advance.md'), 'ranks'), 0)} ranks"
+
+
+def _times_the_barrier() -> str:
+    return f"{_range(column(_read('advance.md'), 'times the torch elastic'), 2)} times torch's elastic barrier"
+
+
+def _pause_after_a_kill() -> str:
+    return f"{_figure('recovery.md', _KILL):.2f} s"
+
+
+def _pause_after_a_lost_machine(system: str = "coxless") -> str:
+    return f"{_figure('network.md', 'a machine vanishes', system):.1f} s"
+
+
+def protocol() -> str:
+    """The README's table of what an iteration costs, and how long a fault holds up the survivors."""
+    peer = _read("advance_torchft.md")
+    times, ranks = column(peer, "torchft quorum + commit"), column(peer, "ranks")
+    torchft = f"{_range(times, 1)} times as long, with up to {max(ranks):.0f} ranks"
+    default, tuned = (_pause_after_a_lost_machine(f"torchft, {kind}") for kind in ("defaults", "tuned"))
+    rows = (
+        ("An iteration without faults", f"{_iteration()}: {_times_the_barrier()}", torchft),
+        ("The survivors' pause after a kill", _pause_after_a_kill(), "-"),
+        ("Their pause after a lost machine", _pause_after_a_lost_machine(), f"{default}, or {tuned} if tuned"),
+    )
+    return "| what | coxless | torchft |\n|---|---|---|\n" + "\n".join(f"| {' | '.join(row)} |" for row in rows)
+
+
 def overhead() -> str:
     """The README's sentence on the cost without faults."""
     return (
@@ -51,16 +92,20 @@ def overhead() -> str:
 
 def summary() -> str:
     """The table that opens the performance page."""
-    [cell] = (each for each in measured(json.loads(_read("goodput.json")), STRESS) if each["system"] == DEFAULT)
-    barrier = _range(column(_read("advance.md"), "times the torch elastic"), 2)
-    percent = spread(cell["with_kills"], digits=0, times=100)
+    cells = {cell["system"]: cell for cell in measured(json.loads(_read("goodput.json")), STRESS)}
+    ways = {"data_parallel": "on `DataParallel`", DEFAULT: "with savepoints"}
+    goodputs = (
+        f"{spread(cells[key]['with_kills'], digits=0, times=100)} % {way}" for key, way in ways.items() if key in cells
+    )
     rows = {
+        "One iteration of the protocol": _times_the_barrier(),
+        "The survivors' pause after a kill": f"{_pause_after_a_kill()}, with a tiny model and a step of 0.1 s",
+        "Their pause after a lost machine": _pause_after_a_lost_machine(),
+        f"[Goodput](#goodput) with a kill every {cells[DEFAULT]['gap']:.0f} s": ", and ".join(goodputs),
         "Training with savepoints, without faults": f"{_overhead('savepoints.md')}, in the first minutes",
         "The same with very short steps": _overhead("steps.md"),
         "The pause of a savepoint": f"{_range(_tracked('later pauses'), 1)} times a plain copy of the state",
         "A warm restart": f"{_range(_tracked('beyond the set-up'), 1)} s, plus the script's set-up",
-        f"[Goodput](#goodput) with a kill every {cell['gap']:.0f} s": f"{percent} %",
-        "One iteration of the protocol": f"{barrier} times torch's elastic barrier",
     }
     return "| what | measured |\n|---|---|\n" + "\n".join(f"| {name} | {value} |" for name, value in rows.items())
 

@@ -45,6 +45,33 @@ def test_the_overhead_spans_the_tracked_scripts_without_the_control_and_the_deco
     assert "and 0 to 20 % longer with steps of 2 to 3 ms" in figures.overhead()
 
 
+def test_the_figures_of_the_protocol_come_each_from_its_own_row_and_column(tmp_path, monkeypatch):
+    results = {
+        "advance": "| ranks | median, µs | times the raw floor | times the torch elastic barrier |\n|-|-|-|-|\n"
+        "| 2 | 100 | 7 | 1.5 (1 to 2) |\n| 9 threads | 4000 | 8 | 0.5 (0 to 1) |\n",
+        "advance_torchft": "| ranks | torchft quorum + commit | torchft Manager |\n|-|-|-|\n"
+        "| 2 | 3 | 9 |\n| 4 | 5 | 9 |\n",
+        "recovery": "| a death, frozen, tiny, by its sockets | 0.010 s |\n"
+        "| the survivors' pause, frozen, tiny, by its sockets | 0.250 s (0.2 to 0.3) |\n",
+        "network": "| a kill | coxless | 18 |\n| a machine vanishes | torchft, tuned | 1 |\n"
+        "| a machine vanishes | coxless | 6 (5 to 7) |\n| a machine vanishes | torchft, defaults | 30 |\n",
+    }
+    for name, text in results.items():
+        (tmp_path / f"{name}.md").write_text(text, encoding="utf-8")
+    monkeypatch.setattr(figures, "_RESULTS", tmp_path)
+    assert [line.strip("| ").split(" | ")[1:] for line in figures.protocol().splitlines()[2:]] == [
+        [
+            "0.1 to 4.0 ms with 2 to 9 ranks: 0.50 to 1.50 times torch's elastic barrier",
+            "3.0 to 5.0 times as long, with up to 4 ranks",
+        ],
+        ["0.25 s", "-"],
+        ["6.0 s", "30.0 s, or 1.0 s if tuned"],
+    ]
+    (tmp_path / "network.md").write_text("| a kill | coxless | 18 |\n")
+    with pytest.raises(ValueError, match="no row 'a machine vanishes"):
+        figures.protocol()
+
+
 def test_every_public_name_of_the_package_has_a_section():
     text = "".join(page.read_text(encoding="utf-8") for page in pages())
     sections = re.findall(r"^### `\S+\.(\w+)`$", text, re.MULTILINE)
