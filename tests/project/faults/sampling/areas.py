@@ -64,6 +64,10 @@ AREAS = {
         (
             "impl/training",
             "impl/hosts",
+            "impl/savepoints/checkpoints",
+            "impl/stores/test_blocking_calls.py",
+            "releases/distributed",
+            "releases/test_[efi]*.py",
             "conformance/data_parallel",
             "traces/simulation/generated",
             "traces/simulation/test_[gjr]*.py",
