@@ -39,6 +39,8 @@ def verdict_on(mutant, trials, cap, folder):
     """The test that kills a mutant, or None, and whether the cap has left tests out."""
     file, reaching = folder / "verdicts" / mutant.name.replace("/", "."), trials.reaching(mutant)
     tried, failure = cached(file, lambda: ([], None))
+    if failure and failure[0] not in trials.tests:  # that test has been left out since
+        tried, failure = [], None
     if not failure and (further := [name for name in trials.within(reaching, cap) if name not in tried]):
         tried, failure = tried + further, trials.killer(mutant, further)
         file.write_text(json.dumps((tried, failure)))
@@ -49,6 +51,18 @@ def verdict_on(mutant, trials, cap, folder):
     change = list(difflib.unified_diff(source.splitlines(), mutant.applied(source).splitlines(), n=0))[3:]
     print(f"SURVIVED  {mutant.name} after {len(tried)} of {len(reaching)} tests", *change, sep="\n", flush=True)
     return None, len(tried) < len(reaching)
+
+
+def verdicts_on(mutants, trials, cap, folder):
+    """The verdict on each mutant. A killing test that fails without a mutant too is left out, and others judge."""
+    while trials.tests:
+        verdicts = {mutant: verdict_on(mutant, trials, cap, folder) for mutant in mutants}
+        killers = sorted({killer for killer, _ in verdicts.values() if killer})
+        if not (failure := killers and trials.control(killers)):
+            return verdicts
+        print(f"left out, since it fails without a mutant: {failure[0]}: {failure[1]}", flush=True)
+        del trials.tests[failure[0]]
+    raise SystemExit("no score, since no test passes without a mutant")
 
 
 def main():
@@ -75,15 +89,10 @@ def main():
     export(commit, folder := ROOT / "out/mutants" / f"{commit}-{given.area}-{given.judge}")
     with closing(Trials(folder, area.files)) as trials:
         trials.record_coverage(area.suites if by_gate else (area.judge,))
-        if not trials.tests:
-            raise SystemExit("no score, since no test passes without a mutant")
         sources = trials.sources
         every = cached(folder / "mutants.json", lambda: [it for file in sources.items() for it in mutants_of(*file)])
         drawn = islice(shuffled([Mutant(*each) for each in every], sources, given.seed), given.count)
-        verdicts = {mutant: verdict_on(mutant, trials, given.cap if by_gate else math.inf, folder) for mutant in drawn}
-        killers = sorted({killer for killer, _ in verdicts.values() if killer})
-        if killers and (failure := trials.control(killers)):
-            raise SystemExit(f"no score, since {failure[0]} fails without a mutant too: {failure[1]}")
+        verdicts = verdicts_on(list(drawn), trials, given.cap if by_gate else math.inf, folder)
     reasons = tomllib.loads(Path(__file__).with_name("equivalent.toml").read_text(encoding="utf-8")).get(commit, {})
     results = [Result(it, bool(killer), capped, reasons.get(it.name, "")) for it, (killer, capped) in verdicts.items()]
     line = f"{COMMAND} --area {given.area} --seed {given.seed} --commit {commit} --count {given.count}"
