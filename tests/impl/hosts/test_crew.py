@@ -76,7 +76,11 @@ def test_a_host_does_not_wait_for_ever_for_its_rank() -> None:
 
 @pytest.mark.parametrize(
     ("host", "options", "complaint"),
-    [(2, {}, "host is 2"), (0, {"min_hosts": 3}, "min_hosts is 3"), (0, {"run_id": "tests"}, "another run_id")],
+    [
+        (2, {}, "host is 2.* must be 0 to 1, and 1 to 2"),
+        (0, {"min_hosts": 3}, "min_hosts is 3"),
+        (0, {"run_id": "tests"}, "another run_id"),
+    ],
 )
 def test_a_bad_argument_is_named(host: int, options: dict[str, Any], complaint: str) -> None:
     with pytest.raises(ValueError, match=complaint):

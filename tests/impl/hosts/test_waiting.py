@@ -1,5 +1,6 @@
 """How long the hosts wait: for one that comes back, and for a rank that hangs."""
 
+import math
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from datetime import timedelta
@@ -9,7 +10,10 @@ from torch.distributed import HashStore
 
 import coxless
 from coxless import CrewEndedError, hosts
+from coxless.hosts import joining
 from coxless.runtime.abandoned_ranks import mark_abandoned
+from coxless.runtime.crew import driver_of
+from coxless.runtime.launchers import JOB_RUN_ID
 from coxless.runtime.run_identity import prefix_of
 from coxless.stores.connection import Connection
 from tests.impl.hosts.test_crew import advance, host_of
@@ -77,3 +81,37 @@ def test_a_host_names_the_variable_that_it_lacks(monkeypatch):
     monkeypatch.delenv("COXLESS_JOB_STORE", raising=False)
     with pytest.raises(ValueError, match=r"COXLESS_JOB_STORE is not set.*--sharded"):
         hosts.join_from_env()
+
+
+@pytest.fixture
+def launched(monkeypatch):
+    """The environment of rank 3 of host 1, and a `join` that returns its arguments."""
+    job = {"COXLESS_JOB_STORE": "127.0.0.1:1", JOB_RUN_ID: "job", "GROUP_RANK": "1", "GROUP_WORLD_SIZE": "2"}
+    for name, value in (job | {"LOCAL_RANK": "3", "LOCAL_WORLD_SIZE": "16"}).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(joining, "join", lambda store, **given: {"store": store, **given})
+
+
+def test_a_host_takes_its_place_from_the_launchers_variables(launched):
+    place = {"host": 1, "hosts": 2, "local_rank": 3, "local_world_size": 16}
+    assert hosts.join_from_env(timeout=LONG) == {"store": "127.0.0.1:1", "run_id": "job", "timeout": LONG, **place}
+
+
+@pytest.mark.parametrize("text", ["-1", "one", "\N{ARABIC-INDIC DIGIT ONE}", "1" * 10])
+def test_a_host_names_the_variable_that_is_no_number(launched, monkeypatch, text):
+    monkeypatch.setenv("GROUP_RANK", text)
+    with pytest.raises(ValueError, match=r"GROUP_RANK.*a whole number"):
+        hosts.join_from_env()
+
+
+@pytest.mark.parametrize(
+    ("given", "warned", "evicted"),
+    [(timedelta(seconds=10), 5, 10), (timedelta(hours=1), 30, 150), (None, 30, math.inf)],
+    ids=["a warning at half time", "within the timeout of advance", "never"],
+)
+def test_a_hung_rank_or_host_is_warned_of_before_it_is_evicted(stack, given, warned, evicted):
+    (crew,) = map(stack.enter_context, host_of(HashStore(), 0, 1, hosts=1, timeout=LONG))
+    crew.evict_after(given)
+    crew.advance()
+    policies = [driver_of(each).peers.evictions.policy for each in (crew.local, crew._membership.crew)]
+    assert [(each.warn_after, each.hung_after) for each in policies] == [(warned, evicted)] * 2

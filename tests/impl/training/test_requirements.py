@@ -225,3 +225,14 @@ def test_a_sparse_gradient_is_refused(store: Any) -> None:
 
     with pytest.raises(TypeError, match=r"the gradient of a parameter of shape \(5, 2\) is sparse.*sparse=False"):
         run()
+
+
+def test_a_new_scale_in_the_loop_body_is_refused_before_any_unscaling_too(store: Any) -> None:
+    scaler = torch.amp.GradScaler("cpu")
+    trainer = DataParallel(Crew(Harbour(store, 1), 0), *build(0), scaler=scaler)
+    steps = trainer.steps(1)
+    next(steps)
+    scaler.scale(trainer.model(torch.ones(2, 6)).sum()).backward()
+    scaler.update(new_scale=2.0)
+    with pytest.raises(RuntimeError, match=r"the loop body called update\(\) of the GradScaler"):
+        next(steps)

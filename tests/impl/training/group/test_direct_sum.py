@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from coxless.training import CollectiveError, EpochGroup
-from coxless.training.group.direct_sum import suits
+from coxless.training.group.direct_sum import DirectSum, suits
 from tests.impl.training.ranks import with_groups
 
 pytestmark = pytest.mark.usefixtures("loopback")
@@ -51,3 +51,8 @@ def test_large_tensors_and_large_groups_take_the_ring() -> None:
     assert suits(torch.empty(1000), 8)
     assert not suits(torch.empty(1000), 9)
     assert not suits(torch.empty(100_000), 2)
+
+
+def test_one_of_two_participants_sends_its_tensor_without_a_copy() -> None:
+    tensor = torch.ones(5)
+    assert DirectSum(tensor, 0, 2).sent.data_ptr() == tensor.data_ptr()

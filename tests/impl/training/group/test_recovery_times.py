@@ -8,7 +8,7 @@ import torch
 
 from coxless.training import DataParallel
 from tests.impl.crews import crew_of, in_threads
-from tests.impl.training.joining import learn
+from tests.impl.training.joining import COMES_AT, learn, with_a_joiner
 from tests.impl.training.ranks import break_connection, build
 
 pytestmark = [pytest.mark.usefixtures("loopback"), pytest.mark.slow]
@@ -59,3 +59,10 @@ def test_each_rank_reports_one_recovery_for_a_step_that_has_failed_on_one(addres
 
     in_threads(2, rank)
     assert len(recoveries(caplog)) == 2
+
+
+def test_each_rank_but_the_source_logs_whose_state_it_got(store, caplog):
+    caplog.set_level(logging.INFO, "coxless")
+    with_a_joiner(store, build)
+    got = [told for told in caplog.messages if told.startswith("got the state")]
+    assert got == [f"got the state of position {position} from rank 0" for position in (0, COMES_AT)]

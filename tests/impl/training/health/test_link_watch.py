@@ -71,3 +71,16 @@ def test_a_machine_that_is_known_to_be_silent_fails_without_a_probe_that_blocks(
     link.deaths.silent = {OTHER}
     assert (link.given_up_after(lambda _: None), link.probed) == (PATIENCE, [])
     assert link.watch.reason == "it cannot reach rank 1 on host far at 192.0.2.1 (no answer)"
+
+
+@pytest.mark.parametrize(("calm", "remembered"), [(0, 6), (8, 4), (24, 0), (100, 0)])
+def test_four_calm_seconds_make_up_for_one_second_of_an_outage(link, calm, remembered):
+    def probe(fault):
+        link.fault = lambda _: fault
+        link.watch.probe([ME, OTHER])
+
+    for fault in (*[links.LARGE_PACKETS_LOST] * 3, None):  # a probe that fails takes 2 s
+        probe(fault)
+    link.clock.sleep(calm)
+    probe(links.LARGE_PACKETS_LOST)
+    assert 3 * link.watch.cut_for == pytest.approx(remembered + 2)

@@ -11,6 +11,7 @@ from coxless.protocol.values import Member
 from coxless.runtime.peers.deaths import DeathWatch
 from coxless.training.health.waits import Waits, first_poll_after
 from tests.impl.training.health.test_sick_ranks import learn, run, trainer_of, updates
+from tests.impl.virtual import Clock
 
 
 @pytest.mark.parametrize(
@@ -58,3 +59,11 @@ def test_a_usual_wait_reads_the_store_only_if_a_peer_seems_gone(monkeypatch, mis
         return updates(trainer), (0, last) in asked
 
     assert run(script, ranks=2)[0] == (5, misses_a_peer)
+
+
+def test_the_first_question_waits_for_four_times_as_long_as_the_quickest_recent_one_took(monkeypatch):
+    clock, durations = Clock().installed(monkeypatch, "training.health.waits"), iter([0.5, 0.125])
+    waits = Waits(SimpleNamespace(), lambda: clock.sleep(next(durations)), bool)
+    waits.trouble()
+    waits.trouble()
+    assert [waits.is_calm(waited, 0.0) for waited in (0.49, 0.5)] == [True, False]

@@ -4,6 +4,7 @@ import copy
 import os
 import threading
 import time
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from itertools import count
@@ -13,8 +14,12 @@ import torch
 
 import coxless
 from coxless.errors import UnfinishedJobError
+from coxless.runtime.abandoned_ranks import mark_abandoned
+from coxless.runtime.run_identity import prefix_of
+from coxless.stores.connection import Connection
 from coxless.stores.torch_stores import fresh_clone
 from coxless.training import DataParallel
+from coxless.training.driver import journal
 from coxless.training.driver.progress import Progress
 from coxless.training.machine.restore import Ending
 from tests.impl.crews import QUICK
@@ -133,3 +138,31 @@ def test_a_break_counts_once_if_the_rank_that_had_missed_it_dies(store, monkeypa
 
     results = together([partial(supervise, rank) for rank in (0, 1)], timeout=120)
     assert (results, faults) == ([(stops[0] + 2, stops[0] + 3)] * 2, [])
+
+
+@pytest.mark.slow
+def test_the_first_rank_does_not_repeat_its_code_after_the_loop_on_a_model_that_others_have_changed(store, monkeypatch):
+    """It would save weights that are not those of the training. The state counts as too large for a copy."""
+    monkeypatch.setitem(os.environ, "COXLESS_REJOIN_TIMEOUT", "60")
+    monkeypatch.setattr(journal, "COPIED_BYTES", 0)
+    timing = QUICK | {"heartbeat_timeout": timedelta(seconds=50)}
+
+    def script(rank):
+        with coxless.join(fresh_clone(store), rank=rank, world_size=2, run_id="tests", **timing) as crew:
+            trainer = trainer_of(crew)
+            learn(trainer, 2)
+            if rank == 0:
+                raise Killed
+            torch.nn.init.zeros_(trainer.model.weight)
+
+    def restart_once():
+        try:
+            with suppress(Killed):
+                script(0)
+            script(0)
+        finally:
+            mark_abandoned(Connection(fresh_clone(store)), prefix_of("tests"), 0)
+
+    first, other = together([restart_once, partial(script, 1)])
+    assert [type(first), type(other)] == [UnfinishedJobError] * 2
+    assert "the others have changed their models" in str(first) and "rank 0, the first participant" in str(other)

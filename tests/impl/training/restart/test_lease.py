@@ -2,6 +2,7 @@
 
 import shutil
 import threading
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
@@ -15,7 +16,7 @@ from coxless.stores import disks
 from coxless.stores.listening import bind, listen
 from coxless.training import DataParallel
 from coxless.training.restart.checkpoints import Checkpoints
-from coxless.training.restart.lease import Job
+from coxless.training.restart.lease import THREAD, FolderLease, Job
 from tests.impl.savepoints.checkpoints.common import opened
 from tests.impl.savepoints.checkpoints.storage.strikes import files_in
 from tests.impl.training.joining import learn
@@ -26,13 +27,16 @@ from tests.project.tiers.polling import until
 
 pytestmark = pytest.mark.usefixtures("loopback")
 
-DEAD = ProcessId.own()._replace(started="1")
-
 
 @pytest.fixture(autouse=True)
 def renewals(request, monkeypatch):
     """Only the slow tests have renewals in the background."""
     monkeypatch.setattr(renewal, "POLL", 0.05 if request.node.get_closest_marker("slow") else 1e3)
+
+
+def dead():
+    """An earlier process with this one's pid. No constant, since a test may run in a fork in another namespace."""
+    return ProcessId.own()._replace(started="1")
 
 
 def leased(folder, name="other", process=None, timeout=-1.0):
@@ -54,7 +58,7 @@ def test_each_rank_of_a_second_job_is_refused_and_changes_nothing(store, tmp_pat
 
 
 def test_a_job_whose_process_is_gone_is_not_waited_for_and_its_partial_file_goes(tmp_path, monkeypatch):
-    leased(tmp_path, process=DEAD, timeout=600.0)
+    leased(tmp_path, process=dead(), timeout=600.0)
     (tmp_path / ".partial-0-position-000000009.pt").touch()
     monkeypatch.setattr(ownership.logger, "warning", lambda *_: pytest.fail("it waits"))
     joined(tmp_path, "new")
@@ -210,3 +214,11 @@ def test_the_same_command_is_refused_while_it_runs_and_resumes_when_it_has_ended
 
     assert train(1, second) == [0]
     assert train(3) == [1, 2]
+
+
+@pytest.mark.parametrize(("place", "threads"), [(renewal.HOLDERS - 1, 1), (renewal.HOLDERS, 0)])
+def test_only_the_lowest_participants_have_a_thread_that_renews_a_lease(tmp_path, place, threads):
+    before = set(threading.enumerate())
+    with closing(FolderLease(tmp_path)) as lease:
+        lease.follow(Job("run", "job", place=place))
+        assert [each.name for each in set(threading.enumerate()) - before].count(THREAD) == threads

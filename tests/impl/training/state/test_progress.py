@@ -150,3 +150,9 @@ def test_a_line_has_the_share_the_rate_and_the_time_left(caplog, clock):
     clock.now = 10.0
     shown.note(20 * MIB)
     assert [line.partition(": ")[2] for line in caplog.messages] == ["20 % after 10 s, at 2.0 MiB/s, about 40 s left"]
+
+
+@pytest.mark.parametrize(("nbytes", "told"), [(1 << 40, "1.0 TiB"), (1 << 50, "1024.0 TiB")])
+def test_the_largest_unit_serves_any_size(caplog, nbytes, told):
+    Progress(SENDING, nbytes, Parties([0], [1], [0, 1]), 0)
+    assert caplog.messages == [f"the training waits while {told} of the state go from rank 0 to rank 1"]

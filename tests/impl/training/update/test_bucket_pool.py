@@ -112,3 +112,8 @@ def test_a_death_makes_the_survivors_allocate_no_bucket(store, allocated):
     assert_same_weights(runs[:2], 6, seed=100)
     assert {size for _, size, _ in runs[0].history} == {2, 3}
     assert counts[0] == counts[1] == [counts[0][0]] * 6 and counts[0][0] > 1
+
+
+@pytest.mark.parametrize(("nbytes", "held"), [(4000, 4000), (1 << 20, 2 << 20)])
+def test_only_a_large_bucket_gets_a_room_with_headroom(nbytes, held):
+    assert BucketPool().lend(nbytes, torch.uint8, CPU).untyped_storage().nbytes() == held

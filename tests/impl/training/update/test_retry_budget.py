@@ -7,6 +7,7 @@ from datetime import timedelta
 
 import pytest
 
+from coxless.errors import NoProgressError
 from coxless.protocol.notes import SLOW
 from coxless.training import AttemptsFailedError
 from coxless.training.driver.retry_budget import RetryBudget
@@ -62,3 +63,11 @@ def test_whoever_was_too_slow_is_named_by_its_rank() -> None:
     attempt(budget, 7, now)
     with pytest.raises(AttemptsFailedError, match=re.escape(f"{slow[1]}: give DataParallel a longer timeout")):
         budget.begins(7, now, dict([slow]).get)
+
+
+def test_the_first_updates_of_a_job_count_as_void_like_any_later_ones() -> None:
+    budget = RetryBudget(2, timedelta(seconds=5))
+    budget.void(0, "no gradient is finite")
+    assert budget.is_void
+    with pytest.raises(NoProgressError, match="position 1: 2 updates in a row trained nothing: no gradient is finite"):
+        budget.void(1, "no gradient is finite")

@@ -1,5 +1,7 @@
 """A loop body that waits for the others in a collective."""
 
+import logging
+import re
 from typing import Any
 
 import pytest
@@ -7,6 +9,7 @@ import pytest
 from coxless.training import CollectiveError, DataParallel
 from coxless.training.driver import step_effects
 from tests.impl.training.ranks import TIMEOUT, Crew, Harbour, build
+from tests.impl.virtual import Clock
 
 
 @pytest.mark.parametrize("blamed", [False, True])
@@ -32,3 +35,32 @@ def test_an_attempt_whose_group_is_gone_fails_and_is_made_again(store: Any) -> N
             step.average()
             assert isinstance(trainer._driver.attempt.failure, CollectiveError)
     assert (positions, trainer.position) == ([0, 0], 1)
+
+
+def fails_once(store: Any, **options: Any) -> None:
+    """Makes one update on one rank, in two attempts."""
+    trainer = DataParallel(Crew(Harbour(store, 1), 0), *build(0), **options)
+    for attempt, step in enumerate(trainer.steps(1)):
+        if attempt == 0:
+            trainer._driver.participants.part(step.iteration)
+
+
+def test_a_failed_attempt_is_logged_with_its_duration(
+    store: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "coxless")
+    Clock().installed(monkeypatch, "training.driver.step_effects", "training.driver.context")  # they note the start
+    Clock().installed(monkeypatch, "training.driver.driver").sleep(7.5)
+    fails_once(store)
+    assert re.findall(r"attempt 1 at position 0 failed here: .* \(after (.*) s\)", caplog.text) == ["7.5"]
+
+
+def test_an_observer_is_told_that_an_update_is_committed_only_if_it_is_applied(store: Any) -> None:
+    seen = []
+    fails_once(store, observer=lambda name, _, details: seen.append(details.get("committed", name)))
+    assert [each for each in seen if each in ("failed", "applied", True, False)] == [
+        False,  # the ranks join
+        *("failed", False),
+        *(True, "applied"),
+        False,  # the vote on the end of the loop
+    ]

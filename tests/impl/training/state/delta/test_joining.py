@@ -2,6 +2,7 @@
 
 import mmap
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -140,3 +141,12 @@ def test_a_hint_that_makes_no_sense_reserves_nothing(store, text):
     crew = Crew(Harbour(store, 1), 0)
     crew.publish(OPTIMIZER_SIZES, text)
     assert not SizeHints(crew).read()
+
+
+def test_the_hint_follows_an_optimizer_whose_state_grows_or_shrinks(store, monkeypatch):
+    monkeypatch.setattr(replica, "RESERVE_FROM_BYTES", 100)
+    hints = SizeHints(Crew(Harbour(store, 1), 0))
+    for position, nbytes in ((1, 400), (2, 800), (4, 200)):
+        optimizer = SimpleNamespace(state={"weight": {"moment": torch.empty(nbytes, dtype=torch.uint8)}})
+        hints.publish(SimpleNamespace(position=position, optimizer=optimizer))
+        assert hints.read() == {nbytes: 1}

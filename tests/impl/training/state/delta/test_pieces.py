@@ -3,6 +3,8 @@
 import json
 import math
 from collections import Counter, deque
+from itertools import pairwise, permutations
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -13,6 +15,7 @@ from coxless._internal.trees.pieces import Piece, cut
 from coxless.errors import CorruptStateError
 from coxless.training.state import pace
 from coxless.training.state.delta import schedule
+from coxless.training.state.delta.base import _is_dense
 from coxless.training.state.delta.loaded import Received
 from coxless.training.state.delta.manifest import announcement, read, tensors_by_path
 from coxless.training.state.delta.memory import RESERVE_FROM_BYTES, Reserve
@@ -118,3 +121,27 @@ def test_a_reserve_gives_each_room_once_and_only_in_its_size():
     assert first.data_ptr() == room.data_ptr() != second.data_ptr()
     assert (first.shape, first.is_contiguous(), first._base) == (second.shape, True, None)
     assert not any(reserve._rooms.values())
+
+
+def test_a_link_that_has_stalled_still_gets_collectives_of_16_kib():
+    assert pace.first_quantum(0.001) == pace.next_quantum(1 << 20, 1 << 20, 1000.0) == 16 * 1024
+
+
+def test_the_collectives_between_two_agreements_on_the_pace_double_up_to_sixteen(monkeypatch):
+    started, agreed_after, group = [], [], Mock(timeout=60.0)
+    monkeypatch.setattr(pace, "exchange_rows", lambda _, row, device: (agreed_after.append(len(started)) or [row], 0))
+    monkeypatch.setattr(pace, "next_quantum", lambda quantum, *_: quantum)
+    pace.Pace(group, "cpu", Mock(total=50), quantum=1).carry(50, started.append, lambda: None)
+    assert [later - earlier for earlier, later in pairwise([0, *agreed_after])] == [2, 4, 8, 16, 16]
+
+
+def test_pieces_of_up_to_half_a_message_travel_together_although_larger_ones_lie_between_them():
+    window = [Piece(at, 0, (), size) for at, size in enumerate([32, 40, 32])]
+    sent = schedule.messages(window, [0] * 3, range(3), [[1]] * 3, 64)
+    assert [message.checksums for message in sent] == [(0, 2), (1,)]
+
+
+def test_a_tensor_is_written_in_place_in_any_order_of_its_dimensions_and_never_if_its_elements_overlap():
+    whole = torch.empty(2, 3, 4)
+    assert all(_is_dense(whole.permute(order)) for order in permutations(range(3)))
+    assert not any(map(_is_dense, [whole.flatten().unfold(0, 4, 2), whole[:1].expand(2, 3, 4)]))

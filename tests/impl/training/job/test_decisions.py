@@ -1,0 +1,21 @@
+"""Decisions of the training machine that a search with two or three ranks does not tell apart."""
+
+import pytest
+
+from coxless.training.machine.rendezvous import plan
+from coxless.training.machine.state import Kind, Replica, State, Status
+from coxless.training.machine.steps import may_save
+
+
+@pytest.mark.parametrize(("since", "juniors"), [((1, 1), False), ((1, 5), True)])
+def test_there_are_juniors_only_if_a_participant_has_come_later_than_another(since, juniors):
+    """Each of their updates may cost a further collective."""
+    row = Status(*[0] * len(Status._fields))._replace(replica=Replica.CURRENT, kind=Kind.LOOP, total=9)
+    assert plan([row._replace(rank=rank, since=each) for rank, each in enumerate(since)]).juniors is juniors
+
+
+@pytest.mark.parametrize("owner", [0, 1000])
+def test_the_next_rank_saves_at_the_end_in_place_of_a_missing_first_one(owner):
+    ranks = range(owner, owner + 3)
+    closing = State(0, replica=Replica.CURRENT, kind=Kind.CLOSE, gap=True, owner=owner, roster=frozenset(ranks))
+    assert [may_save(closing._replace(rank=rank)) for rank in ranks[1:]] == [True, False]
