@@ -23,8 +23,8 @@ HELP = f"""\
 Let Hypothesis write training loops with faults, and compare `DataParallel` with plain torch.
 
 The loops run on the real `DataParallel`. The ranks, the network and the store are simulated in this process. Hypothesis
-draws the ranks and faults of each loop. The search takes {SECONDS:g} seconds unless you set a limit. A loop that fails is
-shrunk, and saved as a script that you can edit and run.
+draws the ranks and faults of each loop. The search takes {SECONDS:g} seconds unless you set a limit. A loop that fails
+is shrunk, and saved as a script that you can edit and run.
 
 Exit code: 0 no loop failed, 1 one did, 2 wrong usage, 3 the time ran out before the first loop, 130 Ctrl-C."""
 _STORES = {"tcp": "TCPStore", "etcd": "etcd"}

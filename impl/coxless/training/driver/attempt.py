@@ -409,7 +409,11 @@ class Attempt:
         return self.collective(BARRIER, lambda: barrier(self._host.participants), Need.ANYBODY) is not None
 
     def agree(self, need: Need | None) -> None:
-        """Copy the first rank's hyperparameters and kept values to all ranks, if they may differ."""
+        """Compare the hyperparameters and kept values of all ranks, and broadcast the first rank's if they differ.
+
+        It is a collective, and warns of a difference. It runs at most once in an attempt, and only if the gradients'
+        all-reduce has succeeded without showing that they are equal.
+        """
         host, update, done, self._agreed = self._host, self.update, self._agreed, True
         # Values that are set after the average were not compared. They differ most often on a restarted rank.
         if done or self.failure or update is None or (update.agreed and not (update.early and host.plan.juniors)):

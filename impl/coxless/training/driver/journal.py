@@ -104,9 +104,10 @@ class Journal:
         end_copy_on_write(held)
 
     def find(self, call: int, kind: Kind, total: int) -> int | None:
-        """Return the index of the entry for a script's next call, after it has completed `call` others; None if none.
+        """Return the index of the first entry from `call` on that has this `kind` and `total`, or None.
 
-        A loop is found by its total, since a script that has loaded a checkpoint of its own may leave out earlier ones.
+        Only a loop can match a later entry than `call`, since a script that has loaded a checkpoint of its own may
+        leave out earlier loops.
         """
         ahead = self.entries[call:] if kind is Kind.LOOP else self.entries[call : call + 1]
         return next((call + at for at, each in enumerate(ahead) if (each.kind, each.total) == (kind, total)), None)

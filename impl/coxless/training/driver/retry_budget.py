@@ -131,10 +131,12 @@ class RetryBudget:
             happened("update_skipped", logger, logging.WARNING, message, position, reason, position=position)
 
     def begins(self, position: int, iteration: IterationLike, published: Callable[[str], str | None]) -> None:
-        """Notes the start of an attempt. `published` reads other ranks' reports from the store, for the error message.
+        """Checks the budget before an attempt. Another position or other participants reset the count of failures.
+
+        `published` reads other ranks' reports from the store, for the error message.
 
         Raises:
-            AttemptsFailedError: Too many attempts at this position have failed.
+            AttemptsFailedError: The budget is used up. It is then reset, for a later loop.
         """
         participants = tuple(iteration.participants)
         if (position, participants) != (self._position, self._participants):

@@ -57,7 +57,8 @@ def begin(context: Context) -> Event:
 def due_digest(context: Context) -> int:
     """Return the weight checksum that the ranks compare in this step, or 0 if none is due.
 
-    Call it before `copy_if_due`.
+    This also moves `state.schedule` on to the present global step. Before a checkpoint, the checksum covers all
+    weights. Call it before `copy_if_due`.
     """
     state, saver, every = context.state, context.storage.saver, context.policy.compare_every
     state.schedule = state.schedule.at(state.position)
@@ -188,7 +189,10 @@ def work(context: Context) -> Event:
 
 
 def complete(context: Context) -> Event:
-    """Add the finished trainer call to the journal, and keep the training state at its end."""
+    """End a trainer call: add it to the journal, keep its final state, and release the process group.
+
+    The global generators are seeded for the code after the call. After a loop, the gradients are cleared.
+    """
     now = context.machine
     assert now.kind is not None
     if now.kind is Kind.LOOP and not context.broke:  # after a `break`, `Driver.leave` has kept result and state

@@ -530,5 +530,8 @@ def prefix_of_meeting(epoch: str) -> str:
 
 
 def _as_real(tensor: torch.Tensor) -> torch.Tensor:
-    """Returns a complex tensor as a real view, since the Gloo of torch 2.6 takes no complex numbers."""
+    """Returns a real view of a complex tensor. A real tensor, or a lazily conjugated one, is returned as it is.
+
+    The Gloo of torch 2.6 takes no complex numbers.
+    """
     return torch.view_as_real(tensor) if tensor.is_complex() and not tensor.is_conj() else tensor

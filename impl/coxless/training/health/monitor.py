@@ -136,7 +136,10 @@ class Monitor:
     # -- a failed attempt
 
     def failed(self, error: CollectiveError) -> None:
-        """Record the first error of this attempt, and count it if it arose on this rank."""
+        """Record the first error of this attempt, for `before_vote`. Later ones are ignored.
+
+        An error that arose on this rank adds to its count of errors in a row. One that a peer caused resets the count.
+        """
         if self._failure is None:
             self._failure = error
             reason = reason_in(error)

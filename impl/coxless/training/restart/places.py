@@ -40,7 +40,10 @@ def fresh_names_in(folder: Path | Url) -> list[str]:
 
 @contextmanager
 def no_damage(place: Path | Url) -> Iterator[None]:
-    """Convert a storage failure in the block to OutageError, so that it is not mistaken for a corrupt file."""
+    """Convert an OSError of the storage in the block to OutageError, so that it is not mistaken for a corrupt file.
+
+    An OSError that means a missing or damaged file passes unchanged.
+    """
     try:
         yield
     except OSError as error:

@@ -68,7 +68,10 @@ def states_of(optimizer: Optimizer | Optimizers) -> list[object]:
 
 
 def drop_gradients(optimizer: Optimizer | Optimizers) -> None:
-    """Sets all gradients to None like `zero_grad`, whose overhead is up to 2 % of a small model's step."""
+    """Sets the gradients of the optimizers' parameters to None, or calls `zero_grad` where the user overrides it.
+
+    This avoids the overhead of torch's own `zero_grad`, which is up to 2 % of a small model's step.
+    """
     for each in optimizers_of(optimizer):
         if getattr(each.zero_grad, "__func__", None) is not Optimizer.zero_grad:
             each.zero_grad()  # the user's own may do more

@@ -22,7 +22,7 @@ class Attachment:
     """
 
     def __init__(self, room: Tensor, *, index: int, size: int, width: int, flags: int) -> None:
-        """Lays out the rows and the flags of all ranks in the tail of a bucket.
+        """Allocates the host buffers for `write` and `read`. The bucket is not changed yet.
 
         Args:
             room: The tail of the bucket, with as many elements as `length` returns.

@@ -70,6 +70,7 @@ AREAS = {
             "impl/training",
             "impl/hosts",
             "impl/savepoints/checkpoints",
+            "impl/storage",
             "impl/stores/test_blocking_calls.py",
             "releases/distributed",
             "releases/test_[efi]*.py",
