@@ -13,6 +13,7 @@ Exit codes:
     - 130: Ctrl-C has ended `run`, `cover`, `hypothesis`, `fuzz` or `replay`.
 """
 
+import difflib
 import importlib.metadata
 import re
 from functools import partial
@@ -101,6 +102,9 @@ class _Commands(click.Group):
         quiet_torch()  # before the command's module can import torch, which reads its log level once
         if _usual_spelling(args[0]) in ("run", "status", "doctor"):
             hide_torch_backtraces()
+        close = difflib.get_close_matches(_usual_spelling(args[0]), self.list_commands(ctx), n=1)
+        if close and close[0] != _usual_spelling(args[0]) and not ctx.resilient_parsing:
+            ctx.fail(f"No such command {args[0]!r}. Did you mean {close[0]!r}?")  # click knows only the imported ones
         name, command, rest = super().resolve_command(ctx, args)
         if command is not None and not ctx.resilient_parsing and any(name in names for names in _USES.values()):
             own = partial(help_pages.page_of, command) if name in ("run", "doctor") else None

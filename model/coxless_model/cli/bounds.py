@@ -88,8 +88,11 @@ def job_bounds(command: Callable[..., Any]) -> Callable[..., Any]:
     for term, meaning in reversed(JOB_HELP.items()):
         users = {each.name: bound for each in MODELS.values() for bound, word in each.terms.items() if word == term}
         kind = _RANKS if "ranks" in users.values() else POSITIVE if "iterations" in users.values() else COUNT
-        same = " and ".join(f"{flag(bound)} of {name}" for name, bound in users.items())
-        command = click.option(flag(term), type=kind, default=None, help=f"{meaning} The same as {same}.")(command)
+        same = ", or ".join(
+            f"{flag(bound)} for {' and '.join(name for name in users if users[name] == bound)}"
+            for bound in dict.fromkeys(users.values())
+        )
+        command = click.option(flag(term), type=kind, default=None, help=f"{meaning} Also spelled {same}.")(command)
     return command
 
 

@@ -136,6 +136,7 @@ def test_a_command_without_its_extra_gives_no_verdict(line: str, module: str, ex
         (["run", "--ranks", "2", "--grace", "inf", "{this}"], "inf is not a valid number of seconds"),
         (["run", "--ranks", "2"], "Missing argument 'SCRIPT'"),
         (["row"], "No such command 'row'"),
+        (["hypotesis"], "Did you mean 'hypothesis'?"),
     ],
 )
 def test_a_users_mistake_is_one_clear_error(arguments: list[str], message: str) -> None:

@@ -114,8 +114,8 @@ def doctor(
 ) -> None:
     """Check that a job can run on these hosts, and say what to fix.
 
-    Start it on every host as you would start the job, with 'doctor' in place of 'run' and without the script. Without
-    flags it runs two ranks on this machine.
+    Start it on every host as you would start the job, with 'doctor' in place of 'run' and without the script. For a
+    job on one machine it tests two ranks, unless you give --ranks.
 
     It checks the store, the network interfaces, the links between the hosts and the checkpoint folder. Then it starts
     test ranks on the backend, kills one, lets it rejoin, and compares the weights. The test ranks need torch 2.8, and
