@@ -49,8 +49,7 @@ def _page(command: click.Command, given: Mapping[str, str]) -> Page:
 @click.option(
     "--max-examples",
     type=click.IntRange(1),
-    help="How many examples to try.  [default: up to 25 for each state machine; 1000 for a mutant; no limit for "
-    "training loops]",
+    help="How many examples to try.  [default: up to 25 for each machine of a model; 1000 for a mutant]",
 )
 @click.option(
     "--code",
