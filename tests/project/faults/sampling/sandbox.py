@@ -4,6 +4,7 @@ A mutant may delete files, send signals and open sockets. So each run has its ow
 file system is read-only but for the working directory. A run reports to `events.jsonl` there.
 """
 
+import atexit
 import ctypes
 import gc
 import importlib
@@ -13,6 +14,7 @@ import resource
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -237,8 +239,22 @@ def _in_sandbox(limits, prepare=lambda: None):
     prepare()
     from tests import forked
 
-    forked.serve_this_process()  # or the first test with a process would import torch again
+    try:
+        forked.serve_this_process()  # or the first test with a process would import torch again
+    except SystemExit as ending:  # of a process that a test has forked. pytest would report it as an internal error
+        _exit_with(ending.code)
     return None
+
+
+def _exit_with(code):
+    """End this process as `sys.exit` would, without unwinding the stack."""
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    if not isinstance(code, int | None):
+        print(code, file=sys.stderr)
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(code if isinstance(code, int) else int(code is not None))
 
 
 def serve():
