@@ -15,6 +15,7 @@ from torch.distributed import HashStore
 from coxless import CorruptStoreError, CoxlessError, CrewEndedError, Iteration, IterationTimeoutError, hosts
 from coxless.hosts.decision import decode
 from coxless.launcher.supervisor import Supervisor
+from coxless.protocol.operations import ConnectionBroken
 from coxless.stores.server import start_server
 from coxless_traces.validate.verdict import validate
 
@@ -42,6 +43,24 @@ def test_all_ranks_are_told_the_same_and_the_vote_of_each_counts() -> None:
         assert {each.holders for each in advance(crews, ok=False, holds=False)} == {(True, True, False, False)}
         crews[3].publish("word", "of rank 3")
         assert crews[0].published("word") == "of rank 3"
+
+
+def test_a_leader_writes_its_decision_again_after_its_store_has_hung_up(monkeypatch):
+    with ExitStack() as stack:
+        local = stack.enter_context(start_server()).address
+        crews = [stack.enter_context(crew) for crew in host_of(HashStore(), 0, 2, hosts=1, local_store=local)]
+        advance(crews)
+        connection, losses = crews[0]._connection, [ConnectionBroken("the store has hung up")]
+
+        def lose_one(key, value, write=connection.set):
+            if losses:
+                raise losses.pop()
+            write(key, value)
+
+        monkeypatch.setattr(connection, "set", lose_one)
+        iterations = advance(crews)
+        assert not losses
+        assert [(each.number, each.committed, each.holders) for each in iterations] == [(2, True, (True, True))] * 2
 
 
 @pytest.mark.slow

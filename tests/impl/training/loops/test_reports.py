@@ -1,6 +1,7 @@
 """What the ranks report is that of the whole committed batch, and no rank waits for it."""
 
 import math
+import time
 
 import pytest
 import torch
@@ -83,6 +84,22 @@ def test_an_observer_on_the_first_rank_logs_each_update_once(store):
     logged = []
     job(store, 2, script)
     assert_close([logged], plain_losses(4))
+
+
+def test_an_observer_is_told_seconds_of_the_average_that_lie_within_the_step(store):
+    def script(crew):
+        def note(event, _, details):
+            if event == "averaged":
+                shares.append(details["seconds"] / (time.monotonic() - began))
+
+        trainer = DataParallel(crew, *build(0), timeout=TIMEOUT, observer=note)
+        for step in trainer.steps(3):
+            began = time.monotonic()
+            loss_of(trainer.model, step.shard(rows_at(step.position))).backward()
+
+    shares = []
+    job(store, 2, script, returns=False)
+    assert len(shares) == 6 and all(0 < share <= 1 for share in shares)
 
 
 def test_ranks_may_report_other_and_ever_more_names_and_one_without_samples_spoils_no_mean(store):

@@ -142,6 +142,27 @@ def test_a_rank_that_joins_applies_nothing_and_its_checkpoint_hides_nothing(job,
     assert "lr` (was 0.1, is 0.01)" in caplog.text
 
 
+def test_a_change_applies_to_the_checkpoint_of_a_release_once_it_has_been_resumed_unchanged(job, tmp_path):
+    job(built(0.1), 2)
+    forget_the_set_up(tmp_path)
+    job(built(0.1), 4)
+    assert job(built(0.01), 5) == {4: (0.01, 0.5)}
+
+
+def test_a_change_applies_to_the_checkpoint_of_a_rank_that_has_joined_with_equal_values(job, store, tmp_path):
+    def dies(step, group):
+        if step.position == 2:
+            raise Killed
+
+    harbour = Harbour(store, 2)
+
+    def rank(number, **options):
+        return train(Crew(harbour, number), tmp_path, built(0.1), [4], **options)
+
+    together([partial(rank, 0, body=dies), partial(rank, 1)])
+    assert job(built(0.01), 5) == {4: (0.01, 0.5)}
+
+
 @pytest.mark.slow
 def test_the_advice_after_a_divergence_leads_to_a_trained_model(job, tmp_path):
     with pytest.raises(NoProgressError, match=r"Lower the learning rate.*delete the newest ones"):

@@ -32,6 +32,10 @@ def state(model: nn.Module | None = None, scheduler: Any = None, **options: Any)
     return TrainingState(model, optimizer, None if scheduler is None else scheduler(optimizer))
 
 
+def test_the_state_of_a_model_on_the_cpu_lists_no_tensors_of_a_device():
+    assert "on_device" not in state().state_dict()
+
+
 def stepping(optimizer: torch.optim.Optimizer) -> StepLR:
     return StepLR(optimizer, 1, 0.5)
 

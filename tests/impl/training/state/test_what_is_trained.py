@@ -179,6 +179,30 @@ def test_a_layer_that_is_frozen_on_one_rank_alone_costs_that_rank(store: Any, si
     assert same(*ranks)
 
 
+def test_a_rank_that_joins_with_another_model_is_not_blamed_for_a_layer_that_was_frozen_on_the_way(store):
+    def body(trainer, step, rank):
+        if step.position == 2:
+            trainer.model[0].requires_grad_(False)
+        learn(trainer, step, rank)
+
+    first, second, third = with_a_joiner(store, build, body, make_joiner=variant(deeper))
+    message = refused(third, StateMismatchError, first, second)
+    assert "'3.weight'" in message and "'0.weight'" not in message
+
+
+def test_a_holder_that_differs_in_two_ways_is_told_both(store):
+    def body(trainer, step, rank):
+        if rank == 1 and step.position == 4:
+            trainer.model[0].requires_grad_(False)
+            trainer.model.register_parameter("late", nn.Parameter(torch.zeros(1)))
+            trainer.optimizer.add_param_group({"params": [trainer.model.late]})
+        learn(trainer, step, rank)
+
+    harbour = Harbour(store, 2)
+    _, odd = together([partial(train, harbour, rank, build, body) for rank in range(2)])
+    assert "'late'" in str(odd) and "parameter '0.weight' is frozen here" in str(odd)
+
+
 def test_most_of_the_ranks_that_hold_the_state_are_right(store: Any) -> None:
     def body(trainer: DataParallel, step: Step, rank: int) -> None:
         if rank > 0 and step.position == 4:
