@@ -2,7 +2,9 @@
 
 import pytest
 
+from coxless.training.driver.crew_effects import _stake
 from coxless.training.machine.rendezvous import plan
+from coxless.training.machine.restore import Ending, binding
 from coxless.training.machine.state import Kind, Replica, State, Status
 from coxless.training.machine.steps import may_save
 
@@ -19,3 +21,16 @@ def test_the_next_rank_saves_at_the_end_in_place_of_a_missing_first_one(owner):
     ranks = range(owner, owner + 3)
     closing = State(0, replica=Replica.CURRENT, kind=Kind.CLOSE, gap=True, owner=owner, roster=frozenset(ranks))
     assert [may_save(closing._replace(rank=rank)) for rank in ranks[1:]] == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("kind", "total", "binds"), [(Kind.LOOP, 9, True), (Kind.LOOP, 10, False), (Kind.ONCE, 10, True)]
+)
+def test_only_a_loop_with_a_higher_total_trains_on_after_the_jobs_ending(kind, total, binds):
+    ending = Ending(position=9, total=9, owner=0, roster=frozenset({0}))
+    assert binding(ending, State(0, kind=kind, total=total)) == (ending if binds else None)
+
+
+def test_of_two_holders_the_one_that_has_to_write_the_results_is_evicted_last():
+    closing = State(0, replica=Replica.CURRENT, kind=Kind.CLOSE, position=9, owner=0)
+    assert _stake(closing) > _stake(closing._replace(rank=1)) == _stake(closing._replace(kind=Kind.LOOP))

@@ -142,6 +142,14 @@ def test_a_rank_that_joins_applies_nothing_and_its_checkpoint_hides_nothing(job,
     assert "lr` (was 0.1, is 0.01)" in caplog.text
 
 
+@pytest.mark.parametrize("is_given", [False, True])
+def test_a_checkpoint_flag_of_the_launcher_is_not_ignored_silently(job, caplog, monkeypatch, is_given):
+    if is_given:
+        monkeypatch.setenv("COXLESS_CHECKPOINT_KEEP", "7")
+    job(built(), 1)
+    assert ("use its arguments `every` and `keep`" in caplog.text) == is_given
+
+
 def test_a_change_applies_to_the_checkpoint_of_a_release_once_it_has_been_resumed_unchanged(job, tmp_path):
     job(built(0.1), 2)
     forget_the_set_up(tmp_path)
