@@ -17,6 +17,8 @@ _KILL = "the survivors' pause, frozen, tiny, by its sockets"
 _SAMPLES = {
     "random_mutants": ("launcher and checkpoints", "the tests", 90),
     "random_mutants-core": ("protocol and runtime", "the tests", 95),
+    "random_mutants-training": ("`training/` and `hosts/`", "the tests", 95),
+    "random_mutants-training-hypothesis": ("`training/` and `hosts/`", "the generated loops alone", 70),
     "random_mutants-crew-hypothesis": ("the runtime's core", "the replay alone", 70),
     "random_mutants-protocol-hypothesis": ("protocol", "the replay alone", 90),
 }
