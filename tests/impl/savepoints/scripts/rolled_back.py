@@ -7,7 +7,7 @@ import torch
 from strike import strike
 
 KIND, STEPS, FROM = os.environ["KIND"], int(os.environ["STEPS"]), os.environ.get("FROM")
-Trainer = import_module(f"coxless.savepoints.trainers.{KIND}").Trainer
+Trainer = import_module(f"coxless.integrations.{KIND}").Trainer
 Base = import_module("lightning").LightningModule if KIND == "lightning" else torch.nn.Module
 os.chdir(os.environ["FOLDER"])
 

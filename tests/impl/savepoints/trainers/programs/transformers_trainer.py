@@ -3,7 +3,7 @@
 import torch
 import transformers
 
-from coxless.savepoints.trainers import transformers as integration
+from coxless.integrations import transformers as integration
 from coxless_traces.testkit import reached
 
 
