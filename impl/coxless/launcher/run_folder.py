@@ -37,4 +37,4 @@ def clean_up(folder: Path, *, finished: bool) -> Path | None:
         shutil.rmtree(entry, ignore_errors=True)
         with contextlib.suppress(OSError):
             entry.unlink()
-    return newest and newest.parent
+    return newest and newest.parents[newest.parent.name.startswith("shard-")]

@@ -143,11 +143,11 @@ def be_represented() -> None:
     print_stacks_on_request()
 
 
-def meet_launcher() -> None:
+def meet_launcher(*, as_host: bool = False) -> None:
     """Prepare a joining process for its launcher, once.
 
     Under `coxless run`, it enables stack dumps on request and the report of an uncaught exception at exit. Under
-    torchrun, it warns that the job will not survive a rank's death.
+    torchrun, it warns that the job will not survive a rank's death, unless that torchrun runs only one host of the job.
 
     Raises:
         RuntimeError: This process uses savepoints, which cannot be combined with `coxless.join`.
@@ -157,7 +157,8 @@ def meet_launcher() -> None:
     if path_variable(END_FILE, os.environ):
         _expect_supervisor()
     elif (
-        variable("TORCHELASTIC_RUN_ID", os.environ)
+        not as_host
+        and variable("TORCHELASTIC_RUN_ID", os.environ)
         and not path_variable(MEMBER_FILE, os.environ)
         and variable("LOCAL_RANK", os.environ) == "0"
     ):

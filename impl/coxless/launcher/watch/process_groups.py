@@ -10,7 +10,7 @@ restarted alone reads old addresses, and nobody would answer at them. So the job
 Keys that the script wrote itself stay. A round counts as a restart of each rank. If a rank has ended for good, all
 launchers give up; for a lost launcher they wait --join-timeout.
 
-A launcher stops taking part as soon as one of its ranks has joined a crew.
+A launcher stops taking part as soon as one of its ranks has joined a crew, unless its ranks are a sharded replica.
 """
 
 import logging
@@ -63,6 +63,7 @@ class ProcessGroups:
     def __init__(self, ranks: Iterable[Rank], world_size: int, patience: float) -> None:
         """`patience`: how long (s) to wait for the ranks of other launchers to be down."""
         self.broken: Break | None = None
+        self.despite_a_crew = False
         self._ranks = list(ranks)
         self._world_size = world_size
         self._patience = patience
@@ -99,7 +100,7 @@ class ProcessGroups:
 
     @property
     def _joined(self) -> bool:
-        return any(rank.joined for rank in self._ranks)
+        return not self.despite_a_crew and any(rank.joined for rank in self._ranks)
 
     # --- In the watcher's thread
 

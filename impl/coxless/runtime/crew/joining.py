@@ -104,8 +104,8 @@ def join(
     return crew
 
 
-def _join(store: Store | str | None, world: World, timing: Timing, run: Wanted) -> Crew:
-    meet_launcher()
+def _join(store: Store | str | None, world: World, timing: Timing, run: Wanted, *, as_host: bool = False) -> Crew:
+    meet_launcher(as_host=as_host)
     try:
         return _open(store, world, timing, run)
     except StoreUnreachableError as error:
@@ -162,7 +162,8 @@ def join_within_host(
     settings = Settings()
     settings.check()
     defaults = {field.name: (join.__kwdefaults__ or {})[field.name] for field in fields(Timing)}
-    return _join(store, world_from(rank, world_size, 1), settings.timing(**defaults | durations), wanted_run(None))
+    world, timing = world_from(rank, world_size, 1), settings.timing(**defaults | durations)
+    return _join(store, world, timing, wanted_run(None), as_host=True)
 
 
 def join_from_env(**options: Unpack[JoinOptions]) -> Crew:
