@@ -5,8 +5,9 @@
 
 A crew is a set of processes that agree on each iteration. The ranks of a host are a crew of their own, on a store of
 that host. Their first rank, the leader, is also a member of the crew of hosts. `steps.py` says how the two advance
-together, `crew.py` carries that out, and `decision.py` is what the leader tells the others. docs/training.md has
-the guarantees. `coxless status` shows hosts as ranks, and `stall_timeout` is not supported.
+together, `crew.py` carries that out, and `decision.py` is what the leader tells the others. `lane.py` is the
+view of one shard of a sharded model. docs/training.md has the guarantees. `coxless status` shows hosts as ranks, and
+`stall_timeout` is not supported.
 """
 
 from coxless.hosts.crew import CrewOfHosts

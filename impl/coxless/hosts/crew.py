@@ -4,26 +4,35 @@ import math
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from types import TracebackType
-from typing import Self
+from typing import TYPE_CHECKING, Self
+
+import torch.distributed as dist
 
 from coxless.errors import CoxlessError, CrewEndedError, IterationTimeoutError, StoreUnreachableError
 from coxless.hosts import steps
 from coxless.hosts.decision import KEY, decode
+from coxless.hosts.lane import Lane
 from coxless.hosts.membership import Membership, evict_after, left_until
 from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.values import parse_published, published_text
 from coxless.runtime.abandoned_ranks import still_away
 from coxless.runtime.config import World
-from coxless.runtime.crew import Crew, LeaveCallbacks, checked_vote, driver_of, in_call
+from coxless.runtime.crew import Crew, LeaveCallbacks, checked_vote, driver_of, in_call, watch_deaths
 from coxless.runtime.iteration import Iteration
 from coxless.runtime.run_identity import prefix_of
 from coxless.stores.connection import Connection
+from coxless.stores.torch_stores import fresh_clone
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
 
 _TROUBLE = "trouble"
+_OF_TORCH = "default_pg"
+"""The prefix of a process group's keys. If the host's store has any, `coxless run` restarts the ranks together."""
 _RELAY = 1.0
 """How often, in seconds, a leader that waits for its ranks polls the crew of hosts for a fault."""
 _PAUSE = 0.1
@@ -65,6 +74,56 @@ class CrewOfHosts:
     def local(self) -> Crew:
         """The `Crew` of this host's ranks. Only read from it: this object calls its `advance`."""
         return self._local
+
+    def device_mesh(
+        self, device_type: str, shape: Sequence[int] | None = None, *, names: Sequence[str] | None = None
+    ) -> "DeviceMesh":
+        """Return a device mesh of this host's ranks, over which a model can be sharded. The host is then one replica.
+
+        All ranks of the host call it, before the training, and wait for each other. Unless the script has done so, it
+        creates torch's default process group of these ranks. When one of them dies, all have to be restarted.
+
+        Args:
+            device_type: Such as "cuda" or "cpu". It chooses the backend.
+            shape: The size of each dimension. By default there is one, with all ranks of the host.
+            names: The name of each dimension, such as ("dp", "tp").
+
+        Raises:
+            ValueError: The shape, or a process group that the script has made, has another number of ranks.
+            CrewEndedError: A rank of this host has not come within `join_timeout`.
+        """
+        from torch.distributed.device_mesh import init_device_mesh
+
+        sizes = (self._size,) if shape is None else tuple(shape)
+        if math.prod(sizes) != self._size:
+            raise ValueError(f"the shape {sizes} has {math.prod(sizes)} ranks: give one with this host's {self._size}")
+        if not dist.is_initialized():
+            store = dist.PrefixStore(_OF_TORCH, fresh_clone(self._local.store))
+            store.set("replica", "")  # before any rank can wait for another
+            store, backend = dist.PrefixStore(self._assemble(), store), dist.get_default_backend_for_device(device_type)
+            dist.init_process_group(backend, store=store, rank=self._local.rank, world_size=self._size)
+        elif dist.get_world_size() != self._size:
+            raise ValueError(
+                f"torch's process group has {dist.get_world_size()} ranks, and this host has {self._size}: leave out "
+                "init_process_group()"
+            )
+        return init_device_mesh(device_type, sizes, mesh_dim_names=None if names is None else tuple(names))
+
+    def _assemble(self) -> str:
+        """Wait for all ranks of this host. Returns a name that only their present processes have."""
+        if self.iteration is not None:
+            raise CoxlessError("this crew has advanced already: shard the model and make its DataParallel before that")
+        watch_deaths(self._local)
+        deadline = time.monotonic() + self._local.timing.timeout.total_seconds()
+        self._resign(deadline)
+        while self._perform(steps.Round(True), deadline) is None:  # a process may have died after it had voted
+            self._resign(deadline)
+        assert self._local.iteration is not None
+        return f"{self._local.iteration.epoch}:{self._local.iteration.number}"
+
+    def _lane(self) -> Lane:
+        """Return this crew as one shard of a sharded model sees it, once all ranks of this host have called this."""
+        return Lane(self, self._membership, self._assemble(), self._relay)
 
     def advance(self, ok: bool = True, *, holds: bool | None = None) -> Iteration:
         """Vote on the present iteration, and return the next one: see `coxless.Crew.advance`.
@@ -134,7 +193,12 @@ class CrewOfHosts:
                     raise
             # A collective may have completed on the leader and hang on another rank, which cannot see the reason.
             if crew is not None and crew.iteration is not None and (trouble := crew.trouble()) is not None:
-                self._local.publish(_TROUBLE, f"{crew.iteration.number} {trouble}")
+                self._relay(trouble)
+
+    def _relay(self, trouble: str) -> None:
+        """On the leader, tell the host's other ranks why the present iteration cannot complete."""
+        if (crew := self._membership.crew) is not None and crew.iteration is not None:
+            self._local.publish(_TROUBLE, f"{crew.iteration.number} {trouble}".encode("ascii", "replace").decode())
 
     def _share(self, decision: str | None, deadline: float, attempts: int = 20) -> str | None:
         local, connection = self._local, self._connection

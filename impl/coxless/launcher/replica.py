@@ -114,6 +114,8 @@ class ReplicaSupervisor(Supervisor):
             self.stop()
             raise
         super().start()
+        assert self._watcher is not None
+        self._watcher.groups.despite_a_crew = True  # the ranks of a sharded model have a process group of their own
 
     def poll(self) -> bool:
         """As `Supervisor.poll`."""

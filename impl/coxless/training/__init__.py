@@ -29,6 +29,7 @@ The pure function `machine.steps.transition` chooses the next part, and `Driver.
     state/       the training state: its snapshot, its rollback, and its transfer to joining ranks
     divergence/  checks that all ranks have the same weights
     health/      evicts a rank that is alive, but hangs or cannot be reached
+    sharded/     a model that is sharded over the ranks of each host
     restart/     checkpoints and SIGTERM
     data/        sharding and loading, by the global step
 
@@ -64,6 +65,8 @@ from coxless.training.group.epoch_group import EpochGroup, open_group
 from coxless.training.group.gradients import average_gradients
 from coxless.training.group.pending_work import Background
 from coxless.training.reports import Reported
+from coxless.training.sharded.clipping import clip_grad_norm_
+from coxless.training.sharded.saver import whole_weights
 from coxless.training.state.transfer import broadcast_state
 from coxless.training.trainer import DataParallel, Step
 
@@ -93,11 +96,13 @@ __all__ = [
     "average_gradients",
     "batch_at",
     "broadcast_state",
+    "clip_grad_norm_",
     "generator",
     "open_group",
     "pack",
     "shard",
     "unpack",
+    "whole_weights",
 ]
 
 if not TYPE_CHECKING:  # a type checker would accept every name

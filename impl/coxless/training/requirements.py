@@ -14,12 +14,13 @@ from torch.amp import GradScaler
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
+from coxless._internal.pytorch.dtensors import is_dtensor, local
 from coxless._internal.pytorch.gradient_hooks import GradientHook
-from coxless._internal.pytorch.private import has_scheduler, notes_of
+from coxless._internal.pytorch.private import has_scheduler, notes_of, tree_leaves
 
 _WRAPPERS = {
-    "FullyShardedDataParallel": "each rank holds only a part of its parameters, so no rank could give the whole state "
-    "to another one. Leave the model unsharded, or protect it by savepoints, with coxless.track",
+    "FullyShardedDataParallel": "its flat parameters cannot be sent to another replica. Shard the model with "
+    "fully_shard instead, or protect it by savepoints, with coxless.track",
     "DistributedDataParallel": "it averages the gradients itself, over a process group that does not survive. Give the "
     "model without it",
     "SyncBatchNorm": "it needs a process group of torch.distributed. Without one, it is a BatchNorm that goes by the "
@@ -41,17 +42,12 @@ def check_trainable(model: nn.Module, optimizers: Iterable[Optimizer]) -> None:
 
     Raises:
         ValueError: A parameter is lazy, or on the device "meta".
-        TypeError: The model is wrapped or sharded, or an optimizer is distributed or needs a closure.
+        TypeError: The model is wrapped, or an optimizer is distributed or needs a closure.
     """
     for module in model.modules():
         reason = _WRAPPERS.get(type(module).__name__)
         if reason is not None:
             raise TypeError(f"a {type(module).__name__} cannot be trained by DataParallel: {reason}")
-    sharded = [name for name, parameter in model.named_parameters() if hasattr(parameter, "device_mesh")]
-    if sharded:
-        raise TypeError(
-            f"parameter {sharded[0]!r} is sharded over ranks (a DTensor): {_WRAPPERS['FullyShardedDataParallel']}"
-        )
     without = [name for name, parameter in model.named_parameters() if parameter.is_meta]
     if without:
         raise ValueError(
@@ -72,6 +68,27 @@ def check_trainable(model: nn.Module, optimizers: Iterable[Optimizer]) -> None:
                 f"{type(optimizer).__name__} computes the loss several times in one update, by a closure, and the "
                 "ranks average once: take an optimizer whose step() needs none"
             )
+
+
+def check_sharded(crew: object, scaler: GradScaler | None) -> None:
+    """Raise TypeError unless `DataParallel` can train a sharded model with this crew and this scaler."""
+    if not hasattr(crew, "device_mesh"):
+        raise TypeError(
+            "the model is sharded over ranks (it has DTensors), and each rank of this crew needs a whole one. Start "
+            "each replica with `coxless run --sharded`, call coxless.hosts.join_from_env(), and shard over "
+            "crew.device_mesh(). Or protect the script by savepoints, with coxless.track"
+        )
+    if scaler is not None and scaler.is_enabled():
+        raise TypeError("a GradScaler cannot be used with a sharded model: train in bfloat16, which needs none")
+
+
+def refuse_shards(*arguments: object) -> None:
+    """Raise TypeError if the arguments of `once` have DTensors, of which its one rank would see only a shard."""
+    if any(map(is_dtensor, tree_leaves(arguments))):
+        raise TypeError(
+            "once() got a DTensor, and its function runs on one rank, which has one shard: call full_tensor() on all "
+            "ranks first, or take coxless.training.whole_weights() of a checkpoint"
+        )
 
 
 def refuse_distributed(optimizer: object) -> None:
@@ -179,4 +196,4 @@ class LoopBodyGuard:
 
 def _has_nonzero_gradient(parameter: Tensor) -> Tensor | bool:
     """Whether a parameter has a gradient that is sparse, or not all zeros."""
-    return parameter.grad is not None and (parameter.grad.is_sparse or parameter.grad.any())
+    return parameter.grad is not None and (parameter.grad.is_sparse or local(parameter.grad).any())

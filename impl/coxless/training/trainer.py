@@ -21,14 +21,15 @@ import coxless_deprecated as deprecated
 from coxless._internal.state.scaler import Scaler
 from coxless._internal.state.values import Values
 from coxless.errors import TrainingFinishedError
-from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings, check_duration, duration_from_env
+from coxless.runtime.config import COLLECTIVE_TIMEOUT, REJOIN_TIMEOUT, Settings, check_duration, duration_from_env
 from coxless.runtime.fault_injection import observers_of_training
 from coxless.training.driver.attempt import OnError
-from coxless.training.driver.context import Policy
+from coxless.training.driver.context import REJOIN_PATIENCE, Policy
 from coxless.training.driver.driver import Driver
 from coxless.training.driver.evaluation import Evaluation
 from coxless.training.driver.loop import Loop
 from coxless.training.driver.participants import Transport, barrier, sum_of
+from coxless.training.driver.shard_storage import ShardStorage
 from coxless.training.driver.storage import Storage
 from coxless.training.group.bucket import BUCKET_BYTES
 from coxless.training.group.crew_interface import CrewLike, IterationLike
@@ -37,9 +38,20 @@ from coxless.training.group.recovery_times import RecoveryTimes
 from coxless.training.machine.state import Kind
 from coxless.training.recorded_steps import RecordedSteps
 from coxless.training.reports import Reported
-from coxless.training.requirements import LoopBodyGuard, check_scheduled, check_trainable, refuse_distributed
+from coxless.training.requirements import (
+    LoopBodyGuard,
+    check_scheduled,
+    check_sharded,
+    check_trainable,
+    refuse_distributed,
+    refuse_shards,
+)
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.saver import Saver
+from coxless.training.sharded.layout import Layout, is_sharded
+from coxless.training.sharded.saver import ShardCheckpoints, ShardSaver
+from coxless.training.sharded.siblings import Siblings
+from coxless.training.sharded.state import ShardedState
 from coxless.training.state.several import Optimizers, Schedulers, optimizers_of, schedulers_of
 from coxless.training.state.training_state import Stateful, TrainingState
 from coxless.training.step import Observer, Step, all_observers
@@ -89,6 +101,9 @@ class DataParallel:
 
     A rank that gets SIGTERM finishes its loop body and ends with exit code 143. The others complete the update.
 
+    On a crew of hosts, the model may be sharded over the ranks of each host, by `fully_shard`, tensor parallelism or
+    both. A host is then one replica, which fails and returns as a whole. What is said here of a rank holds for it.
+
     The `observer` callback gets these events: "opened" (a process group), "received" (the state), "shared" (the state,
     with all ranks that lacked it), "bucket" (a gradient bucket is about to be sent), "averaged", "failed", "decided"
     (the ranks have agreed on the next iteration), "applied" (the optimizer made its step).
@@ -117,7 +132,7 @@ class DataParallel:
         check_finite: bool = True,
         seed_generators: bool = True,
     ) -> None:
-        """Sets up the training, without communicating with other ranks yet.
+        """Sets up the training, without communicating with other ranks yet. A sharded model's ranks meet on their host.
 
         Args:
             crew: The ranks that train together.
@@ -144,7 +159,7 @@ class DataParallel:
             start_over: Begin again from nothing when every rank that held the state is gone, instead of raising
                 StateLostError.
             on_error: What follows an error inside of `with step:`. "retry": the attempt fails on all ranks, and is made
-                again. "leave": this rank gets the error, and the others go on.
+                again. "leave": this rank gets the error, and the others go on. A sharded model always leaves.
             checkpoint: A folder or URL, to which one rank writes checkpoints. When all ranks restart, the job resumes
                 from the most advanced one that any rank finds there. `coxless run --checkpoint` overrides it.
             every: The most updates that are repeated after all ranks have died. A checkpoint is started every
@@ -158,10 +173,10 @@ class DataParallel:
 
         Raises:
             ValueError: A number is below 1, `timeout` is not positive, `reduce_dtype` is no floating-point type,
-                `checkpoint` is a file, or a parameter has no shape yet.
+                `checkpoint` is a file, a parameter has no shape yet, or the model's sharding is not supported.
             RuntimeError: Another DataParallel trains with this crew.
             TypeError: `timeout` is no timedelta, an optimizer needs a closure or is one of `torch.distributed.optim`,
-                or the state cannot be sent to a rank that joins.
+                the state cannot be sent to a rank that joins, or a sharded model has a `scaler` or no crew of hosts.
         """
         for name, value in (("max_attempts", max_attempts), ("compare_every", compare_every), ("every", every)):
             if value < 1:
@@ -181,26 +196,32 @@ class DataParallel:
         schedulers = [] if scheduler is None else list(scheduler) if isinstance(scheduler, Sequence) else [scheduler]
         check_trainable(whole, optimizers)
         self.crew = crew
-        self._state = TrainingState(
+        parts = (
             whole,
             optimizers[0] if isinstance(optimizer, Optimizer) else Optimizers(optimizers),
             Schedulers(schedulers) if isinstance(scheduler, Sequence) else scheduler,
             None if scaler is None else Scaler(scaler),
             {"bucket_bytes": bucket_bytes, "reduce_dtype": reduce_dtype, "compare_every": compare_every},
         )
-        self._state.check()
-        _trainers[crew] = weakref.ref(self)
         timeout, folder = duration_from_env(COLLECTIVE_TIMEOUT, timeout), Settings().checkpoint() or checkpoint
         patience = timeout.total_seconds() / 2  # the others wait for a rank that waits for its disk
-        saver = None if folder is None else Saver(Checkpoints(folder, keep=keep), every, patience=patience)
-        until = math.inf if start_over else 0 if saver is None else every  # the first checkpoint may still be due
+        if is_sharded(whole):
+            check_sharded(crew, scaler)
+            crew, self._state, storage = _as_shard(crew, parts, timeout, folder, keep, every)
+        else:
+            self._state = TrainingState(*parts)
+            saver = None if folder is None else Saver(Checkpoints(folder, keep=keep), every, patience=patience)
+            storage = Storage(self._state, saver, crew)
+        self._state.check()
+        _trainers[self.crew] = weakref.ref(self)
+        until = math.inf if start_over else 0 if folder is None else every  # the first checkpoint may still be due
         recorded = RecordedSteps()
         self._driver = Driver(
             crew,
             self._state,
             Transport(backend, timeout, bucket_bytes, reduce_dtype),
             Policy(max_attempts, compare_every, until, on_error, check_finite, seed_generators),
-            Storage(self._state, saver, crew),
+            storage,
             LoopBodyGuard(optimizers, schedulers, scaler),
             all_observers(
                 RecoveryTimes(), recorded, *([] if observer is None else [observer]), *observers_of_training()
@@ -305,7 +326,7 @@ class DataParallel:
             options: For torch's DataLoader, such as `collate_fn` and `num_workers`.
         """
         driver, participants = self._driver, self._driver.participants
-        evaluation = Evaluation(self.model, function, dataset, batch_size, partial(driver.seed, "batch"), options)
+        evaluation = Evaluation(self._state, function, dataset, batch_size, partial(driver.seed, "batch"), options)
         result = driver.together(Kind.EVALUATE, lambda: evaluation.total(participants.group, participants.device))
         return evaluation.total(None, participants.device) if result is None else result
 
@@ -321,9 +342,11 @@ class DataParallel:
         """
         driver = self._driver
         done: list[object] = []
+        if self._state.siblings.is_sharded:
+            refuse_shards(arguments, named)
 
         def work() -> bool:
-            if driver.machine.first and not done:
+            if driver.machine.first and self._state.siblings.index == 0 and not done:
                 done.append(function(*arguments, **named))
             return driver.in_body() is None or barrier(driver.participants)  # outside of a loop the vote tells it
 
@@ -422,7 +445,7 @@ class DataParallel:
         for method in ("state_dict", "load_state_dict"):
             if not callable(getattr(thing, method, None)):
                 raise TypeError(f"a {type(thing).__name__} has no {method}: it cannot be registered")
-        self._state.registered[name] = thing
+        self._state.register(name, thing)
         self._state.invalidate_structure()
         try:
             self._state.check()
@@ -448,6 +471,22 @@ class DataParallel:
         """
         machine = self._driver.machine
         self._driver.load(state, holds=machine.holds, resumes=machine.rank < 0)
+
+
+def _as_shard(
+    crew: Any, parts: tuple[Any, ...], timeout: timedelta, folder: Any, keep: int, every: int
+) -> tuple[CrewLike, TrainingState, Storage]:
+    """Returns the crew, the state and the storage for one shard of a model. `parts` are for `TrainingState`."""
+    layout, index, size = Layout(parts[0]), crew.local.rank, crew.local.world.world_size
+    layout.check(optimizers_of(parts[1]), index, size)
+    checkpoints = None if folder is None else ShardCheckpoints(folder, index, size, keep=keep)
+    lane = crew._lane()
+    # A sibling may be in a collective, in quarantine, or wait for another replica to restart.
+    longest = 2 * timeout + lane.timing.timeout + duration_from_env(REJOIN_TIMEOUT, REJOIN_PATIENCE, zero=True)
+    siblings = Siblings(lane, layout.data_ranks, timeout, longest)
+    state = ShardedState(layout, siblings, *parts)
+    saver = checkpoints and ShardSaver(checkpoints, every, siblings, patience=timeout.total_seconds() / 2)
+    return lane, state, ShardStorage(state, saver, lane)
 
 
 if not TYPE_CHECKING:  # a type checker would accept every name

@@ -10,6 +10,7 @@ gradient_hooks.py gradient hooks that `torch.compile` stays out of
 native_store.py the TCPStore without the rest of torch
 serialization.py `torch.save` without the memory leak of older versions
 dtensors.py     the local shards of a DTensor
+fsdp2.py        the parameter groups of `fully_shard`
 
 Versions:
     Use torch 2.6 or later, and the same version for the store and all ranks: `join` refuses incompatible ones.

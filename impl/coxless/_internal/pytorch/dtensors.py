@@ -38,3 +38,13 @@ def storage_info(file: str, offset: int, length: int) -> Any:
     from torch.distributed.checkpoint.filesystem import _StorageInfo
 
     return _StorageInfo(file, offset, length)
+
+
+def with_local(like: Any, shard: Tensor) -> Any:
+    """A DTensor with the layout and dtype of `like`, whose `local` is this very tensor. `from_local` makes a view."""
+    return type(like)(shard, like._spec, requires_grad=False)
+
+
+def offsets_of(tensor: Any) -> list[int]:
+    """Where this rank's shard of a DTensor begins in the whole tensor, in each dimension."""
+    return list(tensor.__create_chunk_list__()[0].offsets)

@@ -54,9 +54,11 @@ class MicroBatches:
         """Cuts the batch. `weight` returns a piece's weight, by default its length. Those with 0 are left out."""
         count, length = micro_batch_count(batch, max_samples), _length(batch)
         self._pieces: list[tuple[Any, float]] = []
+        self._filler = batch
         for number in range(count):
             rows = slice(number * length // count, (number + 1) * length // count)
             piece = batch if count == 1 else _map(partial(_cut, rows, length), batch)
+            self._filler = piece
             if own := rows.stop - rows.start if weight is None else _weight_of(piece, weight):
                 self._pieces.append((piece, own))
         self.weight = math.fsum(own for _, own in self._pieces)
@@ -64,12 +66,20 @@ class MicroBatches:
         self.share: float | None = None
         """The fraction of `weight` in the piece that the caller has now; None if it has none."""
 
+    def __len__(self) -> int:
+        """The number of pieces."""
+        return len(self._pieces)
+
+    def pad(self, count: int) -> None:
+        """Repeats a piece with weight 0, until there are `count`."""
+        self._pieces += [(self._filler, 0.0)] * (count - len(self._pieces))
+
     def scaled(self, parameters: Iterable[Tensor]) -> Iterator[Any]:
         """Yields the pieces. While the caller has one, the gradients of `parameters` are scaled by its share."""
         # A set, so that a tied parameter is scaled once.
         trained = {each for each in parameters if each.requires_grad} if len(self._pieces) > 1 else set()
         for piece, weight in self._pieces:
-            self.share = weight / self.weight
+            self.share = weight and weight / self.weight
             with ExitStack() as hooks:
                 hooks.callback(setattr, self, "share", None)
                 for parameter in trained:

@@ -9,10 +9,12 @@ crew_effects.py     vote, rendezvous, wait, sync
 step_effects.py     an update, and the end of a call
 recovery.py         the effects that bring a restarted rank back
 attempt.py          the collectives of a loop body, and their retry after a failure
+shard_attempt.py    the same on a rank of a sharded replica
 gather.py           the differentiable all-gather of a loop body
 participants.py     the process group: rendezvous and state transfer
 journal.py          the calls that the script has completed, for a rank that comes back
 storage.py          checkpoints, and the rescue of a state that would be lost
+shard_storage.py    the same for one shard
 progress.py         the job's progress, published for ranks that come later
 retry_budget.py     limits failed attempts and skipped updates
 recorded_events.py  logs the state machine's events for `coxless validate`

@@ -140,14 +140,19 @@ class Attempt:
         self._parcel: dict[str, Any] = {"log": []}
         self._waited_before = host.participants.waited
         self._begun: Averager | None = host.participants.averager
-        self._begun.begin(self.step, digest, host.snapshot.buffers.kept)
+        self._sent = self._averaged_step()
+        self._begun.begin(self._sent, digest, host.snapshot.buffers.kept)
         if parcel:
             self.resume(parcel)
+
+    def _averaged_step(self) -> Step:
+        """Return the step whose weight and metric go into the gradient average."""
+        return self.step
 
     @property
     def place(self) -> tuple[int, int, bool]:
         """This rank's index among the step's ranks, their number, and whether it is the one that writes logs."""
-        return self._index, len(self.roster), self.first == self.rank
+        return self._host.state.siblings.among(self._index, len(self.roster), self.first == self.rank)
 
     @property
     def collectives(self) -> int:
@@ -191,6 +196,7 @@ class Attempt:
             perform: Runs it. It is called again for each retry.
             need: The ranks to wait for after a failure; None to fail at once.
         """
+        self._host.state.reshard()
         while len(self._log) >= len(self._parcel["log"]):
             try:
                 if not self._connected or (need is Need.ROSTER and self.failure and self._missing()):
@@ -198,7 +204,7 @@ class Attempt:
                 result = perform()
             except CollectiveError as error:
                 self._connected, self._pending = False, name
-                if need is not None and not self.unwinds and self._host.can_suspend():
+                if need is not None and not self.unwinds and self._can_suspend():
                     self._host.suspend(error, need, len(self._log) + 1)
                 if self._connected:
                     continue
@@ -209,10 +215,13 @@ class Attempt:
                 self._show_buffers()
             self._log.append((name, result))
             # A body whose changes cannot be rolled back has to go on, and undo them itself.
-            if self.unwinds and not self._connected and (need is not Need.ANYBODY or self._host.can_suspend()):
+            if self.unwinds and not self._connected and (need is not Need.ANYBODY or self._can_suspend()):
                 raise _Unwind
             return result
         return self._replayed(name)
+
+    def _can_suspend(self) -> bool:
+        return self._host.state.siblings.all("a failed collective", self._host.can_suspend())
 
     def _replayed(self, name: str) -> Any:
         logged, result = self._parcel["log"][len(self._log)]
@@ -289,17 +298,19 @@ class Attempt:
     def _average(self, *, early: bool) -> tuple[Update, Mapping[str, Any], int | None]:
         if self.failure is not None:
             raise self.failure
-        host, group = self._host, self._host.participants.group
+        host, group, report = self._host, self._host.participants.group, self._before_average()
         if group.size > 1:
             _drain(host.state.parameters())
         started, waited = time.monotonic(), group.waited
         averager, begun, self._begun = host.participants.averager, self._begun, None
         if averager is not begun:
-            averager.begin(self.step, self._digest, host.snapshot.buffers.kept)
-        report = self._report.row() if self.rank in self.roster else []
+            averager.begin(self._sent, self._digest, host.snapshot.buffers.kept)
         try:
             settings = host.snapshot.settings_digest()
-            update = averager.average(early=early, settings=settings, report=report, own_buffers=self._own_buffers)
+            with host.state.siblings.together(AVERAGE) as agree:
+                update = averager.average(
+                    early=early, settings=settings, report=report, own_buffers=self._own_buffers, agree=agree
+                )
         finally:  # also after a failure, which is when ranks wait longest
             host.crew.waited(group.waited - waited)
         self._means, self._digest = averager.means() if early else [], None
@@ -311,6 +322,10 @@ class Attempt:
             self._postpone({})
         host.averaged(time.monotonic() - started)
         return update, averager.reported, averager.buffers_from
+
+    def _before_average(self) -> list[float]:
+        """Return the numbers of `Step.report` that are sent with the gradients."""
+        return self._report.row() if self.rank in self.roster else []
 
     def all_reduce(self, tensor: Tensor, need: Need | None) -> Tensor | None:
         """Sum a tensor over the ranks that share the batch; None on failure. `need` is as for `collective`."""
@@ -368,7 +383,10 @@ class Attempt:
         ranks = [row.rank for row in participants.rows]
         index = next((ranks.index(rank) for rank in (source, *self.roster) if rank in ranks), 0)
         settings = snapshot.settings_digest()
-        return participants.averager.sync_buffers(self.step.iteration, snapshot.buffers.kept, index, settings)
+        with participants.siblings.together("a broadcast of the buffers") as agree:
+            return agree(
+                participants.averager.sync_buffers(self.step.iteration, snapshot.buffers.kept, index, settings)
+            )
 
     def all_gather(self, tensor: Tensor) -> Tensor:
         """Concatenate the tensors of all ranks along dimension 0, differentiably. See `Step.all_gather`."""
@@ -421,9 +439,13 @@ class Attempt:
 
         def perform() -> bool:
             participants = host.participants
-            rows, _ = exchange_rows(participants.group, [host.snapshot.settings_digest()], device=participants.device)
-            if rows.count(rows[0]) < len(rows):
-                host.snapshot.take_settings(participants.broadcast(host.snapshot.settings, host.plan.first))
+            with participants.siblings.together("a comparison of the settings"):
+                digest = host.snapshot.settings_digest()
+                rows, _ = exchange_rows(participants.group, [digest], device=participants.device)
+                differs = rows.count(rows[0]) < len(rows)
+                settings = participants.broadcast(host.snapshot.settings, host.plan.first) if differs else None
+            if settings is not None:
+                host.snapshot.take_settings(settings)
                 host.warn_once(
                     "position %d: the ranks have set other hyperparameters or kept values, and all take those of rank "
                     "%d. Set them by the position, by kept values or by sums over all ranks: a counter of the script, "
@@ -443,13 +465,13 @@ class Attempt:
             self._rows.append(pieces.weight)
         else:
             self.step.weight, self.step._cut = pieces.weight, (pieces.weight, 0.0)  # the others' weights are unknown
-        return pieces.scaled(self._host.state.parameters())
+        return pieces.scaled(self._host.state.optimized())
 
     def report(self, numbers: Mapping[str, Any]) -> None:
         """Record named numbers, to be sent with the gradients. See `Step.report`."""
         share = None if self._pieces is None else self._pieces.share
         self._host.report_names.reported.update(numbers)
-        self._report.add(numbers, 1.0 if share is None else share)
+        self._report.add({} if share == 0 else numbers, 1.0 if share is None else share)  # 0: a repeated piece
 
     def failed(self, error: BaseException) -> bool:
         """Handles an exception that exits `with step:`. Returns True to suppress it and retry the step."""
@@ -493,6 +515,10 @@ class Attempt:
             raise self.failure
         assert self.update is not None
         return self.update
+
+    def conclude(self, is_finite: bool) -> bool:
+        """Returns whether the gradients of the whole replica are finite, after `finish`, given this rank's."""
+        return is_finite
 
 
 def _drain(parameters: Sequence[Tensor]) -> None:

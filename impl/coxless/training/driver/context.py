@@ -55,6 +55,8 @@ from coxless.training.recorded_steps import RecordedSteps
 from coxless.training.reports import Names, without_flags
 from coxless.training.requirements import LoopBodyGuard
 from coxless.training.restart.termination import Terminated
+from coxless.training.sharded.health import ReplicaHealth
+from coxless.training.sharded.siblings import Siblings
 from coxless.training.state.delta import Base
 from coxless.training.state.delta.replica import SizeHints, base_of
 from coxless.training.state.rollback import StepSnapshot
@@ -116,15 +118,22 @@ class Context(ABC):
         self.storage, self.body_guard, self.observer = storage, body_guard, observer
         self.termination = storage.termination
         self.health: Monitor | None = None
-        """None in a crew of hosts."""
+        """None in a crew of hosts, except on the leader of a sharded replica."""
+        self.siblings = state.siblings
+        self.replica_health: ReplicaHealth | None = None
+        gloo, seconds = transport.backend == "gloo", transport.timeout.total_seconds()
+        monitor_of = partial(Monitor, gloo=gloo, timeout=seconds, max_attempts=policy.max_attempts)
         if isinstance(crew, Crew):
-            gloo, seconds = transport.backend == "gloo", transport.timeout.total_seconds()
-            self.health = Monitor(crew, gloo=gloo, timeout=seconds, max_attempts=policy.max_attempts)
-        self.watch = self.termination.or_trouble((self.health or crew).trouble)
+            self.health = monitor_of(crew)
+        elif isinstance(self.siblings, Siblings):
+            self.replica_health = ReplicaHealth(crew, monitor_of)
+            self.siblings.poll = self.replica_health.trouble
+        health = self.health or self.replica_health
+        self.watch = self.termination.or_trouble((health or crew).trouble)
         """Returns the reason to abort the present collective, or None."""
         waits = Waits(crew, self.watch, partial(getattr, self.termination, "asked"))
         self.participants = Participants(crew, state, transport, observer, waits)
-        links_work = self.health.links_work if self.health else lambda: None
+        links_work = health.links_work if health else lambda: None
         self.keep_alive = KeepAlive(crew, self.termination.or_trouble(lambda: None), links_work)
         self.size_hints = SizeHints(crew)
         self.prepared: Base | None = None
@@ -141,7 +150,7 @@ class Context(ABC):
         self.recorded_events: RecordedEvents | None = None
         self.rejoin_timeout = duration_from_env(REJOIN_TIMEOUT, REJOIN_PATIENCE, zero=True)
         self.budget = RetryBudget(policy.max_attempts, transport.timeout)
-        self.progress = Progress(crew)
+        self.progress = Progress(crew, self.siblings)
         self.generators: Generators | None = None
         self.iteration: IterationLike | None = None  # the last one that the machine was told of
         self.broke = False  # whether a `break` has left the loop, whose iterator is still alive
@@ -275,13 +284,16 @@ class Context(ABC):
 
     def count_attempt(self) -> None:
         """Start the clock of an attempt, and count it. Raises Terminated after SIGTERM, or AttemptsFailedError."""
-        if self.termination.asked:
+        if self.termination.is_due:
             raise Terminated
         self.since = time.monotonic()
         self.budget.begins(self.state.position, self.crew.iteration, self.crew.published)
 
     def await_ranks(self, ranks: frozenset[int]) -> frozenset[int]:
         """Wait up to `rejoin_timeout` for these ranks to be restarted. Return those that are still absent."""
+        return frozenset(self.siblings.decide("a wait for replicas", lambda: sorted(self._await_ranks(ranks))))
+
+    def _await_ranks(self, ranks: frozenset[int]) -> frozenset[int]:
         # A quarantine has no known end, so only a sum or the code after the last call waits for such a rank.
         now = self.machine
         needed = now.kind is Kind.SUM or (now.need is Need.ROSTER and self.cadence.expects(now.position))
@@ -376,7 +388,7 @@ class Context(ABC):
             pass  # no job may resume from this state automatically
         elif is_chosen:
             folder = storage.rescue(state, final=final is not None)
-        elif storage.has_launcher and variable("LOCAL_RANK", os.environ) != "0":
+        elif storage.has_launcher and not self.saves_for_launcher:
             return
         else:
             folder = storage.rescue_for_launcher(state)
@@ -384,6 +396,11 @@ class Context(ABC):
             logger.warning("the state of position %d is saved in %s", self.state.position, printable(str(folder)))
         elif ends_all and (self.trained or self.state.position):
             storage.set_aside(state, now.rank)
+
+    @property
+    def saves_for_launcher(self) -> bool:
+        """Whether this rank writes to its launcher's rescue folder: the first of each does, or each shard."""
+        return self.siblings.is_sharded or variable("LOCAL_RANK", os.environ) == "0"
 
     def _is_deputy(self, error: BaseException) -> bool:
         """Return whether this rank saves instead of the first participant: that may be gone, and this is the lowest."""

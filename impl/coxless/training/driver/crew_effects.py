@@ -43,6 +43,8 @@ def vote(context: Context) -> Event:
             if now.holds or now.kind is Kind.CLOSE:
                 raise
             return recovery.too_late(context)
+    if context.replica_health is not None:
+        context.health = context.replica_health.monitor()
     ranks = [member.rank for member in iteration.participants]
     stayed = () if before is None else {*before.participants} & {*iteration.participants}
     decided = machine.Decided(
@@ -113,7 +115,9 @@ def meet(context: Context) -> Event:
     compares = now.holds and now.kind is not Kind.CLOSE
     if context.health is not None:
         context.health.meets(_stake(now))
-    rows = context.participants.rendezvous(context.crew.iteration, rendezvous.status(now), compares=compares)
+    status = rendezvous.status(now)
+    with context.siblings.together(f"a rendezvous with the status {[*map(int, status)]}"):
+        rows = context.participants.rendezvous(context.crew.iteration, status, compares=compares)
     context.participants.group.progressed = context.keep_alive
     if context.health is not None:
         context.health.connected()
@@ -156,13 +160,15 @@ def sync(context: Context) -> Event:
     if now.kind is Kind.CLOSE:
         return machine.Done()
     _tell_of_losses(context)
-    context.participants.sync(context.crew.iteration, plan, context.state_dict, load, context.base)
+    with context.siblings.together("a state transfer"):
+        context.participants.sync(context.crew.iteration, plan, context.state_dict, load, context.base)
     if plan.source.suspended:
         source = context.participants.index_of(plan.source.rank)
         others = [index for index in range(len(context.participants.rows)) if index != source]
         own = context.attempt.parcel() if context.attempt is not None and now.rank == plan.source.rank else None
-        context.parcel = context.participants.send(lambda: own, [source], others) or own
-        context.since = time.monotonic()
+        with context.siblings.together("the transfer of a suspended step"):
+            parcel = context.participants.send(lambda: own, [source], others) or own
+        context.parcel, context.since = parcel, time.monotonic()
         if now.need is not None and context.attempt is not None and context.parcel is not None:
             context.attempt.resume(context.parcel)
             context.parcel = None

@@ -139,7 +139,7 @@ class Driver(Context):
         if not now.roster:
             raise RuntimeError("there is no first participant before the first loop: use once()")
         ranks = [*sorted(now.roster), *{now.rank} - now.roster]
-        return ranks.index(now.rank), len(ranks), now.owner == now.rank
+        return self.siblings.among(ranks.index(now.rank), len(ranks), now.owner == now.rank)
 
     def together(self, kind: Kind, work: Callable[[], Any]) -> Any:
         """Run `work` on all ranks as a trainer call, retry it on the survivors of a failure, and return its result.
@@ -168,10 +168,11 @@ class Driver(Context):
             if error is None and not self._advanced_outside():
                 self.publish_result()
                 self._run(machine.Called(Kind.CLOSE))
-            elif isinstance(error, Exception):
+            elif isinstance(error, Exception) and self.siblings.leave(error):  # one shard alone is of no use
                 self.rescue(error)
             clean = error is None
         finally:
+            self.siblings.leave(error)
             self.participants.part(self.crew.iteration, flush=FLUSH if error is None else INTERRUPTED_FLUSH)
             self.storage.close(clean=clean)
 
@@ -220,15 +221,20 @@ class Driver(Context):
 
     def _run(self, event: Event) -> Phase:
         """Feed `event` to the machine, perform effects until the script has to run, and return that phase."""
+        self.state.reshard()
         self.feed(event)
         if isinstance(event, machine.Called) and event.kind is Kind.LOOP:
             self.termination.install()
-        while effect := _EFFECTS.get(self.machine.phase):
+        while effect := _EFFECTS.get((before := self.machine).phase):
             try:
                 try:
+                    if isinstance(event, machine.Called):  # or a sibling at another call would be waited for in vain
+                        called, event = event, machine.Done()
+                        self.siblings.gather(f"{CALLS[called.kind]} after position {before.position}")
                     self.feed(effect(self))
                 except CollectiveError as error:
                     self._note_failure(error)
+                    self._tear_if_uneven(before)
                     self.feed(machine.Failed())
             except BaseException as error:
                 if not self._goes_on_after(error):
@@ -237,6 +243,15 @@ class Driver(Context):
             self.termination.uninstall()
         return self.machine.phase
 
+    def _tear_if_uneven(self, before: machine.State) -> None:
+        """After a failed transfer, mark the state as torn if only some shards of this replica have received it."""
+        if before.phase in (Phase.SYNC, Phase.CATCH_UP):
+            now = self.machine
+            said = self.siblings.gather("a failed transfer", [now.replica, now.position, now.call, self.state.stamp])
+            if said.count(said[0]) < len(said):
+                self.machine = before
+                self.feed(machine.Loading())
+
     def _goes_on_after(self, error: BaseException) -> bool:
         """Clean up after an exception in an effect. Return True to suppress it, since the training is complete."""
         before = self.machine
@@ -244,9 +259,10 @@ class Driver(Context):
             self._note_half_an_update()
         if isinstance(error, Terminated):
             logger.warning("SIGTERM: this rank leaves at position %d", self.state.position)
-            if may_checkpoint(before):  # the others may leave, too; it is written while the process ends
-                self.storage.save(self.checkpoint, wait=False)
-            else:
+            is_together = self.siblings.leave(error)
+            if is_together and may_checkpoint(before):  # the others may leave, too; it is written while this one ends
+                self.storage.save_together(self.checkpoint, wait=False)
+            elif is_together:
                 self.rescue()
         elif before.kind is Kind.CLOSE and isinstance(error, CoxlessError):
             self.rescue(None if isinstance(error, _UNREACHABLE) else error)  # after those, the script exits with 0

@@ -4,11 +4,12 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.utils.data import DataLoader
 
 from coxless._internal.pytorch.private import tree_flatten, tree_unflatten
 from coxless.training.group.epoch_group import EpochGroup
+from coxless.training.state.training_state import TrainingState
 
 
 class Evaluation:
@@ -16,7 +17,7 @@ class Evaluation:
 
     def __init__(
         self,
-        model: nn.Module,
+        state: TrainingState,
         function: Callable[[Any], Any],
         dataset: Any,
         batch_size: int,
@@ -33,7 +34,8 @@ class Evaluation:
             )
         if not len(dataset):
             raise ValueError(f"the {type(dataset).__name__} has no samples to evaluate")
-        self._model, self._function, self._dataset, self._seed, self._options = model, function, dataset, seed, options
+        self._state, self._function, self._dataset, self._seed, self._options = state, function, dataset, seed, options
+        self._model = state.model
         samples = range(len(dataset))
         self._batches = [samples[start : start + batch_size] for start in samples[::batch_size]]
 
@@ -42,29 +44,37 @@ class Evaluation:
 
         Raises CollectiveError if a rank is gone.
         """
-        numbers = range(len(self._batches))
-        mine = numbers if group is None else numbers[group.index :: group.size]
-        sums, structure = self._sums(mine or numbers[:1])  # a rank without a batch has to learn the shapes
-        flat = torch.cat([each.flatten() if mine else torch.zeros_like(each).flatten() for each in sums]).to(device)
+        numbers, siblings = range(len(self._batches)), self._state.siblings
+        of_replica = numbers if group is None else numbers[group.index :: group.size]
+        mine = of_replica[siblings.part :: siblings.parts]
+        # A rank without a batch has to learn the shapes, and FSDP needs equally many forward passes on its ranks.
+        passes = max(1, len(of_replica[:: siblings.parts]))
+        sums, structure = self._sums([*mine, *[0] * (passes - len(mine))], len(mine))
+        self._state.reshard()
+        flat = torch.cat([each.flatten() for each in sums]).to(device)
+        siblings.add_up(flat)
         if group is not None:
-            group.all_reduce(flat)
+            with siblings.together("evaluate()"):
+                group.all_reduce(flat)
         parts = zip(flat.cpu().split([each.numel() for each in sums]), sums, strict=True)
         return tree_unflatten([part.view(like.shape) if like.dim() else part.item() for part, like in parts], structure)
 
-    def _sums(self, numbers: range) -> tuple[list[Tensor], Any]:
+    def _sums(self, numbers: list[int], counted: int) -> tuple[list[Tensor], Any]:
+        """Evaluate these batches, and add up the results of the first `counted`."""
         modes = [(module, module.training) for module in self._model.modules()]
         batches = [list(self._batches[number]) for number in numbers]
         loader = iter(DataLoader(self._dataset, batch_sampler=batches, **self._options))
         sums: list[Tensor] = []
         self._model.train(False)
         try:
-            for number in numbers:
+            for place, number in enumerate(numbers):
                 self._seed(number)
                 with torch.no_grad():
                     leaves, structure = tree_flatten(self._function(next(loader)))
                 parts = [_as_tensor(leaf) for leaf in leaves or [None]]
                 if sums and [each.shape for each in sums] != [each.shape for each in parts]:
                     raise ValueError("the function of evaluate() returns other shapes for another batch: return sums")
+                parts = parts if place < counted else list(map(torch.zeros_like, parts))
                 sums = [each + part for each, part in zip(sums, parts, strict=True)] if sums else parts
         finally:
             for module, training in modes:

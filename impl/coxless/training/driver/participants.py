@@ -59,6 +59,7 @@ class Participants:
     ) -> None:
         """Makes no process group yet. `waits` is polled during a collective for a reason to abort it."""
         self._crew, self._state, self._transport, self._observer = crew, state, transport, observer
+        self.siblings = state.siblings
         elsewhere: Watch | None = None
         if transport.backend != "gloo" and hasattr(crew, "timing"):
             lookout = Lookout(crew)
@@ -288,11 +289,14 @@ class Participants:
 def sum_of(participants: Participants, tensor: torch.Tensor, *, counts: bool) -> torch.Tensor:
     """Return the sum of a tensor over the ranks, in a new tensor. If `counts` is false, this rank adds zeros."""
     total = tensor.detach().to(participants.device, copy=True, memory_format=torch.contiguous_format)
-    participants.group.all_reduce(total if counts else total.zero_())
+    participants.siblings.add_up(total)
+    with participants.siblings.together("a sum"):
+        participants.group.all_reduce(total if counts else total.zero_())
     return total
 
 
 def barrier(participants: Participants) -> bool:
     """Wait until all ranks of the process group have called this, and return True."""
-    participants.group.all_reduce(torch.zeros((), device=participants.device))
+    with participants.siblings.together("a barrier"):
+        participants.group.all_reduce(torch.zeros((), device=participants.device))
     return True

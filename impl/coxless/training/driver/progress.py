@@ -11,6 +11,7 @@ from coxless.protocol import keys
 from coxless.protocol.notes import ENDED, ENDED_IN, FINISHED, LOOP_ENDED, REACHED, RESUMED
 from coxless.protocol.values import parse_counter
 from coxless.training.group.crew_interface import CrewLike
+from coxless.training.group.siblings import Alone
 from coxless.training.machine.restore import Ending
 
 TELL_EVERY = 5.0
@@ -22,8 +23,8 @@ WRITTEN_WITHIN = 1.0
 class Progress:
     """Publishes and reads the job's progress. A read raises CollectiveError while the store does not answer."""
 
-    def __init__(self, crew: CrewLike) -> None:
-        self._crew = crew
+    def __init__(self, crew: CrewLike, siblings: Alone | None = None) -> None:
+        self._crew, self._siblings = crew, siblings or Alone()
         self._told, self._told_at = 0, -TELL_EVERY
 
     def reached(self, position: int, mark: float) -> None:
@@ -79,11 +80,11 @@ class Progress:
 
     def _is_overtaken(self, iteration: int) -> bool:
         with suppress(CollectiveError):
-            return self._number(RESUMED) > iteration
+            return _counter(RESUMED, self._read(RESUMED)) > iteration
         return False
 
     def _ending(self, name: str) -> Ending | None:
-        text = self._read(name)
+        text = self._read_alike(name)
         if text is None:
             return None
         try:
@@ -93,8 +94,11 @@ class Progress:
         return Ending(position, total, owner, frozenset(at for at in range(mask.bit_length()) if mask >> at & 1))
 
     def _number(self, name: str) -> int:
-        text = self._read(name)
-        return 0 if text is None else parse_counter(keys.published(name), text)
+        return _counter(name, self._read_alike(name))
+
+    def _read_alike(self, name: str) -> str | None:
+        """Read a text once for all ranks of this replica, since it decides what they do next."""
+        return self._siblings.decide(f"a read of {name}", lambda: self._read(name))
 
     def _await_write(self, name: str, text: str) -> None:
         """Wait up to WRITTEN_WITHIN until the store has `text` under `name`.
@@ -111,6 +115,10 @@ class Progress:
             return self._crew.published(name)
         except StoreUnreachableError as error:
             raise CollectiveError(Elsewhere(f"how far the training has come is not known: {error}")) from None
+
+
+def _counter(name: str, text: str | None) -> int:
+    return 0 if text is None else parse_counter(keys.published(name), text)
 
 
 def _text_of(ending: Ending) -> str:

@@ -103,8 +103,10 @@ def catch_up(context: Context) -> Event:
     now, source = context.machine, context.plan.source
     participants, rows = context.participants, context.participants.rows
 
+    has_final = context.siblings.all("a catch-up", context.journal.at_last_call() is not None)
+
     def parcel() -> dict[str, Any]:
-        if (state := context.journal.at_last_call()) is None:
+        if not has_final or (state := context.journal.at_last_call()) is None:
             committed = context.state_dict()
             state = context.journal.beside({"model": committed["model"], "values": committed.get("values", {})})
             state.pop(CHANGED, None)  # the state follows when the script has caught up
@@ -112,7 +114,8 @@ def catch_up(context: Context) -> Event:
             state["at_break"] = kept.state_dict()  # the sender may die before the job ends, too
         return state | {"owner": now.owner, "roster": sorted(now.roster), "closing": now.kind is Kind.CLOSE}
 
-    is_final = participants.broadcast(lambda: context.journal.at_last_call() is not None, source.rank)
+    with context.siblings.together("the start of a catch-up"):
+        is_final = participants.broadcast(lambda: has_final, source.rank)
     sources = [participants.index_of(source.rank)]
     if not (is_final or context.plan.overwrite):
         peers = (row for row in rows if row.replica == Replica.CURRENT and row.call == source.call and row != source)
@@ -120,7 +123,8 @@ def catch_up(context: Context) -> Event:
     base = context.base() if now.call < source.call else None
     if base is not None and is_final:  # the script keeps using its own tensors until it reaches the last call
         base.writable = lambda path: False
-    came = participants.send(parcel, sources, [at for at, row in enumerate(rows) if row.call < source.call], base)
+    with context.siblings.together("the transfer of the journal"):
+        came = participants.send(parcel, sources, [at for at, row in enumerate(rows) if row.call < source.call], base)
     if hasattr(context.crew, "expect_no_update"):
         context.crew.expect_no_update()
     if now.call >= source.call:
@@ -189,9 +193,9 @@ def _show(context: Context, recorded: dict[str, Any], *, again: bool) -> None:
         model, buffers, pending["shown"] = context.state.model, context.state.contents.buffers(), True
         came = {name: each for name, each in pending["model"].items() if name in buffers}
         put_buffers(model, came)  # they may have grown
-        own = model.state_dict()
+        own = context.state.model_state()
         fitting = {name: each for name, each in pending["model"].items() if _shape(own.get(name)) == _shape(each)}
-        model.load_state_dict(fitting, strict=False)
+        context.state.load_model(fitting, strict=False)
 
 
 def fail(context: Context) -> NoReturn:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import time
 
 from coxless._internal.trees.digests import WHOLE, kind_of
@@ -11,10 +10,10 @@ from coxless.errors import (
     CollectiveError,
     NoProgressError,
 )
-from coxless.protocol.variables import variable
 from coxless.training.driver.attempt import Attempt
 from coxless.training.driver.context import FLUSH, Context
 from coxless.training.driver.journal import Entry, scalars
+from coxless.training.driver.shard_attempt import ShardAttempt
 from coxless.training.machine import state as machine
 from coxless.training.machine.restore import Ending
 from coxless.training.machine.state import Ballot, Event, Kind
@@ -47,7 +46,7 @@ def begin(context: Context) -> Event:
     context.optimizer_states = states_of(state.optimizer)
     context.seed()
     parcel, context.parcel = context.parcel, None
-    context.attempt = Attempt(
+    context.attempt = (ShardAttempt if context.siblings.is_sharded else Attempt)(
         context, digest or None, context.policy.on_error, parcel, own_buffers=not context.policy.keeps_ranks
     )
     context.since = time.monotonic()
@@ -83,15 +82,16 @@ def reduce(context: Context) -> Event:
     if update.total > 0:
         context.body_guard.check_gradients()
     scaled = context.state.scaler is not None and context.state.scaler.scaler.is_enabled()
-    if update.total > 0 and context.policy.check_finite and not scaled and not context.participants.averager.finite():
-        context.participants.group.confirm()
+    checks = update.total > 0 and context.policy.check_finite and not scaled
+    if not attempt.conclude(not checks or context.participants.averager.finite()):
+        _confirm(context)
         if context.budget.retries(position):
             raise CollectiveError("the gradients are NaN or infinite")
         context.budget.void(position, _NOT_FINITE, _GO_BACK)
         context.snapshot.buffers.roll_back()
         attempt.update = update._replace(total=0.0)
     elif update.empty and attempt.step._cut is not None:
-        context.participants.group.confirm()
+        _confirm(context)
         missing = context.machine.expected - context.machine.ranks
         if missing and context.await_ranks(missing) != missing:  # their samples may not fit on the remaining ranks
             raise CollectiveError("no rank has a gradient, and ranks that were missing have come back")
@@ -104,13 +104,19 @@ def reduce(context: Context) -> Event:
     return machine.Reduced(update.early, unanimous=context.participants.group.may_be_stale)
 
 
+def _confirm(context: Context) -> None:
+    with context.siblings.together("a skipped update"):
+        context.participants.group.confirm()
+
+
 def apply(context: Context) -> Event:
     """Step the optimizer and the scheduler, now that the update is committed."""
     assert context.attempt is not None and context.attempt.update is not None
     state, update = context.state, context.attempt.update
     context.seed_update()
     state.apply(update.total, update.metric, update.positions)
-    state.reported = context.attempt.reported
+    iteration = context.crew.iteration
+    state.reported, state.stamp = context.attempt.reported, f"{iteration.epoch} {iteration.number}"
     return machine.Applied(state.position)
 
 
@@ -170,11 +176,11 @@ def work(context: Context) -> Event:
     if now.kind is Kind.LOOP:
         _check_weights(context)
         if may_save(now):
-            context.storage.save(context.checkpoint)
+            context.storage.save_together(context.checkpoint)
     elif now.kind is Kind.CLOSE:
         # Save for a rank that dies after it has left the crew. Each launcher has its own folder for that.
         final = context.journal.final
-        if now.first or variable("LOCAL_RANK", os.environ) == "0":
+        if now.first or context.saves_for_launcher:
             if final is not None and final.copied:
                 context.storage.rescue(lambda: context.journal.at_last_call() or {}, final=True)
             context.storage.recheck_unsaved()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import math
 import os
 import shutil
 import socket
@@ -52,11 +53,13 @@ class Storage:
     The job exits with 0 only if the folder has confirmed the last checkpoint: see `close`.
     """
 
-    def __init__(self, state: TrainingState, saver: Saver | None, crew: CrewLike) -> None:
+    def __init__(
+        self, state: TrainingState, saver: Saver | None, crew: CrewLike, termination: Termination | None = None
+    ) -> None:
         self._state = state
         self.saver = saver
         self.set_up = SetUp(state, crew.run_id)
-        self.termination = termination = Termination()
+        self.termination = termination = termination or Termination()
         self._belong_to(crew)
         self._kept: int | None = None
         """The global step of the state that was written to `_refuge`."""
@@ -74,12 +77,16 @@ class Storage:
         """Set the attributes that depend on the crew's run id, such as the rescue folder."""
         self.set_up.run = crew.run_id
         rescue = path_variable(RESCUE, os.environ)
-        self._rescue = Checkpoints(Path(rescue, _name_of(crew)), keep=1) if rescue else None
+        self._rescue = self._folder_at(Path(rescue, _name_of(crew))) if rescue else None
         self._unsaved = None if self._rescue is None else UnsavedMarks(Path(str(self._rescue.folder)))
         self._refuge = self._rescue
         """The rescue folder for a final state that could not be saved. Without a launcher it is created on demand."""
         if self.saver is not None and self._unsaved is not None:
             self.saver.on_written = self._unsaved.withdraw  # a write that hung can complete while the process ends
+
+    def _folder_at(self, path: Path | str) -> Checkpoints:
+        """Return the place of this rank's state in a rescue folder."""
+        return Checkpoints(path, keep=1)
 
     def join(self, *, begins: bool) -> None:
         """Tell the checkpoint saver which job this rank is in, and its index among the participants.
@@ -116,6 +123,10 @@ class Storage:
         else:
             saver.write_last(position, lambda copy: self._keep(position, partial(_write_copy, copy, lambda: None)))
 
+    def save_together(self, state: Callable[[], Mapping[str, Any]], *, wait: bool = True) -> None:
+        """As `save`, at a point that all ranks of a sharded replica have reached."""
+        self.save(state, wait=wait)
+
     def _await_upload(self, saver: Saver, state: Callable[[], Mapping[str, Any]]) -> None:
         """Write the state to the rescue folder while the last upload runs, since the grace period may end first."""
         rescue, position = self._rescue, self._state.position
@@ -145,7 +156,7 @@ class Storage:
         )
         self._mark(position)
         with suppress(OSError):
-            self._refuge = self._refuge or Checkpoints(tempfile.mkdtemp(prefix="coxless-rescue-"), keep=1)
+            self._refuge = self._refuge or self._folder_at(tempfile.mkdtemp(prefix="coxless-rescue-"))
             if self._kept == position or write(self._refuge):
                 self._kept, folder = position, printable(str(self._refuge.folder))
                 logger.error("the state of position %d is saved in %s instead", position, folder)
@@ -265,17 +276,19 @@ class Storage:
             whole = state()
             members = None if crew is None else (_place_of(crew), crew.iteration.participants)
             weights = digest_of([whole.get(part) for part in ("model", "buffers", "parameters")])
-            name = hashlib.sha256(ascii((members, position, weights)).encode()).hexdigest()[:12]
+            # The shards of one replica share a folder.
+            held = (rank, self._state.stamp) if self._state.siblings.is_sharded else weights
+            name = hashlib.sha256(ascii((members, position, held)).encode()).hexdigest()[:12]
             # When the job fails, the launcher lists the contents of its rescue folder.
             folder = Path(path_variable(RESCUE, os.environ) or tempfile.gettempdir(), f"coxless-rescue-{name}")
-            folder.mkdir(mode=0o700, parents=True)
+            folder.mkdir(mode=0o700, parents=True, exist_ok=self._state.siblings.is_sharded)
         except FileExistsError:
             told = "rank %d does not save: a rank with the same state has begun to, in %s. See that rank's log"
             logger.warning(told, rank, printable(str(folder)))
         except Exception as error:  # noqa: BLE001  (it must not hide the error that ends the script)
             logger.error("the state of position %d cannot be saved: %s", position, error)
         else:
-            if self._write(Checkpoints(folder, keep=1), lambda: whole):
+            if self._write(self._folder_at(folder), lambda: whole):
                 logger.error(
                     "rank %d: the state of position %d is saved in %s. To go on from it, give that as the checkpoint "
                     "folder",
@@ -296,21 +309,27 @@ class Storage:
         `begins` means that the job starts from this state, and has called `join`. Raises what `Checkpoints.furthest`
         does, and CheckpointError for a folder that hangs or has a long outage.
         """
+        rescued, saved = self._rescued_and_saved(beyond, math.inf, begins=begins)
+        best = max(filter(None, (rescued, saved)), key=lambda state: state["position"], default=None)
+        if best is not None and self.saver is not None and best is saved:
+            self.saver.loaded(best["position"])
+        return best
+
+    def _rescued_and_saved(self, beyond: int, below: float, *, begins: bool) -> list[dict[str, Any] | None]:
         rescue, saver = self._rescue, self.saver
         is_settled = not begins or saver is None or saver.is_open
-        rescued = None if rescue is None else self._read(rescue, Mount(rescue.folder), GRACE, beyond)
-        saved = None if saver is None else self._read(saver.checkpoints, saver.mount, saver.grace, beyond)
+        rescued = None if rescue is None else self._read(rescue, Mount(rescue.folder), GRACE, beyond, below)
+        saved = None if saver is None else self._read(saver.checkpoints, saver.mount, saver.grace, beyond, below)
         if saver is not None and not is_settled:  # the folder answers now, and may be another job's
             saver.open(self._wait_unless_stopped)
             if saver.is_open:
-                saved = self._read(saver.checkpoints, saver.mount, saver.grace, beyond)
-        best = max(filter(None, (rescued, saved)), key=lambda state: state["position"], default=None)
-        if best is not None and saver is not None and best is saved:
-            saver.loaded(best["position"])
-        return best
+                saved = self._read(saver.checkpoints, saver.mount, saver.grace, beyond, below)
+        return [rescued, saved]
 
-    def _read(self, folder: Checkpoints, mount: Mount, grace: float, beyond: int) -> dict[str, Any] | None:
-        read = partial(folder.furthest, self._state.structure().fixed, beyond=beyond)
+    def _read(
+        self, folder: Checkpoints, mount: Mount, grace: float, beyond: int, below: float = math.inf
+    ) -> dict[str, Any] | None:
+        read = partial(folder.furthest, self._state.structure().fixed, beyond=beyond, below=below)
         deadline = time.monotonic() + grace
         try:
             while time.monotonic() < deadline:

@@ -48,6 +48,7 @@ class CurrentGroup:
         self.met: IterationLike | None = None
         """The iteration of the last `meet`, even if that failed."""
         self._crew = crew
+        self._lane = f":shard{crew.lane}" if hasattr(crew, "lane") else ""  # each shard has a group of its own
         self._backend = backend
         self._timeout = timeout
         self._watch = watch
@@ -65,7 +66,7 @@ class CurrentGroup:
         needless, self._tried = self._tried and len(iteration.participants) == 1, True
         self.group = open_group(
             self._crew.store,
-            _meeting(iteration),
+            _meeting(iteration) + self._lane,
             iteration.index,
             len(iteration.participants),
             watch=self._watch,
@@ -86,7 +87,7 @@ class CurrentGroup:
         self.group, met, self.met = None, self.met, None
         if met is None or (len(met.participants) == 1 and self._backend == "gloo"):
             return
-        name, gone = _meeting(met), {met.index}
+        name, gone = _meeting(met) + self._lane, {met.index}
         remaining = [index for index, member in enumerate(met.participants) if member in successor.participants]
         if remaining and remaining[0] == met.index:
             # The first that remains also deletes the keys of those that have gone.

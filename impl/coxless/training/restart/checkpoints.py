@@ -50,6 +50,7 @@ FORMAT = 1
 """The version of the files. Increase it when earlier versions of this library could misread a file."""
 _NAME = re.compile(r"position-(\d{9,})\.pt")
 _MANIFEST = re.compile(r"position-(\d{9,})\.json")
+_SHARD = re.compile(r"shard-\d+-of-(\d+)")
 _PARTIAL = ".partial-"
 """The prefix of the files that are being written."""
 _ABANDONED = 600.0
@@ -352,7 +353,30 @@ class Checkpoints:
             return any(self.folder.glob("position-*/shard-*"))
         return any(re.fullmatch(r"position-\d+-\w+", name) for name in names_in(self.folder))
 
-    def furthest(self, trains: Words, *, beyond: int = -1) -> dict[str, Any] | None:
+    def shard_counts(self) -> set[int]:
+        """Return into how many shards the checkpoints of sharded models in this folder are cut."""
+        shards = filter(None, map(_SHARD.fullmatch, self._names()))
+        return {int(found[1]) for found in shards if Checkpoints(self.folder / found[0]).positions()}
+
+    def refuse_other_layouts(self) -> None:
+        """Raise StateMismatchError if the folder has checkpoints of a sharded model, which a resume would ignore."""
+        if sizes := self.shard_counts():
+            raise StateMismatchError(
+                f"the checkpoints in {self.folder} have {min(sizes)} shards, and this model is not sharded: shard it, "
+                "or load coxless.training.whole_weights() of that folder and give another one"
+            )
+
+    def read(self, position: int) -> dict[str, Any] | None:
+        """Load the checkpoint of a global step. Returns None if it is missing, damaged, or has NaN weights."""
+        try:
+            saved = _read(self.folder / _name(position))
+        except (CheckpointError, MemoryError):
+            raise
+        except Exception:  # noqa: BLE001  (damage can cause any error)
+            return None
+        return None if _non_finite(saved).nans else saved
+
+    def furthest(self, trains: Words, *, beyond: int = -1, below: float = math.inf) -> dict[str, Any] | None:
         """Load the undamaged checkpoint with the highest global step.
 
         One with NaN in its trained parameters is passed over with a warning, if an earlier one has none.
@@ -360,6 +384,7 @@ class Checkpoints:
         Args:
             trains: The description of this model and optimizer, `Structure.fixed`.
             beyond: Only checkpoints after this global step count.
+            below: Only those before this one count.
 
         Returns:
             The state that was saved; None if there is no checkpoint.
@@ -369,10 +394,13 @@ class Checkpoints:
             CheckpointError: There are checkpoints, and none can be read. Or a later version has written them.
             OutageError: The storage fails, or its listing is stale.
         """
+        self.refuse_other_layouts()
         failed, diverged = "", None
         for position in self._positions_in(self._names(fresh_names_in)):
             if position <= beyond and diverged is None:
                 return None
+            if position >= below:
+                continue
             path = self.folder / _name(position)
             try:
                 saved = _read(path)

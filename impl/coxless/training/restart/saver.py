@@ -206,7 +206,10 @@ class Saver:
                 self._remind_at = time.monotonic() + _REMINDER
                 _not_saved(position, trouble)
             return False
-        return self._due and (self._writing is None or not self._writing.is_alive() or self._write_hangs())
+        return self._due and self._is_idle()
+
+    def _is_idle(self) -> bool:
+        return self._writing is None or not self._writing.is_alive() or self._write_hangs()
 
     def copy(self, position: int, state: Callable[[], Mapping[str, Any]], trains: Words) -> None:
         """Copy the training state to host memory, for `write`. A failure is only logged.
@@ -404,9 +407,11 @@ class Saver:
                 self.last = None
             self._failure, self._given_up, self._is_refused = "", False, False
             self.on_written(copy.position)
-            message, position = "saved the checkpoint of position %d", copy.position
-            seconds = round(time.monotonic() - started, 3)
-            happened("checkpoint_saved", logger, logging.INFO, message, position, position=position, seconds=seconds)
+            self._announce(copy.position, round(time.monotonic() - started, 3))
+
+    def _announce(self, position: int, seconds: float) -> None:
+        message = "saved the checkpoint of position %d"
+        happened("checkpoint_saved", logger, logging.INFO, message, position, position=position, seconds=seconds)
 
     def _find_last_whole(self, position: int) -> None:
         """Record the newest checkpoint up to step `position` that another rank has left in this folder."""

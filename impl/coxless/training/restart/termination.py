@@ -45,6 +45,17 @@ class Termination:
         """The frame of the `with` block."""
         self._patient = False
         self._retrying = False
+        self.agreed: bool | None = None
+        """In a sharded replica, whether its ranks have agreed to end, so that all save one step. Otherwise None."""
+
+    @property
+    def is_due(self) -> bool:
+        """Whether this rank ends at the next occasion."""
+        return self.asked if self.agreed is None else self.agreed
+
+    def agree(self) -> None:
+        """Record that a rank of this replica has received SIGTERM, which counts for all."""
+        self.agreed, self._asked = True, self._asked or time.monotonic()
 
     @property
     def asked(self) -> bool:
@@ -89,9 +100,14 @@ class Termination:
 
     def __enter__(self) -> None:
         self._waiter = caller_of()
-        if self.asked:
+        if self.is_due:
             self._waiter = None
             raise Terminated
+        if self.agreed is not None:  # the siblings may not know of the signal, and finish this wait
+            self._patient = True
+            if self.asked and self._process:
+                self._asked = time.monotonic()
+                _thread.start_new_thread(self._retry, (threading.get_ident(),))
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from coxless._internal.pytorch.dtensors import is_dtensor, local, offsets_of
 from coxless._internal.pytorch.private import buffers_of
 from coxless.training.state.buffers import named_owners
 
@@ -56,7 +57,7 @@ def structure_of(
     """Describes the parameters, buffers, optimizer, scheduler, registered objects and options as a `Structure`."""
     parameters = _named_parameters(model, optimizer)
     names = {id(parameter): name for name, parameter in parameters.items()}
-    fixed = {f"parameter {name!r}": f"{_dtype(p)} {tuple(p.shape)}" for name, p in parameters.items()}
+    fixed = {f"parameter {name!r}": f"{_dtype(p)} {tuple(p.shape)}{_cut(p)}" for name, p in parameters.items()}
     fixed["the optimizer"] = _classes(optimizer)
     fixed["the scheduler"] = "none" if scheduler is None else _classes(scheduler)
     fixed |= {f"what is registered as {name!r}": _class(thing) for name, thing in registered.items()}
@@ -136,6 +137,10 @@ def _digest(words: Words) -> int:
 
 def _dtype(tensor: Any) -> str:
     return str(tensor.dtype).removeprefix("torch.")
+
+
+def _cut(tensor: Tensor) -> str:
+    return f", with a shard {tuple(local(tensor).shape)} at {offsets_of(tensor)}" if is_dtensor(tensor) else ""
 
 
 def _classes(thing: object) -> str:

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from coxless._internal.pytorch.dtensors import local
 from coxless._internal.pytorch.private import buffers_of
 from coxless._internal.state.placement import ON_DEVICE, moved, paths_on_device
 from coxless._internal.state.scaler import Scaler
@@ -23,6 +24,7 @@ from coxless._internal.trees.packing import pack
 from coxless._internal.trees.pieces import has_nan
 from coxless.errors import StateMismatchError
 from coxless.training.divergence.schedule import Schedule
+from coxless.training.group.siblings import Alone
 from coxless.training.state.buffers import Snapshot, all_owners, named_owners, not_persistent, put_buffers
 from coxless.training.state.contents import Contents
 from coxless.training.state.optimizer_state import load_state, state_of
@@ -65,6 +67,9 @@ class TrainingState:
         self.registered: dict[str, Stateful] = {} if scaler is None else {SCALER: scaler}
         self.position = 0
         """The global step: the number of updates applied so far."""
+        self.stamp = ""
+        """Names the last update. A job that falls back makes a position again, under another name."""
+        self.siblings = Alone()
         self.values = Values()
         self.seed: int | None = None
         """Seeds the random numbers that the optimizer draws. It is torch's seed on the rank that began the job."""
@@ -82,8 +87,19 @@ class TrainingState:
         """Says when the ranks compare which part of their weights."""
 
     def parameters(self) -> list[nn.Parameter]:
+        """Returns this rank's tensors of `optimized`: of a sharded model, its shards."""
+        return self.optimized()
+
+    def optimized(self) -> list[nn.Parameter]:
         """Returns the optimizer's parameters in its order, including frozen ones."""
         return [parameter for group in self.optimizer.param_groups for parameter in group["params"]]
+
+    def reshard(self) -> None:
+        """Frees the parameters that a sharded model has gathered."""
+
+    def register(self, name: str, thing: Stateful) -> None:
+        """Adds an object to the state."""
+        self.registered[name] = thing
 
     @property
     def device(self) -> torch.device:
@@ -134,20 +150,28 @@ class TrainingState:
 
     # -- saving and loading
 
+    def model_state(self) -> dict[str, Any]:
+        """Returns the model's state dict."""
+        return self.model.state_dict()  # type: ignore[no-any-return]
+
+    def load_model(self, state: Mapping[str, Any], **options: bool) -> None:
+        """Loads a result of `model_state`."""
+        self.model.load_state_dict(state, **options)
+
     def state_dict(self) -> dict[str, Any]:
         """Returns the whole training state, as a checkpoint holds it. Its tensors are not copies."""
         values = self.values.state_dict()
         names = parameter_names(self.model, self.optimizer)
         state = {
             "position": self.position,
-            "model": self.model.state_dict(),
+            "model": self.model_state(),
             "optimizer": state_of(self.optimizer),
             "scheduler": None if self.scheduler is None else self.scheduler.state_dict(),
             # What the training changes, but the model's state dict leaves out.
             "buffers": not_persistent(self.model),
             "parameters": {name: p.detach() for name, p in loose_parameters(self.model, self.optimizer).items()},
             "groups": self._groups(),
-            "trained": {names[id(p)]: p.requires_grad for p in (*self.model.parameters(), *self.parameters())},
+            "trained": {names[id(p)]: p.requires_grad for p in (*self.model.parameters(), *self.optimized())},
             "modes": {name: module.training for name, module in self.model.named_modules()},
             "seed": self.seed,
             "registered": {name: state_of(thing) for name, thing in self.registered.items()},
@@ -185,17 +209,17 @@ class TrainingState:
         put_buffers(self.model, placed["buffers"])
         self._add_groups(state)
         self._check_groups(state.get("groups"))
-        self.model.load_state_dict(state["model"])
+        self.load_model(state["model"])
         loose = loose_parameters(self.model, self.optimizer)
         with torch.no_grad():
             for name, value in state.get("parameters", {}).items():
                 loose[name].copy_(value)
         names = parameter_names(self.model, self.optimizer)
         saved = {**state["model"], **state.get("parameters", {})}
-        keep_dtypes = all(saved.get(names[id(p)], p).dtype == p.dtype for p in self.parameters())
+        keep_dtypes = all(saved.get(names[id(p)], p).dtype == p.dtype for p in self.optimized())
         load_state(self.optimizer, state["optimizer"], keep_dtypes=keep_dtypes)
         trained = state.get("trained", {})
-        for parameter in (*self.model.parameters(), *self.parameters()):
+        for parameter in (*self.model.parameters(), *self.optimized()):
             parameter.requires_grad_(trained.get(names[id(parameter)], parameter.requires_grad))
         modes = state.get("modes", {})
         for name, module in self.model.named_modules():
@@ -311,9 +335,9 @@ class TrainingState:
 
         Infinity is legal, as in masks.
         """
-        trained = [parameter for parameter in self.parameters() if parameter.requires_grad]
+        trained = [parameter for parameter in self.optimized() if parameter.requires_grad]
         # `isnan` needs a byte for each element. A sum needs none, and is finite only if all values are.
-        sums = [(each, view, view.sum()) for each in trained for view in slices_of(each, slices)]
+        sums = [(each, view, view.sum()) for each in trained for view in slices_of(local(each), slices)]
         found = next((each for each, view, total in sums if not cmath.isfinite(total.item()) and has_nan(view)), None)
         return None if found is None else parameter_names(self.model, self.optimizer)[id(found)]
 

@@ -129,7 +129,13 @@ class Averager:
         self._reducer.step = None
 
     def average(
-        self, *, early: bool = False, settings: int = 0, report: Sequence[float] = (), own_buffers: bool = False
+        self,
+        *,
+        early: bool = False,
+        settings: int = 0,
+        report: Sequence[float] = (),
+        own_buffers: bool = False,
+        agree: Callable[[bool], bool] = bool,
     ) -> Update:
         """All-reduces the gradients to their weighted mean, and broadcasts the buffers of the lowest rank with samples.
 
@@ -138,6 +144,7 @@ class Averager:
             settings: A 32-bit checksum of hyperparameters and kept values, which the ranks compare.
             report: The numbers of `Step.report`, as `OwnReport.row` encodes them.
             own_buffers: If the loop body goes on, leave the buffers to `sync_buffers`.
+            agree: Called once the collectives are complete, before any gradient is replaced: see `Alone.together`.
 
         Raises ValueError for an invalid weight, TypeError for a sparse gradient, StateMismatchError, DivergedError or
         `CollectiveError`. Gradients and buffers are then still this rank's own.
@@ -166,14 +173,16 @@ class Averager:
         source = next((index for index, weight in enumerate(weights) if weight > 0), 0)
         has_buffers, is_late = self._group.size > 1 and bool(self._buffers.names), goes_on and own_buffers
         wholes = set(compress(said.whole, said.has_gradient))
-        came = self._reduce(weights, total, wholes, flags, source if has_buffers else None, early=early)
+        came, whole = self._reduce(weights, total, wholes, flags, source if has_buffers else None)
+        agreed = agree(len(set(said.settings)) == 1)
+        self._give(whole, total, flags, early=early)
         if came is not None and not is_late and self._group.index != source:
             came.take()
         self.postponed = self._buffers.postpone(came) if came is not None and is_late else None
         self.buffers_from = step.iteration.participants[source].rank if has_buffers and is_late else None
         self.reported = totals_of(reports, weights) if any(said.reports) else {}
         metric = _mean_metric(weights, rows) if any(said.has_metric) else None
-        return Update(total, metric, step.positions, goes_on, total > 0 and not some, len(set(said.settings)) == 1)
+        return Update(total, metric, step.positions, goes_on, total > 0 and not some, agreed)
 
     def sync_buffers(self, iteration: IterationLike, before: Snapshot, source: int, settings: int) -> bool:
         """Broadcasts from group index `source` the model buffers that have changed on any rank since `before`.
@@ -266,16 +275,9 @@ class Averager:
         return self._exchange(iteration, row, report, before, same=True)
 
     def _reduce(
-        self,
-        weights: list[float],
-        total: float,
-        wholes: set[float],
-        flags: list[bool],
-        source: int | None,
-        *,
-        early: bool,
-    ) -> Delivery | None:
-        """Completes all collectives, and only then replaces the gradients. Returns the buffers of `source`, if any."""
+        self, weights: list[float], total: float, wholes: set[float], flags: list[bool], source: int | None
+    ) -> tuple[Delivery | None, float]:
+        """Completes all collectives. Returns the buffers of `source`, if any, and what the sums were divided by."""
         reducer, count, several = self._reducer, len(self._reducer.trained), self._group.size > 1
         if reducer.steady and len(wholes) > 1:
             raise CollectiveError(f"the ranks have cut up batches of different lengths: {sorted(wholes)}")
@@ -287,14 +289,18 @@ class Averager:
         came = None
         if total > 0 and source is not None:
             came = self._buffers.fetch(source, flags[count:], prefetched=reducer.steady)
+        if wholes:
+            reducer.steady = several and known
+        return came, whole
+
+    def _give(self, whole: float, total: float, flags: list[bool], *, early: bool) -> None:
+        """Replaces the gradients by the sums, which were divided by `whole` in place of `total`."""
+        reducer, count = self._reducer, len(self._reducer.trained)
         if whole != total:
             for bucket in reducer.buckets:
                 bucket.scale(whole, total)
         self._flags, self._in_buckets = flags[:count], bool(reducer.buckets) and not early
         reducer.give(self._flags, copy=early)
-        if wholes:
-            reducer.steady = several and known
-        return came
 
 
 def _mean_metric(weights: Sequence[float], rows: Sequence[Row]) -> float | None:

@@ -1,0 +1,69 @@
+"""A crew of hosts as one shard of a sharded model sees it.
+
+Each host is a replica. Its rank i and the rank i of each other host form a *lane*, which averages and transfers shard
+i. All lanes share one vote, so an update is applied to all shards or to none.
+"""
+
+from collections.abc import Callable, Iterable
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+from coxless.hosts.membership import Membership
+from coxless.protocol.values import Member
+from coxless.runtime.crew import Crew
+from coxless.runtime.iteration import Iteration
+
+if TYPE_CHECKING:
+    from coxless.hosts.crew import CrewOfHosts
+
+
+class Lane:
+    """A crew for `DataParallel` whose ranks are the replicas. Only a replica's leader publishes."""
+
+    def __init__(self, crew: "CrewOfHosts", membership: Membership, meeting: str, relay: Callable[[str], None]) -> None:
+        """`meeting` is a name that only this host's present processes share. `relay` tells them of a fault."""
+        self._crew, self._membership, self.meeting, self.relay = crew, membership, meeting, relay
+        self.local, self.store, self.run_id, self.timing = crew.local, crew.store, crew.run_id, crew.local.timing
+        self.world, self.rank = membership.hosts, membership.hosts.rank
+        self.lane, self._lanes = crew.local.rank, crew.local.world.world_size
+        self.trouble, self.waited, self.published = crew.trouble, crew.waited, crew.published
+        self.send_heartbeat, self.before_leave = crew.send_heartbeat, crew.before_leave
+        self._last: tuple[Iteration | None, Iteration | None] = None, None
+
+    @property
+    def leader(self) -> Crew | None:
+        """The crew of hosts on the leader, once it has joined; otherwise None."""
+        return self._membership.crew
+
+    @property
+    def iteration(self) -> Iteration | None:
+        """The latest iteration, with one participant for each replica."""
+        whole = self._crew.iteration
+        if whole is not None and whole is not self._last[0]:
+            members = {name: self._replicas(getattr(whole, name)) for name in ("participants", "joined", "left")}
+            index, holders = whole.index // self._lanes, whole.holders[:: self._lanes]
+            self._last = whole, whole._replace(index=index, holders=holders, **members)  # type: ignore[arg-type]
+        return self._last[1]
+
+    def _replicas(self, ranks: tuple[Member, ...]) -> tuple[Member, ...]:
+        return tuple(member._replace(rank=member.rank // self._lanes) for member in ranks[:: self._lanes])
+
+    def advance(self, ok: bool = True, *, holds: bool | None = None) -> Iteration | None:
+        """Vote, and return the next iteration: see `CrewOfHosts.advance`."""
+        self._crew.advance(ok, holds=holds)
+        return self.iteration
+
+    def await_return(self, replicas: Iterable[int], timeout: timedelta) -> frozenset[int]:
+        """Wait until these replicas are back, and return those that have not come."""
+        away = self._crew.await_return([each * self._lanes for each in replicas], timeout)
+        return frozenset(rank // self._lanes for rank in away)
+
+    def expect_no_update(self) -> None:
+        """Declare that this iteration is not meant to update the model."""
+        if self.leader is not None:
+            self.leader.expect_no_update()
+
+    def publish(self, name: str, value: str) -> None:
+        """Publish a text in the job's store, if this rank is the leader."""
+        if self.lane == 0:
+            self._crew.publish(name, value)

@@ -1,0 +1,89 @@
+"""One attempt at an update on a rank of a sharded replica, which takes part in the average as a whole."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, cast
+
+from torch import Tensor
+
+from coxless.training.driver.attempt import Attempt, Host, OnError
+from coxless.training.sharded.state import ShardedState
+from coxless.training.sharded.weights import ReplicaStep
+from coxless.training.state.buffers import put_buffers
+from coxless.training.step import Step
+
+
+class ShardAttempt(Attempt):
+    """As its base, but the siblings first combine their weights, metrics and reports, and end with equal buffers."""
+
+    def __init__(
+        self, host: Host, digest: int | None, on_error: OnError, parcel: dict[str, Any] | None, *, own_buffers: bool
+    ) -> None:
+        self._state = state = cast(ShardedState, host.state)
+        self._siblings = state.siblings
+        # An error on one rank leaves its siblings in FSDP's collectives, so it cannot be retried in this process.
+        super().__init__(host, digest, "leave", parcel, own_buffers=own_buffers)
+        state.scale.factor = self._factor
+        if self._begun is not None and state.has_partial_gradients:
+            self._begun.stop_overlap()
+
+    def _averaged_step(self) -> Step:
+        self._replica = ReplicaStep(self.step, self._siblings)
+        return cast(Step, self._replica)
+
+    def _factor(self) -> float:
+        share = None if self._pieces is None else self._pieces.share
+        return self._replica.factor() * (1.0 if share is None else share)
+
+    def _before_average(self) -> list[float]:
+        report = self._replica.close(super()._before_average())
+        self._state.scale.check()
+        self._state.complete_gradients()
+        return report
+
+    def micro_batches(self, batch: Any, max_samples: int, weight: Callable[[Any], Any] | None) -> Iterator[Any]:
+        """Split this rank's batch into as many pieces as each sibling has, since FSDP's passes are collectives."""
+        pieces = super().micro_batches(batch, max_samples, weight)
+        assert self._pieces is not None
+        self._pieces.pad(max(self._siblings.gather("micro_batches()", len(self._pieces))))
+        return pieces
+
+    def all_gather(self, tensor: Tensor) -> Tensor:
+        """Raises TypeError: a failed all-gather would leave the siblings in the middle of a forward pass."""
+        raise TypeError("step.all_gather() cannot be used with a sharded model: compute the loss of each rank's rows")
+
+    def _sync_buffers(self) -> bool:
+        is_agreed = super()._sync_buffers()
+        if not self.has_ended:
+            self._share_buffers(self._siblings.gather("the buffers", self._changed_buffers()))
+        return is_agreed
+
+    def conclude(self, is_finite: bool) -> bool:
+        """Give all siblings the first one's buffers and settings. Returns whether all their gradients are finite."""
+        host, position = self._host, self.step.position
+        own = [is_finite, host.snapshot.settings_digest(), self._changed_buffers()]
+        place = f"the end of the step at position {position}, with step.positions = {self.step.positions}"
+        finite, settings, changed = zip(*self._siblings.gather(place, own), strict=True)
+        self._share_buffers(list(changed))
+        if len(set(settings)) > 1:
+            host.snapshot.take_settings(self._siblings.of_first(host.snapshot.settings()))
+            host.warn_once(
+                "position %d: the ranks of this replica have set other hyperparameters or kept values, and all take "
+                "those of the first. Set them by the position, by kept values or by trainer.reported",
+                position,
+            )
+        return all(finite)
+
+    def _changed_buffers(self) -> list[str]:
+        is_split = self._siblings.parts > 1 and self._state.contents.buffers()
+        return sorted(self._host.snapshot.buffers.kept.changed()) if is_split else []
+
+    def _share_buffers(self, changed: list[list[str]]) -> None:
+        if names := {name for each in changed for name in each}:
+            own = {name: each for name, each in self._state.contents.buffers().items() if name in names}
+            came = self._siblings.of_first_part(own)
+            if self._siblings.part:
+                put_buffers(
+                    self._state.model, {name: each.to(own.get(name, each).device) for name, each in came.items()}
+                )

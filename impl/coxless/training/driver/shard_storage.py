@@ -1,0 +1,88 @@
+"""Saves and loads one shard of the training state. A checkpoint counts only if all siblings have their shard of it."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from coxless.errors import CheckpointError
+from coxless.protocol.text import printable
+from coxless.training.driver.storage import Storage
+from coxless.training.group.crew_interface import CrewLike
+from coxless.training.restart.checkpoints import Checkpoints
+from coxless.training.sharded.saver import ShardSaver, folder_of_shard
+from coxless.training.sharded.state import SHARD, ShardedState
+
+logger = logging.getLogger(__name__)
+
+
+class ShardStorage(Storage):
+    """As its base, for one rank of a sharded replica."""
+
+    saver: ShardSaver | None
+
+    def __init__(self, state: ShardedState, saver: ShardSaver | None, crew: CrewLike) -> None:
+        self._siblings = state.siblings
+        super().__init__(state, saver, crew, state.siblings.termination)
+
+    def _folder_at(self, path: Path | str) -> Checkpoints:
+        # One more stays, since a sibling may fail to write the newer one.
+        return Checkpoints(folder_of_shard(Path(path), self._siblings.index, self._siblings.size), keep=2)
+
+    def save_together(self, state: Callable[[], Mapping[str, Any]], *, wait: bool = True) -> None:
+        """Write a checkpoint that may be the job's last. If a shard fails, all shards go to the rescue folder."""
+        self.save(state)
+        saver, position = self.saver, self._state.position
+        if saver is None or saver.is_whole(position):
+            return
+        if saver.unsaved_position is None and self._rescue is not None:
+            self._write(self._rescue, state)
+
+    def furthest(self, beyond: int, *, begins: bool = False) -> dict[str, Any] | None:
+        """Load this rank's shard of the newest state after step `beyond` that all siblings have, or return None.
+
+        Raises CheckpointError if a start from scratch would lose more than the `every` updates that are promised.
+        """
+        candidates, newest = self._candidates(beyond, begins), -1
+        found, is_saved = next(candidates)
+        while True:
+            marks, saved = zip(*self._siblings.gather("a resume", [_mark(found), is_saved]), strict=True)
+            newest = max(newest, *(mark[0] for mark in marks))
+            if min(marks) == max(marks) or min(marks)[0] < 0:
+                break
+            if _mark(found) == max(marks):
+                del found
+                found, is_saved = next(candidates)
+        position, saver = min(marks)[0], self.saver
+        if saver is not None and position < 0 and beyond < 0 and newest > saver.every:
+            raise CheckpointError(
+                f"shard {marks.index(min(marks))} of {len(marks)} lacks each checkpoint that the other shards have, up "
+                f"to position {newest}; this rank's are in {printable(str(saver.checkpoints.folder))}. Put the missing "
+                "files back. To begin the training again, give another folder"
+            )
+        if position < newest and self._siblings.index == 0:
+            logger.warning("the checkpoint of position %d lacks a shard, and is passed over", newest)
+        if saver is not None and position >= 0 and all(saved):
+            saver.loaded(position)
+        return found if position >= 0 else None
+
+    def _candidates(self, beyond: int, begins: bool) -> Iterator[tuple[dict[str, Any] | None, bool]]:
+        """Yield this rank's states from the highest `_mark` down, and whether the checkpoint folder has each."""
+        below = math.inf
+        while any(both := self._rescued_and_saved(beyond, below, begins=begins)):
+            below, begins = max(_mark(each)[0] for each in both), False
+            newest = [(each, each is both[1]) for each in both if _mark(each)[0] == below]
+            del both
+            yield from sorted(newest, key=lambda pair: (_mark(pair[0]), pair[1]), reverse=True)
+            del newest
+        yield None, False
+
+
+def _mark(state: Mapping[str, Any] | None) -> list[Any]:
+    """What the shards of one checkpoint have in common, in the order of preference."""
+    if state is None:
+        return [-1]
+    return [state["position"], len(state.get("calls", ())), "final" in state, state[SHARD]["stamp"]]

@@ -1,0 +1,215 @@
+"""The training state of a sharded model. Whatever reads it gets this rank's shards, as plain tensors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from torch import Tensor, nn
+
+from coxless._internal.pytorch.dtensors import is_dtensor, local, offsets_of, with_local
+from coxless.errors import StateMismatchError
+from coxless.training.sharded.layout import Layout
+from coxless.training.sharded.siblings import Siblings
+from coxless.training.sharded.weights import GradientScale
+from coxless.training.state.contents import Contents
+from coxless.training.state.several import Optimizers, optimizers_of
+from coxless.training.state.structure import Structure
+from coxless.training.state.training_state import Stateful, TrainingState
+
+SHARD = "shard"
+"""The entry of a state that says which shard it is, and of which update."""
+
+
+class _Shard(nn.Parameter):  # type: ignore[misc]  # torch's types are not followed
+    """A plain parameter that shares its memory and its gradient with this rank's shard of a DTensor."""
+
+    whole: Any
+    memory: Tensor
+
+    @property
+    def grad(self) -> Tensor | None:
+        return None if (gradient := self.whole.grad) is None else local(gradient)
+
+    @grad.setter
+    def grad(self, gradient: Tensor | None) -> None:
+        self.whole.grad = None if gradient is None else with_local(self.whole, gradient)
+
+    def register_post_accumulate_grad_hook(self, hook: Callable[[Tensor], None]) -> Any:
+        return self.whole.register_post_accumulate_grad_hook(lambda _: hook(self))
+
+
+class _ShardedContents(Contents):
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__(model)
+        self._shards: dict[int, _Shard] = {}
+
+    def parameters(self) -> dict[str, nn.Parameter]:
+        return {name: self.shard_of(each) for name, each in super().parameters().items()}
+
+    def shard_of(self, parameter: Tensor) -> Tensor:
+        """Return the same `_Shard` for as long as a parameter keeps its memory; a plain parameter as it is."""
+        if (memory := local(parameter)) is parameter:
+            return parameter
+        shard = self._shards.get(id(parameter))
+        if shard is None or shard.memory is not memory:
+            shard = self._shards[id(parameter)] = _Shard(memory.detach(), requires_grad=False)
+            shard.whole, shard.memory = parameter, memory
+        return shard.requires_grad_(parameter.requires_grad)
+
+
+class ShardedState(TrainingState):
+    """One rank's shard of the model and of the optimizer, with the rest of the training state."""
+
+    siblings: Siblings
+    contents: _ShardedContents
+
+    def __init__(self, layout: Layout, siblings: Siblings, *arguments: Any) -> None:
+        """The other arguments are those of `TrainingState`."""
+        super().__init__(*arguments)
+        self.layout, self.siblings, self.contents = layout, siblings, _ShardedContents(self.model)
+        self.scale = GradientScale(layout)
+        self.has_partial_gradients = False
+        """Whether `complete_gradients` has ever had work. No gradient can then be sent during the backward pass."""
+
+    def parameters(self) -> list[nn.Parameter]:
+        """Returns the shards of the optimizer's parameters."""
+        return list(map(self.contents.shard_of, self.optimized()))
+
+    def named_weights(self) -> dict[str, Tensor]:
+        """Returns the shards of all parameters, and the buffers, by name."""
+        return {name: local(each) for name, each in super().named_weights().items()}
+
+    def reshard(self) -> None:
+        """Frees the parameters that FSDP has gathered."""
+        self.layout.reshard()
+
+    def complete_gradients(self) -> None:
+        """Gives each gradient the layout of its parameter. Sequence parallelism leaves partial sums."""
+        for each in self.optimized():
+            if is_dtensor(each.grad) and each.grad.placements != each.placements:
+                each.grad, self.has_partial_gradients = each.grad.redistribute(placements=each.placements), True
+
+    def _described(self) -> tuple[object, Structure, tuple[int, int]]:
+        before, described = self._structure, super()._described()
+        if described is not before and self.layout.is_gathered:  # a hook has asked, during the backward pass
+            self._structure = None
+        return described
+
+    def register(self, name: str, thing: Stateful) -> None:
+        """Adds an object to the state. Of one with DTensors, such as an EMA, only this rank's shards are."""
+        state = thing.state_dict()
+        is_sharded = isinstance(state, Mapping) and any(map(is_dtensor, state.values()))
+        super().register(name, _Sharded(thing) if is_sharded else thing)
+
+    def model_state(self) -> dict[str, Any]:
+        """Returns the model's state dict, with this rank's shards."""
+        return _Sharded(self.model).state_dict()
+
+    def load_model(self, state: Mapping[str, Any], **options: bool) -> None:
+        """Loads a result of `model_state`."""
+        _Sharded(self.model).load_state_dict(state, **options)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns this rank's part of the training state. Raises TypeError for DTensors that could not be loaded."""
+        self.reshard()
+        state, moments = super().state_dict(), {}
+        for place, parameter, entries in self._optimizer_entries(state):
+            for key, each in entries.items():
+                if is_dtensor(each):
+                    entries[key], moments[f"{place} {key}"] = local(each), _layout_of(each, parameter, key)
+        for name in ("registered", "values"):
+            _refuse_dtensors(state.get(name), name)
+        return state | {SHARD: self._place() | {"stamp": self.stamp, "moments": moments}}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Loads a result of `state_dict`. Raises StateMismatchError if it is of another shard or layout."""
+        self.reshard()
+        shard, own = state.get(SHARD, {}), self._place()
+        if any(shard.get(name) != value for name, value in own.items()):
+            found = f"shard {shard['index']} of {shard['size']}" if shard else "not sharded"
+            raise StateMismatchError(
+                f"this rank has shard {own['index']} of {own['size']}, and the state is {found}, or is cut in another "
+                "way: give each rank the state that it has saved, or load whole weights before the model is sharded"
+            )
+        state = dict(state)
+        self._add_groups(state)
+        self._check_groups(state.get("groups"))
+        for place, parameter, entries in self._optimizer_entries(state):
+            for key, each in entries.items():
+                if f"{place} {key}" in shard["moments"]:
+                    entries[key] = _moment(each, parameter, shard["moments"][f"{place} {key}"])
+        super().load_state_dict(state)
+        self.stamp = shard["stamp"]
+
+    def _place(self) -> dict[str, Any]:
+        held = self.model.state_dict(keep_vars=True)
+        cuts = {name: [list(each.shape), offsets_of(each)] for name, each in held.items() if is_dtensor(each)}
+        return {"index": self.siblings.index, "size": self.siblings.size, "cuts": cuts}
+
+    def _optimizer_entries(self, state: dict[str, Any]) -> Iterator[tuple[str, Tensor, dict[str, Any]]]:
+        """Yields a name, the parameter and the optimizer's state of it. That is a copy, which `state` gets."""
+        several = isinstance(self.optimizer, Optimizers)
+        saved = state["optimizer"] if several else {"0": state["optimizer"]}
+        copies = {
+            number: {**each, "state": {index: dict(entries) for index, entries in each["state"].items()}}
+            for number, each in saved.items()
+        }
+        state["optimizer"] = copies if several else copies["0"]
+        for number, optimizer in enumerate(optimizers_of(self.optimizer)):
+            parameters = [each for group in optimizer.param_groups for each in group["params"]]
+            for index, entries in copies[str(number)]["state"].items():
+                yield f"{number} {index}", parameters[index], entries
+
+
+class _Sharded:
+    """Shows an object whose state dict has DTensors as one with this rank's shards."""
+
+    def __init__(self, thing: Any) -> None:
+        self._thing = thing
+
+    def state_dict(self) -> dict[str, Any]:
+        state: dict[str, Any] = self._thing.state_dict()
+        return {name: local(each).detach() if is_dtensor(each) else each for name, each in state.items()}
+
+    def load_state_dict(self, state_dict: Mapping[str, Any], **options: bool) -> None:
+        own = {name: each for name, each in self._thing.state_dict().items() if is_dtensor(each)}
+        whole = {name: _moment(each, own[name], None) if name in own else each for name, each in state_dict.items()}
+        self._thing.load_state_dict(whole, **options)
+
+
+def _layout_of(moment: Any, parameter: Any, key: str) -> list[Any] | None:
+    """None for the layout of the parameter. Else the shape, and for each dimension of the mesh if it is replicated."""
+    if is_dtensor(parameter) and moment.device_mesh == parameter.device_mesh:
+        if (moment.shape, moment.placements) == (parameter.shape, parameter.placements):
+            return None
+        pairs = zip(moment.placements, parameter.placements, strict=True)
+        if all(own == other or own.is_replicate() for own, other in pairs):
+            return [list(moment.shape), [each.is_replicate() for each in moment.placements]]
+    raise TypeError(
+        f"the optimizer's {key!r} is {moment.placements}, neither replicated nor sharded like its parameter, so no "
+        "other replica could load it: take another optimizer, such as AdamW"
+    )
+
+
+def _moment(shard: Tensor, like: Any, layout: list[Any] | None) -> Any:
+    """The DTensor that has this shard on this rank. `layout` is a result of `_layout_of` for the DTensor `like`."""
+    from torch.distributed.tensor import DTensor, Replicate
+
+    shape, placements = like.shape, like.placements
+    if layout is not None:
+        shape, placements = (
+            layout[0],
+            [Replicate() if so else own for so, own in zip(layout[1], placements, strict=True)],
+        )
+    whole = shard.new_empty(shape, device="meta")
+    stride = like.stride() if layout is None else whole.stride()
+    return DTensor.from_local(shard, like.device_mesh, placements, shape=whole.shape, stride=stride)
+
+
+def _refuse_dtensors(node: object, place: str) -> None:
+    if is_dtensor(node):
+        raise TypeError(f"{place} is a DTensor: keep its full_tensor(), or register a module that has it")
+    if isinstance(node, Mapping | list | tuple):
+        for key, each in node.items() if isinstance(node, Mapping) else enumerate(node):
+            _refuse_dtensors(each, f"{place}[{key!r}]")

@@ -1,0 +1,127 @@
+"""Weights each rank's gradient before FSDP averages it, and combines the siblings' steps into that of their replica.
+
+FSDP takes the plain mean over its ranks. Their parts of the batch differ in length whenever it does not divide evenly,
+as after the loss of a replica. So each rank's gradient is first multiplied by its weight, over the mean weight.
+"""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from coxless._internal.pytorch import fsdp2
+from coxless.training.group.gradients import checked_weight
+from coxless.training.reports import totals_of
+from coxless.training.sharded.layout import Layout
+from coxless.training.sharded.siblings import Siblings
+from coxless.training.step import Step
+
+
+class GradientScale:
+    """Multiplies the gradients of FSDP's gathered parameters by `factor()`, as autograd computes them."""
+
+    def __init__(self, layout: Layout) -> None:
+        self.factor: Callable[[], float] = _one
+        self._layout = layout
+        self._hooked: dict[int, Tensor] = {}  # by the id of a sharded parameter, the gathered one
+        for module, groups in layout.modules.items():
+            # The gathered parameters exist only after FSDP's own hook, which comes first.
+            hook = torch.compiler.disable(partial(_hook_gathered, weakref.ref(self), groups))
+            weakref.finalize(self, module.register_forward_pre_hook(hook).remove).atexit = False
+
+    def hook(self, groups: Sequence[Any]) -> None:
+        """Install the hook on those gathered parameters of FSDP's `groups` that are trained and lack it."""
+        for sharded, gathered in (pair for group in groups for pair in fsdp2.parameters_of(group)):
+            if gathered is not None and gathered.requires_grad and self._hooked.get(id(sharded)) is not gathered:
+                self._hooked[id(sharded)] = gathered
+                gathered.register_hook(partial(_scaled, weakref.ref(self)))
+
+    def check(self) -> None:
+        """Raise RuntimeError if a gradient has gone past the hooks."""
+        for sharded, gathered in self._layout.managed():
+            if id(sharded) not in self._hooked and gathered is not None and sharded.grad is not None:
+                raise RuntimeError(
+                    f"a parameter of shape {tuple(sharded.shape)} got its gradient without a call of its module, so it "
+                    "cannot be weighted: call the model itself, not a method of register_fsdp_forward_method"
+                )
+
+    def rest(self) -> None:
+        """Leave the gradients as they are from now on."""
+        self.factor = _one
+
+
+def _one() -> float:
+    return 1.0
+
+
+def _hook_gathered(scale: weakref.ref[GradientScale], groups: Sequence[Any], *_: object) -> None:
+    if (own := scale()) is not None:
+        own.hook(groups)
+
+
+def _scaled(scale: weakref.ref[GradientScale], gradient: Tensor | None) -> Tensor | None:
+    factor = 1.0 if (own := scale()) is None else own.factor()
+    if gradient is None or factor == 1:
+        return None
+    return gradient * factor if factor else torch.zeros_like(gradient)  # the loss of no samples is NaN
+
+
+class ReplicaStep:
+    """A replica's `Step`, as the gradient average sees it: its weight and metric are those of all its ranks."""
+
+    def __init__(self, step: Step, siblings: Siblings) -> None:
+        self._step, self._siblings = step, siblings
+        self._agreed: tuple[float, float] | None = None  # `weight` and `whole`
+        self.metric: float | None = None
+        self._used: list[float] | None = None
+        """The weight of each part of the batch, with which the backward passes have scaled."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._step, name)
+
+    @property
+    def weight(self) -> float:
+        """The sum of the weights of the batch's parts. Without FSDP there is one, so no collective has to tell."""
+        return self._step.weight if self._agreed is None else self._agreed[0]
+
+    def whole(self) -> float:
+        """Return the sum of all replicas' weights; 0 if unknown."""
+        return self._step.whole() if self._agreed is None else self._agreed[1]
+
+    def factor(self) -> float:
+        """Return the factor for this rank's gradients. The first call is a collective of the siblings."""
+        if self._used is None:
+            self._used, _ = self._gather("a backward pass", None)
+        total = math.fsum(self._used)
+        return self._used[self._siblings.part] * len(self._used) / total if total else 0.0
+
+    def close(self, report: Sequence[float]) -> list[float]:
+        """Combine the siblings' weights, metrics and reports. Returns the replica's report, as `OwnReport.row`.
+
+        Raises RuntimeError if a weight has changed since the first backward pass.
+        """
+        metric = None if self._step.metric is None else float(self._step.metric)
+        weights, said = self._gather("an average of the gradients", [metric, report])
+        if len(weights) > 1 and self._used not in (None, weights) and any(weights):
+            raise RuntimeError(
+                f"step.weight of this replica's ranks was {self._used} in the backward pass, and is {weights} now: "
+                "with FSDP, set it before the first backward pass. After that it can only become 0 on all of them"
+            )
+        given = [(weight, each) for weight, (each, _) in zip(weights, said, strict=True) if weight and each is not None]
+        self.metric = sum(w * each for w, each in given) / sum(w for w, _ in given) if given else None
+        totals = totals_of([row for _, row in said], weights)
+        return [number for key, (total, mean, _) in totals.items() for number in (float(key), total, mean)]
+
+    def _gather(self, place: str, value: Any) -> tuple[list[float], list[Any]]:
+        step = self._step
+        own = [checked_weight(step.weight), step.whole(), value]
+        rows = self._siblings.gather(f"{place} at position {step.position}", own)
+        weights, wholes, values = zip(*(rows[index] for index in self._siblings.speakers), strict=True)
+        self._agreed = math.fsum(weights), wholes[0] if len(set(wholes)) == 1 else 0.0
+        return list(weights), list(values)
