@@ -5,6 +5,9 @@ answers the leader with any decision that its vote allows. What is left to check
 
 A rank may be lost at any time: it crashes and is started again, or is left behind and comes back. It may miss the
 decision, because a connection breaks or the host's store loses its data. There is no bound on faults or iterations.
+
+A job may shard its model over the ranks of each host. Each rank then has collectives of its own with the other hosts,
+which can fail, or give NaN, for one shard alone. The ranks agree on the outcome before the loop body, and after it.
 """
 
 from collections.abc import Hashable, Iterator, Mapping
@@ -18,6 +21,10 @@ PROPERTIES = {
     "H2": ("An update commits only if the step worked on every rank.", "an update commits after a failed step"),
     "H3": ("A host holds the state only if each of its ranks does.", "a rank of a holder lacks the state"),
     "H4": ("After the restart of a rank, its whole host rejoins.", "a new rank trains, and its host has not rejoined"),
+    "H5": (
+        "The ranks of a sharded host enter the same loop bodies, and apply the same updates.",
+        "the shards of a host part ways",
+    ),
 }
 """What each property asks for, and how it fails."""
 GUARDS = {
@@ -25,10 +32,14 @@ GUARDS = {
     "all_hold": "H3",
     "resign": "H4",
     "confirm": "H1",
+    "agree_on_body": "H5",
+    "agree_on_update": "H5",
 }
 """Each safety measure, and the property that breaks without it."""
 ROUNDS = ("vote_ok", "vote_holds", "confirm", "resign")
 """The steps at which a rank waits for a round."""
+APPLY, SKIP, FAILED = "apply", "skip", "failed"
+"""What a shard makes of its averaged gradients: they are finite, they have NaN, or the average has failed."""
 
 
 class Decision(NamedTuple):
@@ -53,6 +64,8 @@ class Rank(NamedTuple):
     heard: Decision | None = None
     fresh: bool = True
     """It has taken part in no iteration yet."""
+    update: str = ""
+    """Of a shard that has run the loop body: APPLY, SKIP or FAILED."""
 
 
 class Host(NamedTuple):
@@ -62,6 +75,7 @@ class Host(NamedTuple):
     decided: Decision = Decision(0)
     written: Decision | None = None
     """What the host's store holds for the present round."""
+    sharded: bool = False
 
     def but(self, number: int, rank: Rank) -> "Host":
         return self._replace(ranks=(*self.ranks[:number], rank, *self.ranks[number + 1 :]))
@@ -79,9 +93,13 @@ def steps(host: Host, missing: str = "") -> Iterator[Step]:
     """All that can happen next. `missing`: the guard that a mutant lacks."""
     if all(rank.at in ROUNDS for rank in host.ranks):
         yield _round(host, missing)
+    if host == Host((Rank(),) * len(host.ranks)):
+        yield Step("shard", None, None, host._replace(sharded=True))
+    if host.sharded:
+        yield from _steps_of_shards(host, missing)
     for number, rank in enumerate(host.ranks):
         yield Step("lose", number, None, host.but(number, Rank())._replace(member=host.member and number > 0))
-        if rank.at == "train":
+        if rank.at == "train" and not host.sharded:
             for ok, holds in ((True, True), (False, True), (False, False)):
                 voting = Rank("vote_ok", new=False, ok=ok, holds=holds, fresh=False)
                 yield Step("train", number, (ok, holds), host.but(number, voting))
@@ -95,6 +113,34 @@ def steps(host: Host, missing: str = "") -> Iterator[Step]:
             for heard in dict.fromkeys((rank.heard, rank.heard or host.written)):
                 after = host.but(number, rank._replace(at="confirm", heard=heard))
                 yield Step("share", number, heard, after._replace(written=heard) if number == 0 else after)
+
+
+def _steps_of_shards(host: Host, missing: str) -> Iterator[Step]:
+    """A shard meets those of the other hosts, runs the loop body, and averages. An agreement is one atomic step."""
+    for number, rank in enumerate(host.ranks):
+        if rank.at == "train":
+            for ok in (True, False):
+                met = Rank("met", new=False, ok=ok, holds=ok or host.decided.holds, fresh=False)
+                yield Step("meet", number, ok, host.but(number, met))
+        elif rank.at == "body":
+            for update in (APPLY, SKIP, FAILED):
+                yield Step("average", number, update, host.but(number, rank._replace(at="averaged", update=update)))
+    places = {rank.at for rank in host.ranks}
+    if places == {"met"}:
+        every = all(rank.ok for rank in host.ranks)
+        enters = [rank.ok if missing == "agree_on_body" else every for rank in host.ranks]
+        after = (
+            rank._replace(at="body" if ok else "vote_ok", ok=ok) for rank, ok in zip(host.ranks, enters, strict=True)
+        )
+        yield Step("agree", None, every, host._replace(ranks=tuple(after)))
+    elif places == {"averaged"}:
+        worst = max((rank.update for rank in host.ranks), key=(APPLY, SKIP, FAILED).index)
+        updates = [rank.update if missing == "agree_on_update" else worst for rank in host.ranks]
+        after = (
+            rank._replace(at="vote_ok", ok=update != FAILED, update=update)
+            for rank, update in zip(host.ranks, updates, strict=True)
+        )
+        yield Step("agree", None, worst, host._replace(ranks=tuple(after)))
 
 
 def _decisions(host: Host, ok: bool, holds: bool) -> Iterator[Decision]:
@@ -127,6 +173,10 @@ def _round(host: Host, missing: str) -> Step:
 def broken(host: Host) -> Iterator[str]:
     """The properties that do not hold."""
     decided = host.decided
+    stays_out = any(rank.at == "vote_ok" and not rank.update for rank in host.ranks)
+    applied = {rank.update for rank in host.ranks if rank.at == "train" and decided.committed}
+    if (stays_out and any(rank.at == "body" for rank in host.ranks)) or len(applied) > 1:
+        yield "H5"
     for rank in host.ranks:
         if rank.at == "train":
             wrong = {
@@ -177,7 +227,7 @@ class Hosts(NamedTuple):
         return State(Shared(Host((Rank(),) * self.ranks)), (None,))
 
     def fair(self, action: Action) -> Hashable | None:
-        return None if action.name == "lose" else action.rank
+        return None if action.name in ("lose", "shard") else action.rank
 
     def local_steps(self, rank: int, shared: Shared, local: None) -> tuple[()]:
         return ()
@@ -212,6 +262,8 @@ def _in_words(reply: object) -> str | None:
             return f"the update {'commits' if committed else 'aborts'}, {'with' if holds else 'without'} the state"
         case (ok, holds):
             return f"the step {'works' if ok else 'fails'}, {'with' if holds else 'without'} the state"
+        case str():
+            return {APPLY: "finite", SKIP: "NaN", FAILED: "it fails"}[reply]
         case bool():
             return "yes" if reply else "no"
     return None

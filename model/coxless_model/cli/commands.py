@@ -143,7 +143,7 @@ def check(context: click.Context, /, what: str, **options: Any) -> None:
     each MIN of `--nnodes`, with and without a checkpoint folder. If no fault is given, one cut may happen: of a link,
     or any partition.
 
-    `hosts` models how the ranks of one host act as one member of a job (`coxless.hosts`), with the properties H1 to H4.
+    `hosts` models how the ranks of one host act as one member of a job (`coxless.hosts`), with the properties H1 to H5.
 
     `MODEL:GUARD` names a mutant of any of these: the model without the safety measure GUARD.
 

@@ -9,6 +9,14 @@ _QUESTIONS = {
     "vote_holds": "does every rank have the state?",
     "confirm": "does every rank know the decision?",
 }
+_PLAIN = {
+    "lose": "is lost, and comes back",
+    "train": "trains",
+    "shard": "the job shards its model",
+    "meet": "meets the same shard of the other hosts",
+    "average": "runs the loop body, and averages its shard",
+    "agree": "its ranks compare their outcomes",
+}
 
 
 def narrate(run: Trace) -> Narration:
@@ -29,4 +37,4 @@ def _said(before: State, action: Action) -> str:
             return "reads the decision" if action.result else "misses the decision"
         case "share":
             return "writes the decision for the others"
-    return "is lost, and comes back" if action.name == "lose" else "trains"
+    return _PLAIN[action.name]

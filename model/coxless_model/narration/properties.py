@@ -49,6 +49,7 @@ _OF_OTHER_MODELS = {
     "H2": "host-commit",
     "H3": "host-state",
     "H4": "host-rejoin",
+    "H5": "host-shards",
 }
 INVARIANTS: Mapping[str, str] = _OF_PROTOCOLS | _OF_OTHER_MODELS
 GOALS: Mapping[str, str] = {"L1": "progress", "L2": "rejoin"}

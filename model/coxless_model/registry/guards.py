@@ -127,4 +127,6 @@ HOSTS = {
     "all_hold": Mutation("count the host as a holder if only its leader has the state"),
     "resign": Mutation("stay in the crew of hosts when a rank has restarted"),
     "confirm": Mutation("train before all ranks of the host know the decision"),
+    "agree_on_body": Mutation("let a shard enter the loop body if its own rendezvous has worked"),
+    "agree_on_update": Mutation("let each shard skip an update by its own gradients"),
 }

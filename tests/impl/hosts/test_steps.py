@@ -10,7 +10,7 @@ from coxless_model.hosts import GUARDS, Host, Rank, broken, reachable, steps
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("ranks", "states"), [(2, 1688), (3, 22_608)])
+@pytest.mark.parametrize(("ranks", "states"), [(2, 3662), (3, 40_162)])
 def test_the_guarantees_hold_whatever_is_lost(ranks: int, states: int) -> None:
     hosts = reachable(ranks)
     assert (len(hosts), {name for host in hosts for name in broken(host)}) == (states, set())
@@ -50,7 +50,7 @@ def test_the_library_takes_the_steps_of_the_model() -> None:
     asked = [answered(run, None) for run in runs]
     rounds = set()
     for _ in range(20_000):
-        options = list(steps(host))
+        options = [each for each in steps(host) if each.name != "shard"]  # tests/impl/training/sharded has those
         (step,) = chance.choices(options, [0.02 if each.name == "lose" else 1 for each in options])
         reply: Any = step.reply
         for number in range(3) if step.rank is None else [step.rank]:
