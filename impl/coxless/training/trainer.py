@@ -51,7 +51,7 @@ from coxless.training.restart.saver import Saver
 from coxless.training.sharded.layout import Layout, is_sharded
 from coxless.training.sharded.saver import ShardCheckpoints, ShardSaver
 from coxless.training.sharded.siblings import Siblings
-from coxless.training.sharded.state import ShardedState
+from coxless.training.sharded.state import ShardedState, refuse_dtensors
 from coxless.training.state.several import Optimizers, Schedulers, optimizers_of, schedulers_of
 from coxless.training.state.training_state import Stateful, TrainingState
 from coxless.training.step import Observer, Step, all_observers
@@ -421,6 +421,8 @@ class DataParallel:
         Raises:
             TypeError: A value cannot be serialized for other ranks.
         """
+        if self._state.siblings.is_sharded:
+            refuse_dtensors(initial, "values")
         self._state.values._declare(initial)
         return self._state.values
 

@@ -171,7 +171,7 @@ def lone_process_group() -> Iterator[None]:
     ("wrap", "told"),
     [
         (DistributedDataParallel, "a DistributedDataParallel cannot be trained by DataParallel.*model without it"),
-        (lambda model: fully_shard(model, mesh=init_device_mesh("cpu", (1,))), "parameter 'weight' is sharded over"),
+        (lambda model: fully_shard(model, mesh=init_device_mesh("cpu", (1,))), "is sharded.*coxless run --sharded"),
     ],
 )
 def test_a_model_that_torch_has_wrapped_or_sharded_is_refused(store: Any, wrap: Any, told: str) -> None:

@@ -66,6 +66,7 @@ _SEEDS = (
         f"{{python}} -m coxless hypothesis training --seed {{seed}} -o {FAILURES} --target {each}"
         for each in ("tcp", "etcd")
     ),
+    "{python} -m coxless_traces.simulation.generated.sharded --seed {seed}",
     f"{{python}} -m coxless fuzz --seed {{seed}} -o {FAILURES} --seconds 30",
     "{python} -m coxless_traces.simulation.campaign --seed {seed} --minutes 5 --out out/bench",
 )

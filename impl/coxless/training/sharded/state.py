@@ -113,13 +113,16 @@ class ShardedState(TrainingState):
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's part of the training state. Raises TypeError for DTensors that could not be loaded."""
         self.reshard()
-        state, moments = super().state_dict(), {}
+        state, moments = super().state_dict(), []
         for place, parameter, entries in self._optimizer_entries(state):
             for key, each in entries.items():
+                if is_dtensor(each) and _layout_of(each) != _layout_of(parameter):
+                    raise TypeError(f"the optimizer's {key!r} is not sharded like its parameter: take one like AdamW")
                 if is_dtensor(each):
-                    entries[key], moments[f"{place} {key}"] = local(each), _layout_of(each, parameter, key)
+                    entries[key] = local(each)
+                    moments.append(f"{place} {key}")
         for name in ("registered", "values"):
-            _refuse_dtensors(state.get(name), name)
+            refuse_dtensors(state.get(name), name)
         return state | {SHARD: self._place() | {"stamp": self.stamp, "moments": moments}}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -132,13 +135,13 @@ class ShardedState(TrainingState):
                 f"this rank has shard {own['index']} of {own['size']}, and the state is {found}, or is cut in another "
                 "way: give each rank the state that it has saved, or load whole weights before the model is sharded"
             )
-        state = dict(state)
+        state, moments = dict(state), set(shard["moments"])
         self._add_groups(state)
         self._check_groups(state.get("groups"))
         for place, parameter, entries in self._optimizer_entries(state):
             for key, each in entries.items():
-                if f"{place} {key}" in shard["moments"]:
-                    entries[key] = _moment(each, parameter, shard["moments"][f"{place} {key}"])
+                if f"{place} {key}" in moments:
+                    entries[key] = _like(parameter, each)
         super().load_state_dict(state)
         self.stamp = shard["stamp"]
 
@@ -174,42 +177,24 @@ class _Sharded:
 
     def load_state_dict(self, state_dict: Mapping[str, Any], **options: bool) -> None:
         own = {name: each for name, each in self._thing.state_dict().items() if is_dtensor(each)}
-        whole = {name: _moment(each, own[name], None) if name in own else each for name, each in state_dict.items()}
+        whole = {name: _like(own[name], each) if name in own else each for name, each in state_dict.items()}
         self._thing.load_state_dict(whole, **options)
 
 
-def _layout_of(moment: Any, parameter: Any, key: str) -> list[Any] | None:
-    """None for the layout of the parameter. Else the shape, and for each dimension of the mesh if it is replicated."""
-    if is_dtensor(parameter) and moment.device_mesh == parameter.device_mesh:
-        if (moment.shape, moment.placements) == (parameter.shape, parameter.placements):
-            return None
-        pairs = zip(moment.placements, parameter.placements, strict=True)
-        if all(own == other or own.is_replicate() for own, other in pairs):
-            return [list(moment.shape), [each.is_replicate() for each in moment.placements]]
-    raise TypeError(
-        f"the optimizer's {key!r} is {moment.placements}, neither replicated nor sharded like its parameter, so no "
-        "other replica could load it: take another optimizer, such as AdamW"
-    )
+def _like(other: Any, shard: Tensor) -> Any:
+    """Returns the DTensor with the layout of `other` that has this shard on this rank. It may have another dtype."""
+    layout = {"shape": other.shape, "stride": other.stride()}
+    return type(other).from_local(shard, other.device_mesh, other.placements, **layout)
 
 
-def _moment(shard: Tensor, like: Any, layout: list[Any] | None) -> Any:
-    """The DTensor that has this shard on this rank. `layout` is a result of `_layout_of` for the DTensor `like`."""
-    from torch.distributed.tensor import DTensor, Replicate
-
-    shape, placements = like.shape, like.placements
-    if layout is not None:
-        shape, placements = (
-            layout[0],
-            [Replicate() if so else own for so, own in zip(layout[1], placements, strict=True)],
-        )
-    whole = shard.new_empty(shape, device="meta")
-    stride = like.stride() if layout is None else whole.stride()
-    return DTensor.from_local(shard, like.device_mesh, placements, shape=whole.shape, stride=stride)
+def _layout_of(tensor: Any) -> object:
+    return (tensor.shape, tensor.device_mesh, tensor.placements) if is_dtensor(tensor) else None
 
 
-def _refuse_dtensors(node: object, place: str) -> None:
+def refuse_dtensors(node: object, place: str) -> None:
+    """Raises TypeError if nested containers have a DTensor, which a transfer would take for a plain tensor."""
     if is_dtensor(node):
         raise TypeError(f"{place} is a DTensor: keep its full_tensor(), or register a module that has it")
     if isinstance(node, Mapping | list | tuple):
         for key, each in node.items() if isinstance(node, Mapping) else enumerate(node):
-            _refuse_dtensors(each, f"{place}[{key!r}]")
+            refuse_dtensors(each, f"{place}[{key!r}]")

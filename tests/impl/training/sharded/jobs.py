@@ -1,11 +1,14 @@
 """Runs script.py under one real launcher for each replica, and compares the outcome with a single process."""
 
 import json
+import sys
 from pathlib import Path
 
 import pytest
 import torch
 
+from coxless.stores.listening import bind
+from tests.impl.savepoints.launcher.machines.conftest import Launcher
 from tests.impl.training.sharded import task
 
 SCRIPT = Path(__file__).with_name("script.py")
@@ -24,6 +27,21 @@ class Job:
         start = self.machines.job(SCRIPT, flags, OPTIONS=json.dumps(self.options))
         self.launchers = [start(replica) for replica in range(replicas)]
         return self.launchers
+
+    def start_under_torchrun(self, **options):
+        """Replica 0 has one torchrun with two ranks, and replica 1 has two with one rank each."""
+        self.options, self.shape = {"steps": 12, "replicas": 2, **options}, (2, 2)
+        variables = {"OPTIONS": json.dumps(self.options), "FOLDER": str(self.folder), "STORE": self.machines.store}
+        variables |= {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "TMPDIR": str(self.folder)}
+        with bind("127.0.0.1", 0) as one, bind("127.0.0.1", 0) as other:
+            ports = one.getsockname()[1], other.getsockname()[1]
+        self.launchers = self.machines.launchers
+        for number, (replica, nodes) in enumerate([(0, 1), (1, 2), (1, 2)]):
+            flags = f"--nnodes {nodes} --nproc-per-node {2 // nodes} --max-restarts 3 --local-addr 127.0.0.1"
+            flags += f" --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:{ports[replica]} --rdzv-id replica{replica}"
+            command = [sys.executable, "-m", "torch.distributed.run", *flags.split(), str(SCRIPT)]
+            log = self.folder / f"torchrun{number}.log"
+            self.launchers.append(Launcher(command, variables | {"REPLICA": str(replica)}, log))
 
     def run(self, *arguments, **options):
         """Returns the exit codes of the launchers."""

@@ -10,16 +10,16 @@ from contextlib import nullcontext
 from datetime import timedelta
 from pathlib import Path
 
-import coxless.hosts
-from coxless._internal.pytorch import serialization
-from coxless.training import DataParallel, clip_grad_norm_
-from coxless.training.group.epoch_group import EpochGroup
-
 import task
 import torch
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, SequenceParallel, parallelize_module
+
+import coxless.hosts
+from coxless._internal.pytorch import serialization
+from coxless.training import DataParallel, clip_grad_norm_
+from coxless.training.group.epoch_group import EpochGroup
 
 OPTIONS, FOLDER = json.loads(os.environ["OPTIONS"]), Path(os.environ["FOLDER"])
 position = -1
@@ -109,7 +109,8 @@ def finish_in_transfer(group, **named):
 
 
 def save_or_fail(content, file):
-    if "full disk" in strike("save", content["position"]):
+    is_rescue = "rescue" in sys._getframe(1).f_locals["self"].folder.parts
+    if not is_rescue and "full disk" in strike("save", content["position"]):
         raise OSError(errno.ENOSPC, "No space left on device")
     save(content, file)
 
@@ -180,6 +181,8 @@ with crew:
     for step in trainer.steps(OPTIONS["steps"]):
         position, replicas = step.position, len(step.iteration.participants)
         await_return(step)
+        if "gate" in OPTIONS and step.position >= OPTIONS["gate"] and not (FOLDER / "hurry").exists():
+            time.sleep(0.5)
         if "break" in strike("start of the body"):
             break
         with step if OPTIONS.get("with") else nullcontext():

@@ -286,7 +286,7 @@ FAULTS: tuple[Fault, ...] = (
         "not self._left[self._next]", "True",
         "gradients that are accumulated are sent too early, and every step is attempted twice",
         (f"{OVERLAP}test_a_step_of_several_backward_passes_sends_its_gradients_in_the_last_of_them",)),
-    Fault("training.update.averager:Averager._reduce",
+    Fault("training.update.averager:Averager._give",
         "whole != total", "False",
         "a rank that skips its samples makes the update of the others smaller",
         (f"{OVERLAP}test_where_a_rank_skips_its_samples_the_mean_is_that_of_the_others",)),
@@ -327,7 +327,7 @@ FAULTS: tuple[Fault, ...] = (
         "math.gcd(self.period, position - self.last)", "position - self.last",
         "a sum in the loop body misses the part of a rank in quarantine",
         (f"{CULPRITS}test_a_sum_is_expected_wherever_it_fits_the_earlier_ones",)),
-    Fault("training.driver.context:Context.await_ranks",
+    Fault("training.driver.context:Context._await_ranks",
         "quarantined -= {now.owner}", "pass",
         "a job fails at its end while its first participant is in quarantine",
         ("traces/simulation/test_gray.py::"

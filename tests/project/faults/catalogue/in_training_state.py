@@ -192,7 +192,7 @@ FAULTS: tuple[Fault, ...] = (
         (f"{LOOPS}test_an_attempt_that_fails_after_unscaling_can_be_made_again",)),
     # --- training.state.structure
     Fault("training.state.structure:structure_of",
-        'f"{_dtype(p)} {tuple(p.shape)}"', "_dtype(p)",
+        'f"{_dtype(p)} {tuple(p.shape)}{_cut(p)}"', "_dtype(p)",
         "a rank whose layers have another size joins, and Gloo ends the process that receives too much data",
         (f"{TRAINING_STATE}test_ranks_that_train_something_else_have_another_fingerprint_before_anything_is_loaded",)),
     Fault("training.state.structure:structure_of",

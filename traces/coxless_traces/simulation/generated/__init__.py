@@ -11,4 +11,6 @@
 watched.py reads the values in both runs, and search.py drives Hypothesis. The reference imports nothing of the library.
 It takes three things from the simulated run: the participants, the order of the samples, and the states of the random
 generators. `History` checks the last two against what the manual promises of them.
+
+sharded.py runs scripts with a sharded model, on real processes.
 """

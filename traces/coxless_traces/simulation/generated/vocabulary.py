@@ -115,10 +115,11 @@ FEATURES = {
     "observer": Feature(set_up=_OBSERVER, option="observer=observer", needs=("average",)),
     "kept": Feature(state="kept = trainer.keep(total=0.0, log=[], counts=torch.zeros(2))"),
     "score": Feature(set_up=_SCORE),
+    "sharded": Feature(),  # its line comes before the optimizer's: see source.py
 }
 """In the order of their lines."""
-OPTIONAL = tuple(name for name in FEATURES if name not in ("table", "average", "kept", "score"))
-"""The features that make sense without a statement that uses them."""
+OPTIONAL = tuple(name for name in FEATURES if name not in ("table", "average", "kept", "score", "sharded"))
+"""The features that make sense without a statement that uses them, and that the simulation can run."""
 
 _ALL = "[*model.parameters(), *model.loose]"
 OPTIMIZERS = {

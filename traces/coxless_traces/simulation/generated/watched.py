@@ -59,6 +59,9 @@ class Job(ABC):
     def fault(self, kind: str, **details: Any) -> None:  # noqa: B027
         """Inject a fault. The reference has none."""
 
+    def shard(self, model: nn.Module) -> None:  # noqa: B027
+        """Shard the model over the ranks of this replica. The reference has one rank."""
+
     def mistake(self, error: str, *, saying: str) -> None:  # noqa: B027
         """Announce that the script is about to break a rule, so that some rank has to end with an exception.
 

@@ -1,0 +1,113 @@
+"""A folder with one subfolder for each shard: what is deleted, resumed, exported and refused."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from coxless.errors import CheckpointError, StateMismatchError
+from coxless.training import whole_weights
+from coxless.training.driver.shard_storage import ShardStorage
+from coxless.training.restart.checkpoints import Checkpoints
+from coxless.training.sharded.saver import ShardCheckpoints, ShardSaver
+from tests.impl.training.sharded.threads import on_siblings
+
+WEIGHT = torch.arange(6.0).view(3, 2)
+
+
+def state_of(index, position, stamp="a"):
+    shard = {"stamp": stamp, "cuts": {"weight": [[3, 2], [2 * index, 0]]}}
+    model = {"weight": WEIGHT.split(2)[index] + position, "count": torch.tensor(index)}
+    return {"position": position, "model": model, "shard": shard}
+
+
+def write(folder, *shards):
+    """Each argument has the positions of one shard, or pairs of a position and a stamp."""
+    for index, positions in enumerate(shards):
+        for each in positions:
+            place = each if isinstance(each, tuple) else (each,)
+            Checkpoints(folder / f"shard-{index}-of-2", keep=9).write(state_of(index, *place), {})
+
+
+def resumed(folder):
+    def main(siblings, lane):
+        saver = ShardSaver(ShardCheckpoints(folder, siblings.index, 2), 10, siblings, patience=5)
+        state = SimpleNamespace(siblings=siblings, structure=lambda: SimpleNamespace(fixed={}))
+        found = ShardStorage(state, saver, lane).furthest(-1)
+        return found and found["position"]
+
+    return on_siblings(main)
+
+
+@pytest.mark.parametrize(
+    ("shards", "position"),
+    [
+        (([5, 10], [5, 10]), 10),
+        (([5, 10, 20], [5, 15]), 5),
+        (([5, (10, "a")], [5, (10, "b")]), 5),
+        (([5], []), None),
+    ],
+    ids=["whole", "each lacks some", "of two histories", "the first is half written"],
+)
+def test_a_resume_and_an_export_take_the_newest_checkpoint_whose_shards_are_of_one_update(tmp_path, shards, position):
+    write(tmp_path, *shards)
+    assert resumed(tmp_path) == [position, position]
+    if position is None:
+        with pytest.raises(CheckpointError, match="no whole checkpoint"):
+            whole_weights(tmp_path)
+    else:
+        torch.testing.assert_close(whole_weights(tmp_path), {"weight": WEIGHT + position, "count": torch.tensor(0)})
+
+
+def test_a_job_does_not_begin_again_beside_the_checkpoints_of_some_shards(tmp_path):
+    write(tmp_path, [15, 20], [])
+    assert all(isinstance(each, CheckpointError) and "shard 1 of 2 lacks" in str(each) for each in resumed(tmp_path))
+
+
+def test_a_shard_keeps_the_last_whole_checkpoint_while_another_cannot_be_written(tmp_path, caplog):
+    def main(siblings, _):
+        checkpoints = ShardCheckpoints(tmp_path, siblings.index, 2, keep=1)
+        saver = ShardSaver(checkpoints, 2, siblings, patience=5)
+        for position in range(1, 8):
+            assert saver.due(position, first=True)
+            if position < 3 or siblings.index == 0:
+                saver.copy(position, lambda: state_of(siblings.index, position), {})  # noqa: B023
+                saver.write()
+                saver.finish()
+        return checkpoints.positions()
+
+    with caplog.at_level("INFO"):
+        assert on_siblings(main) == [[7, 3, 2], [2, 1]]
+    assert [each for each in caplog.messages if "saved the" in each] == [
+        f"saved the checkpoint of position {position}" for position in (1, 2)
+    ]
+
+
+def test_no_shard_begins_a_checkpoint_while_another_is_busy(tmp_path):
+    def main(siblings, _):
+        saver = ShardSaver(ShardCheckpoints(tmp_path, siblings.index, 2), 2, siblings, patience=5)
+        assert saver.due(1, first=True)
+        saver.copy(1, lambda: state_of(siblings.index, 1), {})
+        answers = []
+        for position in (2, 3):
+            if position == 2 + siblings.index:
+                saver.write()
+                saver.finish()
+            answers.append(saver.due(position, first=True))
+        return answers
+
+    assert on_siblings(main) == [[False, True]] * 2
+
+
+def test_a_folder_of_another_layout_is_refused_in_both_directions(tmp_path):
+    write(tmp_path / "sharded", [5], [5])
+    Checkpoints(tmp_path / "flat").write({"position": 5}, {})
+    (tmp_path / "sharded" / "shard-0-of-4").mkdir()  # of a job that was refused
+    assert ShardCheckpoints(tmp_path / "sharded", 0, 2).furthest({})["position"] == 5
+    for folder, complaint in [
+        (ShardCheckpoints(tmp_path / "sharded", 0, 4), "have 2 shards, and a replica has 4 ranks"),
+        (Checkpoints(tmp_path / "sharded"), "have 2 shards, and this model is not sharded"),
+        (ShardCheckpoints(tmp_path / "flat", 0, 2), "checkpoints of an unsharded model"),
+    ]:
+        with pytest.raises(StateMismatchError, match=complaint):
+            folder.furthest({})
