@@ -62,4 +62,4 @@ def _meant_for(folder: Path) -> Path | None:
 
 
 def _has_checkpoints(folder: Path) -> bool:
-    return any(any(folder.glob(name)) for name in _NAMES)
+    return any(any(folder.glob(name)) for name in (*_NAMES, "shard-*-of-*/position-[0-9]*"))

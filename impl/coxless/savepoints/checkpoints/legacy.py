@@ -14,6 +14,7 @@ from coxless.errors import CheckpointError
 from coxless.storage.files import Place, names_in
 
 _FILE = re.compile(r"position-\d{9,}\.pt")
+_OF_DATA_PARALLEL = re.compile(rf"{_FILE.pattern}|shard-\d+-of-\d+")
 _SHARDED = re.compile(r"position-\d{9,}-[0-9a-f]{15}")
 _SHARD = re.compile(r"shard-\d+-of-(\d+)\.json")
 _ELASTIC = re.compile(rb"trains.{,16}the training.{,16}coxless\.elastic", re.DOTALL)
@@ -36,7 +37,7 @@ def has_elastic(folder: Place) -> bool:
 
 def refuse_others(folder: Place) -> None:
     """Raises CheckpointError if there are such files: a job that began anew beside them would hide a mistake."""
-    if other := max(filter(_FILE.fullmatch, names_in(folder)), default=None):
+    if other := max(filter(_OF_DATA_PARALLEL.fullmatch, names_in(folder)), default=None):
         raise CheckpointError(
             f"{folder} holds checkpoints of DataParallel or damaged ones, such as {other}, and this script cannot "
             "continue from those. Run the script that wrote them, or give another folder"

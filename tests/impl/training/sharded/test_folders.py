@@ -5,7 +5,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from coxless.cli.checkpoint_folder import hint_about
 from coxless.errors import CheckpointError, StateMismatchError
+from coxless.savepoints.checkpoints.legacy import refuse_others
 from coxless.training import whole_weights
 from coxless.training.driver.shard_storage import ShardStorage
 from coxless.training.restart.checkpoints import Checkpoints
@@ -111,3 +113,10 @@ def test_a_folder_of_another_layout_is_refused_in_both_directions(tmp_path):
     ]:
         with pytest.raises(StateMismatchError, match=complaint):
             folder.furthest({})
+
+
+def test_neither_the_launcher_nor_a_job_with_savepoints_takes_the_folder_for_empty(tmp_path):
+    write(tmp_path, [5], [5])
+    assert hint_about(tmp_path) is None
+    with pytest.raises(CheckpointError, match="holds checkpoints of DataParallel"):
+        refuse_others(tmp_path)
