@@ -13,6 +13,7 @@ import psutil
 import pytest
 import torch
 
+from coxless.stores.server import start_server
 from tests.gpu import stand_in
 
 ROOT = Path(__file__).parents[2]
@@ -72,6 +73,18 @@ class Gpus:
         self.need(ranks)
         command = ["-m", "coxless", "run", "--ranks", ranks, "--events", "events.jsonl", *flags, SCRIPTS / script]
         return self._execute(command, [variables])
+
+    def run_replicas(self, script, replicas, ranks, *flags, **variables):
+        """One launch of `coxless run --sharded` for each replica, with GPUs of its own."""
+        self.need(replicas * ranks)
+        visible = self.environment().get("CUDA_VISIBLE_DEVICES")
+        devices = visible.split(",") if visible else list(map(str, range(self.count)))
+        with start_server() as store:
+            job = ["--sharded", "--store", store.address, "--run-id", "job", "--nnodes", replicas, *flags]
+            command = ["-m", "coxless", "run", *job, "--ranks", ranks, "--events", "events.jsonl", SCRIPTS / script]
+            own = [",".join(devices[each * ranks : (each + 1) * ranks]) for each in range(replicas)]
+            each_replica = [{"PET_NODE_RANK": at, "CUDA_VISIBLE_DEVICES": each} for at, each in enumerate(own)]
+            return self._execute(command, [variables | each for each in each_replica])
 
     def run_plain(self, script, ranks=1, **variables):
         """The results of `reference`."""
