@@ -487,7 +487,8 @@ def _as_shard(
     longest = 2 * timeout + lane.timing.timeout + duration_from_env(REJOIN_TIMEOUT, REJOIN_PATIENCE, zero=True)
     siblings = Siblings(lane, layout.data_ranks, timeout, longest)
     state = ShardedState(layout, siblings, *parts)
-    saver = checkpoints and ShardSaver(checkpoints, every, siblings, patience=timeout.total_seconds() / 2)
+    patience = timeout.total_seconds() / 2
+    saver = None if checkpoints is None else ShardSaver(checkpoints, every, siblings, patience=patience)
     return lane, state, ShardStorage(state, saver, lane)
 
 

@@ -67,6 +67,10 @@ class Host(Protocol):
         """The ranks that `step.average()` waits for after a failure; None if it fails without waiting."""
 
     @property
+    def is_in_call(self) -> bool:
+        """Whether the script is in a loop or another call of the trainer."""
+
+    @property
     def plan(self) -> Plan:
         """The outcome of the last rendezvous."""
 

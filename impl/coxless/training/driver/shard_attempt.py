@@ -33,6 +33,8 @@ class ShardAttempt(Attempt):
         return cast(Step, self._replica)
 
     def _factor(self) -> float:
+        if self.has_ended or not self._host.is_in_call:  # a backward pass of the script's own, outside of a loop body
+            return 1.0
         share = None if self._pieces is None else self._pieces.share
         return self._replica.factor() * (1.0 if share is None else share)
 

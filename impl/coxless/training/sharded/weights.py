@@ -27,7 +27,7 @@ class GradientScale:
     """Multiplies the gradients of FSDP's gathered parameters by `factor()`, as autograd computes them."""
 
     def __init__(self, layout: Layout) -> None:
-        self.factor: Callable[[], float] = _one
+        self.factor: Callable[[], float] = lambda: 1.0
         self._layout = layout
         self._hooked: dict[int, Tensor] = {}  # by the id of a sharded parameter, the gathered one
         for module, groups in layout.modules.items():
@@ -50,14 +50,6 @@ class GradientScale:
                     f"a parameter of shape {tuple(sharded.shape)} got its gradient without a call of its module, so it "
                     "cannot be weighted: call the model itself, not a method of register_fsdp_forward_method"
                 )
-
-    def rest(self) -> None:
-        """Leave the gradients as they are from now on."""
-        self.factor = _one
-
-
-def _one() -> float:
-    return 1.0
 
 
 def _hook_gathered(scale: weakref.ref[GradientScale], groups: Sequence[Any], *_: object) -> None:

@@ -1,6 +1,7 @@
 """Sharded replicas in network namespaces of their own."""
 
 import json
+import os
 
 import pytest
 
@@ -21,7 +22,11 @@ def test_a_replica_behind_a_cut_link_is_evicted_and_returns_without_a_restart_wh
         cluster.fix_neighbours()
         cluster.serve()
         line = f"coxless run --sharded --store {cluster.store.endpoint(29400)} --run-id job --nnodes 2 --ranks 2"
-        variables = {"OPTIONS": json.dumps(job.options), "FOLDER": job.folder}
+        variables = {
+            "OPTIONS": json.dumps(job.options),
+            "FOLDER": job.folder,
+            "PYTHONPATH": os.environ.get("PYTHONPATH"),
+        }
         launchers = [
             host.start(f"{line} --node-rank {at} {SCRIPT}", **variables) for at, host in enumerate(cluster.hosts)
         ]

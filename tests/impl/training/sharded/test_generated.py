@@ -2,15 +2,14 @@
 
 import pytest
 
-from coxless_traces.simulation.generated.sharded import differences, draw, run
-from coxless_traces.simulation.generated.source import source_of
+from coxless_traces.simulation.generated.sharded import differences, run, script_of
 
 pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.usefixtures("quick_processes")]
 
 
 @pytest.mark.parametrize("seed", range(12))
 def test_a_generated_loop_sees_the_values_of_plain_torch_and_not_those_of_another_script(seed, tmp_path):
-    source = source_of(draw(seed))
+    source = script_of(seed)
     print(source)
     ended = run(source, tmp_path)
     print((tmp_path / "log").read_text())

@@ -42,12 +42,12 @@ _FEATURES = ("unused", "teacher", "tied", "buckets", "float32", "comparisons", "
 _PASSES = [name for name in words.PASSES if name not in ("gather", "out of memory")]
 _ANYWHERE = ("evaluate", "once", "save in eval mode", "keep", "lower the rate", "shrink the weights", "grow a buffer")
 _BEFORE = (*_ANYWHERE, "update the teacher", "freeze a layer")
-_AFTER = (*_ANYWHERE, "clip", "clip", "sum", "first saves")
+_AFTER = (*_ANYWHERE, "clip", "clip", "first saves")
 _BETWEEN = ("evaluate", "once", "shrink the weights")
 
 
 def draw(seed: int) -> Program:
-    """Return the script of a seed. Its faults strike the ranks of one replica, so the other keeps the state."""
+    """Return the program of a seed. Its faults strike the ranks of one replica, so the other keeps the state."""
     chance = random.Random(seed)
     victims = range(first := chance.randrange(REPLICAS) * SHARDS, first + SHARDS)
 
@@ -58,12 +58,14 @@ def draw(seed: int) -> Program:
     def loop() -> Loop:
         kind, averages = chance.choice(("kill", "kill", "kill", "terminate", "error")), chance.random() < 0.6
         fault = Injection(kind, chance.choice(victims), chance.randrange(4), chance.randrange(24), "line", 0, 0.1)
+        passes = chance.choice(_PASSES)
+        after = _AFTER + ("sum",) * ("micro" not in passes)  # there `rows` is the last piece
         return Loop(
             steps=chance.randint(3, 6),
-            passes=chance.choice(_PASSES),
+            passes=passes,
             before=statements(_BEFORE),
             averages=averages,
-            after=statements(_AFTER) if averages else (),
+            after=statements(after) if averages else (),
             with_step=chance.random() < 0.5,
             stop=chance.choice(("", "", "position", "report", "sum")),
             then=tuple(chance.choices(_BETWEEN, k=chance.randrange(3))),
@@ -79,6 +81,11 @@ def draw(seed: int) -> Program:
         loader=chance.choice(("batch_at", "dataset", "list")),
         batch_size=chance.choice((5, 7, 3)),
     )
+
+
+def script_of(seed: int) -> str:
+    """Return the source of a seed's script. It reports its tokens, since a piece without any is left out."""
+    return source_of(draw(seed)).replace("rows=rows.sum()", "rows=(rows % 3).sum()")
 
 
 class RealJob(Job):
@@ -198,7 +205,7 @@ def main(seed: int, scripts: int, rank_in: Path | None) -> None:
             RealJob(crew, rank_in).run(_train_of((rank_in / "script.py").read_text()), crew)
         return
     for number in range(seed, seed + scripts):
-        source = source_of(draw(number))
+        source = script_of(number)
         with tempfile.TemporaryDirectory(prefix="coxless-sharded-") as name:
             if wrong := run(source, Path(name)) or list(differences(source, Path(name))):
                 raise click.ClickException(f"seed {number}: {wrong[0]}\n\n{source}\n{Path(name, 'log').read_text()}")
