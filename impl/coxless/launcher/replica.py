@@ -37,6 +37,12 @@ _UNNAMED = "sharded"
 """The run of launchers that have no name for it. One of them has started the store, so no other run is there."""
 _INTERVAL = 1.0
 """Seconds between two looks at the job's store."""
+_GROUP_WITHIN = 5.0
+"""Seconds after which ranks that have begun to make a process group are taken to wait in vain."""
+_GROUP_OF_ALL = (
+    "the script makes a process group itself. With --sharded, one of all WORLD_SIZE ranks never connects: leave out "
+    "init_process_group(), and shard the model over crew.device_mesh()"
+)
 
 
 class Replica(NamedTuple):
@@ -116,6 +122,22 @@ class ReplicaSupervisor(Supervisor):
         super().start()
         assert self._watcher is not None
         self._watcher.groups.despite_a_crew = True  # the ranks of a sharded model have a process group of their own
+        if self._replica.replicas > 1:
+            threading.Thread(target=self._warn_of_a_group_of_all, name="coxless-group-hint", daemon=True).start()
+
+    def _warn_of_a_group_of_all(self) -> None:
+        """Say why the ranks hang, if the script makes torch's process group from the variables of the whole job."""
+        had_group = False
+        with contextlib.suppress(ConnectionBroken, CoxlessError, RuntimeError):
+            while True:
+                time.sleep(_GROUP_WITHIN)
+                if self._closed or any(rank.joined for rank in self._ranks.values()):
+                    return
+                if had_group:
+                    logger.warning(_GROUP_OF_ALL)
+                    return
+                with contextlib.closing(connection_to(self.store_address, outage=Outage(logging.DEBUG))) as connection:
+                    had_group = any(key.startswith("default_pg/0") for key in connection.list_keys())
 
     def poll(self) -> bool:
         """As `Supervisor.poll`."""

@@ -229,8 +229,9 @@ class Driver(Context):
             try:
                 try:
                     if isinstance(event, machine.Called):  # or a sibling at another call would be waited for in vain
-                        called, event = event, machine.Done()
-                        self.siblings.gather(f"{CALLS[called.kind]} after position {before.position}")
+                        kind, event = event.kind, machine.Done()
+                        place = f"{CALLS[kind]} after position {before.position}"
+                        self.siblings.gather(place, patient=kind is Kind.CLOSE)
                     self.feed(effect(self))
                 except CollectiveError as error:
                     self._note_failure(error)

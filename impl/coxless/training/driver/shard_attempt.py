@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, cast
 
 from torch import Tensor
 
 from coxless.training.driver.attempt import Attempt, Host, OnError
 from coxless.training.sharded.state import ShardedState
-from coxless.training.sharded.weights import ReplicaStep
+from coxless.training.sharded.weights import ReplicaStep, reported_of
 from coxless.training.state.buffers import put_buffers
 from coxless.training.step import Step
+from coxless.training.update import Update
 
 
 class ShardAttempt(Attempt):
@@ -37,6 +38,10 @@ class ShardAttempt(Attempt):
             return 1.0
         share = None if self._pieces is None else self._pieces.share
         return self._replica.factor() * (1.0 if share is None else share)
+
+    def _average(self, *, early: bool) -> tuple[Update, Mapping[str, Any], int | None]:
+        update, sums, buffers_from = super()._average(early=early)
+        return update, reported_of(sums), buffers_from
 
     def _before_average(self) -> list[float]:
         report = self._replica.close(super()._before_average())

@@ -25,8 +25,8 @@ class Alone:
     counts = True
     """Whether this rank speaks for its part in sums."""
 
-    def gather(self, place: str, value: Any = None) -> list[Any]:
-        """Return the value of each sibling. It has to fit into JSON."""
+    def gather(self, place: str, value: Any = None, *, patient: bool = False) -> list[Any]:
+        """Return the value of each sibling. It has to fit into JSON. A `patient` wait has no time limit."""
         return [value]
 
     def all(self, place: str, flag: bool) -> bool:

@@ -35,6 +35,8 @@ _ROW = 512
 _LEAVING = "the end"
 _LINGER, _LINGER_AFTER_OWN_ERROR = 10.0, 1.0
 """Seconds that a leaving rank waits for its siblings. After an error of its own they are probably stuck in FSDP."""
+_FOR_EVER = timedelta(days=365)
+"""The timeout of the group. `_trouble` ends a wait."""
 _LOOK_EVERY = 0.02
 """Seconds between two looks at the siblings' connections."""
 
@@ -63,6 +65,7 @@ class Siblings(Alone):
         self.poll: Callable[[], object] = lambda: None
         """Called while this rank waits. On the leader it passes a fault on to a sibling that waits in its lane."""
         self._timeout, self._since, self._deadline = timeout.total_seconds(), 0.0, math.inf
+        self._longest = longest.total_seconds()
         self._leaving = threading.Event()
         self._group = open_group(
             lane.local.store,
@@ -71,7 +74,7 @@ class Siblings(Alone):
             self.size,
             watch=self._trouble,
             background=Background(),
-            timeout=longest,
+            timeout=_FOR_EVER,
         )
         deaths, overdue = watch_deaths(lane.local), overdue_after(lane.timing)
         threading.Thread(target=self._watch, args=(deaths, overdue), name="coxless-siblings", daemon=True).start()
@@ -82,14 +85,14 @@ class Siblings(Alone):
         self._sources = [index for index, part in enumerate(parts) if part == 0]
         self.counts = self.index in self.speakers
 
-    def gather(self, place: str, value: Any = None) -> list[Any]:
+    def gather(self, place: str, value: Any = None, *, patient: bool = False) -> list[Any]:
         """Return the value of each sibling. If one has got SIGTERM, all have from now on.
 
         Raises:
             Terminated: A sibling ends for SIGTERM.
             StateMismatchError: A sibling is at another place, or ends for another reason.
         """
-        with self._or_end():
+        with self._or_end(patient=patient):
             places, signalled, values = self._exchange(place, value)
         if any(signalled):
             self.termination.agree()
@@ -189,7 +192,6 @@ class Siblings(Alone):
             except CollectiveError:
                 if is_own and time.monotonic() < self._deadline:  # Gloo has told FSDP of the death first
                     _end(f"another rank of this replica is gone ({told})")
-            self._deadline = math.inf
         return not self._group.closed
 
     def _close(self, error: BaseException | None) -> None:
@@ -201,15 +203,16 @@ class Siblings(Alone):
 
     def _trouble(self) -> str | None:
         if time.monotonic() > self._deadline:
-            return "the other ranks of this replica do not end"
+            return "it has not come in time"
         # A poll is a sign of life. No lane waits longer, so a sibling hangs, and the other replicas must notice that.
         if not self._leaving.is_set() and time.monotonic() - self._since < self._timeout:
             self.poll()
         return None
 
     @contextmanager
-    def _or_end(self) -> Iterator[None]:
+    def _or_end(self, *, patient: bool = False) -> Iterator[None]:
         self._since = time.monotonic()
+        self._deadline = math.inf if patient else self._since + self._longest
         try:
             yield
         except CollectiveError as error:

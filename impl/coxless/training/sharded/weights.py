@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -17,10 +17,13 @@ from torch import Tensor
 
 from coxless._internal.pytorch import fsdp2
 from coxless.training.group.gradients import checked_weight
-from coxless.training.reports import totals_of
+from coxless.training.reports import WIDTH, totals_of
 from coxless.training.sharded.layout import Layout
 from coxless.training.sharded.siblings import Siblings
 from coxless.training.step import Step
+
+_WEIGHTS = 1 << 52
+"""No name has a larger key. Added to one, it gives the key for the sum of that name's weights."""
 
 
 class GradientScale:
@@ -94,12 +97,13 @@ class ReplicaStep:
         return self._used[self._siblings.part] * len(self._used) / total if total else 0.0
 
     def close(self, report: Sequence[float]) -> list[float]:
-        """Combine the siblings' weights, metrics and reports. Returns the replica's report, as `OwnReport.row`.
+        """Combine the siblings' weights, metrics and reports. Returns the replica's report, for `reported_of`.
 
         Raises RuntimeError if a weight has changed since the first backward pass.
         """
         metric = None if self._step.metric is None else float(self._step.metric)
-        weights, said = self._gather("an average of the gradients", [metric, report])
+        weights, everybody = self._gather("an average of the gradients", [metric, report])
+        said = [everybody[index] for index in self._siblings.speakers]
         if len(weights) > 1 and self._used not in (None, weights) and any(weights):
             raise RuntimeError(
                 f"step.weight of this replica's ranks was {self._used} in the backward pass, and is {weights} now: "
@@ -107,13 +111,37 @@ class ReplicaStep:
             )
         given = [(weight, each) for weight, (each, _) in zip(weights, said, strict=True) if weight and each is not None]
         self.metric = sum(w * each for w, each in given) / sum(w for w, _ in given) if given else None
-        totals = totals_of([row for _, row in said], weights)
-        return [number for key, (total, mean, _) in totals.items() for number in (float(key), total, mean)]
+        flags = totals_of([row for _, row in everybody], [0.0] * len(everybody))
+        sent = [number for key, (*_, is_set) in flags.items() for number in (float(key), 0.0, float(is_set))]
+        for weight, (_, row) in zip(weights, said, strict=True):
+            for key, total, mean in zip(*[iter(row)] * WIDTH, strict=True):
+                sent += (
+                    key,
+                    total,
+                    0.0,
+                    *(-key, weight * mean if weight else 0.0, 0.0),
+                    *(key + _WEIGHTS, weight, 0.0),
+                )
+        merged = totals_of([sent], [1.0])
+        return [number for key, (total, mean, _) in merged.items() for number in (float(key), total, mean)]
 
     def _gather(self, place: str, value: Any) -> tuple[list[float], list[Any]]:
         step = self._step
         own = [checked_weight(step.weight), step.whole(), value]
         rows = self._siblings.gather(f"{place} at position {step.position}", own)
-        weights, wholes, values = zip(*(rows[index] for index in self._siblings.speakers), strict=True)
+        weights, wholes, _ = zip(*(rows[index] for index in self._siblings.speakers), strict=True)
         self._agreed = math.fsum(weights), wholes[0] if len(set(wholes)) == 1 else 0.0
-        return list(weights), list(values)
+        return list(weights), [value for *_, value in rows]
+
+
+def reported_of(sums: Mapping[str, Sequence[Any]]) -> dict[str, list[Any]]:
+    """Turn the `totals_of` the replicas' reports into those of the ranks' own.
+
+    Not every rank of a replica need report a name, so its mean travels as two sums under keys of their own.
+    """
+    totals = {}
+    for key, (total, _, is_set) in sums.items():
+        if 0 < int(key) <= _WEIGHTS:
+            weighted, weight = (sums.get(str(each), [0.0])[0] for each in (-int(key), int(key) + _WEIGHTS))
+            totals[key] = [total, weighted / weight if weight else math.nan, is_set]
+    return totals

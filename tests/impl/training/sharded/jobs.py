@@ -21,7 +21,7 @@ class Job:
     def start(self, replicas=2, ranks=2, flags="", **options):
         """Start a new job in the same folder. Returns its launchers."""
         self.options, self.shape, self._runs = {"steps": 12, **options}, (replicas, ranks), self._runs + 1
-        for each in (*self.folder.glob("final-*"), *self.folder.glob("ready-*"), *self.folder.glob("notes")):
+        for each in (*self.folder.glob("final-*"), *self.folder.glob("notes")):
             each.unlink()
         flags = f"--sharded --nnodes {replicas} --nproc-per-node {ranks} --run-id job{self._runs} {flags}"
         start = self.machines.job(SCRIPT, flags, OPTIONS=json.dumps(self.options))
@@ -80,9 +80,9 @@ class Job:
             assert (each["rows"], each["loss"]) == pytest.approx((11, losses[each["position"]]), abs=1e-10)
 
     def check_survival(self, survivor, at):
-        """The survivor made each update once, the one after the fault without the victim, and the last one with it."""
+        """The survivor made each update once, one at the fault without the victim, and the last one with it."""
         made = [each["position"] for each in self.notes("applied", replica=survivor, rank=0)]
         sizes, full = self.replicas_by_update(survivor), self.shape[0]
         assert made == list(range(self.options["steps"]))
-        assert (sizes[at - 1], sizes[at + 1], sizes[made[-1]]) == (full, full - 1, full)
+        assert (sizes[at - 1], min(sizes[at], sizes[at + 1]), sizes[made[-1]]) == (full, full - 1, full)
         self.check()

@@ -12,12 +12,14 @@ from pathlib import Path
 
 import task
 import torch
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, SequenceParallel, parallelize_module
 
 import coxless.hosts
 from coxless._internal.pytorch import serialization
+from coxless.errors import CollectiveError
 from coxless.training import DataParallel, clip_grad_norm_
 from coxless.training.group.epoch_group import EpochGroup
 
@@ -46,6 +48,8 @@ def strike(place, at=None):
         os.kill(os.getpid(), signal.SIGKILL if "kill" in kinds else signal.SIGTERM)
     if "hang" in kinds:
         time.sleep(600)
+    if "fail" in kinds:
+        raise CollectiveError("a collective of this shard alone has failed")
     if "error" in kinds:
         raise ArithmeticError("a bug in the script")
     return kinds
@@ -65,6 +69,9 @@ def sharded(layout):
         elif layout != "fsdp":
             parallelize_module(block, mesh["tp"] if layout == "both" else mesh, plan)
     model.blocks[0].norm.weight.requires_grad_(False)
+    for number in range(2) if OPTIONS.get("wrapped") else ():
+        model.blocks[number].compile(backend="aot_eager")
+        model.blocks[number] = checkpoint_wrapper(model.blocks[number])
     for module in (*model.blocks, model) if layout in ("fsdp", "both") else ():
         fully_shard(module, mesh=mesh["dp"] if layout == "both" else mesh)
     return model
@@ -105,7 +112,11 @@ def finish_in_transfer(group, **named):
     """The lane's first collectives of a transfer have completed."""
     finish(group, **named)
     if is_receiving and "delta" in sys._getframe(2).f_code.co_filename:
-        strike("receiving")
+        try:
+            strike("receiving")
+        except CollectiveError:
+            group.close()  # as after any failure
+            raise
 
 
 def save_or_fail(content, file):
@@ -116,13 +127,11 @@ def save_or_fail(content, file):
 
 
 def await_return(step):
-    """A few updates after a fault, wait until the restarted replica is about to join."""
+    """A few updates after a fault, wait until the restarted replica has asked to join."""
     struck = [each["at"] for each in OPTIONS.get("faults", ()) if "at" in each]
     if OPTIONS.get("waits", True) and replicas < hosts and step.position >= min(struck, default=0) + 3:
-        deadline = time.monotonic() + 40
-        while len(list(FOLDER.glob("ready-*"))) <= hosts and time.monotonic() < deadline:
-            time.sleep(0.05)
-        time.sleep(0.3)
+        absent = {*range(hosts)} - {member.rank for member in step.iteration.participants}
+        crew.await_return([each * crew.local.world.world_size for each in absent], timedelta(seconds=60))
 
 
 def body(step):
@@ -157,6 +166,8 @@ def evaluate():
     return trainer.evaluate(lambda rows: task.evaluated(model, rows), task.HELD_OUT, batch_size=5)
 
 
+if OPTIONS.get("own group"):
+    torch.distributed.init_process_group("gloo")
 if "STORE" in os.environ:  # under torchrun
     replica, hosts = int(os.environ["REPLICA"]), OPTIONS["replicas"]
     crew = coxless.hosts.join(os.environ["STORE"], host=replica, hosts=hosts, run_id="job")
@@ -176,8 +187,6 @@ with crew:
         crew, model, optimizer, scheduler, observer=observe, bucket_bytes=256, timeout=timeout, **saving
     )
     trainer.register("average", average)
-    if rank == 0:
-        (FOLDER / f"ready-{os.getpid()}").touch()
     for step in trainer.steps(OPTIONS["steps"]):
         position, replicas = step.position, len(step.iteration.participants)
         await_return(step)

@@ -10,7 +10,7 @@ from coxless.errors import CollectiveError, StateMismatchError
 from coxless.training import Step
 from coxless.training.reports import Names, OwnReport, Reported, totals_of
 from coxless.training.restart.termination import Terminated
-from coxless.training.sharded.weights import ReplicaStep
+from coxless.training.sharded.weights import ReplicaStep, reported_of
 from coxless_model.hosts import APPLY, FAILED, SKIP, Host, Rank, steps
 from tests.impl.training.sharded.threads import on_siblings
 from tests.project.tiers.polling import until
@@ -118,10 +118,28 @@ def test_the_weights_metrics_and_reports_of_a_replica_are_those_of_all_its_sampl
         report.add({"loss": loss, "rows": step.weight}, 1.0)
         replica = ReplicaStep(step, siblings)
         factor, row = replica.factor(), replica.close(report.row())
-        reported = Reported(totals_of([row], [replica.weight]), Names())
+        reported = Reported(reported_of(totals_of([row], [replica.weight])), Names())
         return factor, replica.weight, replica.whole(), replica.metric, reported.mean("loss"), reported.sum("rows")
 
     assert on_siblings(main, GRID) == [(factor, 4, 8, 3, 3, 4) for factor in (1.5, 1.5, 0.5, 0.5)]
+
+
+@pytest.mark.parametrize("weights", [(3, 1), (0, 1), (0, 0)])
+def test_the_reports_of_two_replicas_add_up_as_those_of_their_four_ranks(weights):
+    given = [{"late": False, "rare": 2.0}, {"late": False}], [{"late": False, "rare": 7.0}, {"rare": 1.0, "stop": True}]
+
+    def row_of(numbers):
+        (report := OwnReport()).add(numbers, 1.0)
+        return report.row()
+
+    def main(siblings, _):
+        (step := Step(0, None)).weigh(weights[siblings.index], 8)
+        return [ReplicaStep(step, siblings).close(row_of(each[siblings.index])) for each in given]
+
+    flat = totals_of([row_of(numbers) for each in given for numbers in each], weights * 2)
+    for rows in on_siblings(main):
+        totals = reported_of(totals_of(rows, [sum(weights)] * 2))
+        assert totals == {key: pytest.approx(each, nan_ok=True) for key, each in flat.items()}
 
 
 @pytest.mark.parametrize(("later", "is_refused"), [((2, 2), True), ((0, 1), True), ((0, 0), False)])

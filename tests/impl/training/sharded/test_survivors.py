@@ -30,8 +30,9 @@ def test_a_replica_under_fsdp_survives_the_kill_of_a_rank_of_another_which_comes
         (kill("after the average"), {"with": True, "sum": True}),
         (kill("forward", kind="error"), {"with": True, "tokens": True, "micro": 1}),
         (kill("start of the body", kind="term"), {"optimizer": "RMSprop"}),
+        (kill("forward"), {"wrapped": True, "micro": 4}),
     ],
-    ids=["all-reduce", "tensor parallelism", "after the vote", "with step", "an error", "SIGTERM"],
+    ids=["all-reduce", "tensor parallelism", "after the vote", "with step", "an error", "SIGTERM", "compiled"],
 )
 def test_the_loss_of_a_replica_changes_nothing(job, fault, options):
     assert job.run(faults=[fault], **options) == [0, 0]
@@ -65,6 +66,22 @@ def test_a_kill_in_the_transfer_leaves_no_replica_with_half_a_state(job, place, 
     assert job.run(3, faults=faults, steps=14) == [0, 0, 0]
     assert [each["place"] for each in job.notes("struck")] == ["forward", place]
     job.check()
+
+
+@pytest.mark.long
+def test_a_collective_or_a_transfer_that_fails_in_one_shard_is_repeated_in_all_without_a_restart(job):
+    faults = [kill("forward"), kill("all-reduce", at=2, kind="fail"), {"place": "receiving", "rank": 1, "kind": "fail"}]
+    assert job.run(faults=faults) == [0, 0]
+    assert len(job.notes("struck")) == 3 and len(job.notes("received", replica=1, rank=0, position=0)) == 1
+    assert len(job.notes("received", replica=1, rank=0)) == 3  # the first of the two after the kill did not count
+    assert job.output.count("restarted: ") == 2
+    job.check_survival(survivor=0, at=4)
+
+
+@pytest.mark.long
+def test_a_script_that_waits_for_a_process_group_of_the_whole_job_is_told_the_way_out(job):
+    for launcher in job.start(**{"own group": True}):
+        assert launcher.until(r"leave out init_process_group\(\)")
 
 
 @pytest.mark.long
