@@ -3,6 +3,7 @@
 # make demo-digits   a loop on DataParallel survives three
 # make demo-etcd   that loop on an etcd whose members are killed, too
 # make demo-text   a larger model learns to write: ranks die, and then the whole job, which is started again
+# make demo-sharded   a transformer in two replicas under FSDP2: a rank is killed, and the other replica goes on
 # make demo-finetune   distilgpt2 is fine-tuned with LoRA through the Trainer of transformers, while ranks are killed
 # make test   lint, types, the quick tests, and one real kill for each way to train: 4 minutes
 # make test-gate   the other tests of .ci/run: one real test for each mechanism
@@ -16,6 +17,7 @@
 # make bench        one advance (recorded, too), the recovery from a crash and the start, measured beside others
 # make bench-goodput   goodput beside torchrun, torchft and DLRover, for over an hour: TORCHFT= and DLROVER= name their Pythons
 # make bench-network   vanished machines and slow networks, beside DDP and torchft: TORCHFT= names its Python
+# make bench-sharded   sharded replicas beside plain HSDP and torchft: TORCHFT= names its Python
 # make pages        publishes the new results in out/bench, and writes the generated parts of the manual
 # make docs         the documentation as a site: out/site/index.html
 # make bench-model  the checker, the simulation and the validation of recordings, measured
@@ -45,7 +47,7 @@ GATE := PYTHONHASHSEED=0 $(PYTEST) -o faulthandler_timeout=330 -o faulthandler_e
 # The tests start about a thousand processes. Without the bytecode cache each would compile coxless anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo demo-savepoints demo-digits demo-etcd demo-text demo-finetune test test-short test-gate test-long campaigns install install-quick test-gpu check lint pages docs verify soak bench bench-goodput bench-network bench-model clean
+.PHONY: demo demo-savepoints demo-digits demo-etcd demo-text demo-sharded demo-finetune test test-short test-gate test-long campaigns install install-quick test-gpu check lint pages docs verify soak bench bench-goodput bench-network bench-sharded bench-model clean
 
 demo: $(VENV)/for-demo
 	$(BIN)/python -m examples.demo
@@ -61,6 +63,9 @@ demo-etcd: $(VENV)/for-demo $(VENV)/with-etcd
 
 demo-text: $(VENV)/with-demo
 	$(BIN)/python -m examples.text
+
+demo-sharded: $(VENV)/for-demo
+	$(BIN)/python -m examples.sharded
 
 demo-finetune: $(VENV)/with-demo-finetune
 	$(BIN)/python -m examples.finetune
@@ -141,6 +146,9 @@ bench-goodput: $(STAMP)
 
 bench-network: $(STAMP)
 	$(BIN)/python -m bench.network --torchft $(TORCHFT)
+
+bench-sharded: $(STAMP)
+	$(BIN)/python -m bench.sharded --torchft $(TORCHFT)
 
 bench-model: $(STAMP)
 	$(BIN)/python -m bench.model

@@ -16,6 +16,7 @@ from typing import Any, NoReturn, TypeVar
 import torch
 from torch import Tensor
 
+from coxless._internal.pytorch.error_texts import reason_of
 from coxless._internal.reasons import Elsewhere
 from coxless.errors import CollectiveError, CoxlessError, StateMismatchError
 from coxless.runtime.crew import watch_deaths
@@ -190,8 +191,8 @@ class Siblings(Alone):
             try:
                 self._exchange(_LEAVING, told)
             except CollectiveError:
-                if is_own and time.monotonic() < self._deadline:  # Gloo has told FSDP of the death first
-                    _end(f"another rank of this replica is gone ({told})")
+                if error and is_own and time.monotonic() < self._deadline:  # Gloo has told FSDP of the death first
+                    _end(f"another rank of this replica is gone ({reason_of(error)})")
         return not self._group.closed
 
     def _close(self, error: BaseException | None) -> None:

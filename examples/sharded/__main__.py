@@ -1,0 +1,3 @@
+from examples.sharded.demo import main
+
+main()
