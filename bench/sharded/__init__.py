@@ -1,0 +1,1 @@
+"""Sharded replicas on `DataParallel`, beside plain HSDP and torchft."""
