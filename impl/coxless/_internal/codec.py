@@ -1,6 +1,8 @@
 """Typed messages and records as JSON. Decoding checks each value against its annotation."""
 
+import json
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, is_dataclass
 from enum import Enum
 from types import UnionType
@@ -48,7 +50,9 @@ def typed(kind: Any, value: object, plausible: Callable[[float], bool] | None = 
     if isinstance(kind, UnionType):  # with None
         return None if value is None else typed(get_args(kind)[0], value, plausible)
     if isinstance(value, list) and hasattr(kind, "_fields"):
-        return kind(*_items(kind.__annotations__.values(), value, plausible))
+        kinds = tuple(kind.__annotations__.values())
+        is_older = hasattr(kind, "older_length") and len(value) == kind.older_length()  # the rest has defaults
+        return kind(*_items(kinds[: len(value)] if is_older else kinds, value, plausible))
     if isinstance(value, list) and get_origin(kind) is tuple:
         kinds = get_args(kind)
         return tuple(_items(kinds[:1] * len(value) if kinds[-1] is ... else kinds, value, plausible))
@@ -57,6 +61,14 @@ def typed(kind: Any, value: object, plausible: Callable[[float], bool] | None = 
     if (type(value), kind) == (int, float) or (type(value) is str and isinstance(kind, type(Enum))):
         return kind(value)
     raise ValueError(f"not a value of {kind}")
+
+
+def parsed(kind: type[T], text: str | bytes | None) -> T | None:
+    """Convert JSON text to a type, or return None if it is anything else."""
+    with suppress(ValueError, RecursionError):
+        record: T = typed(kind, json.loads(text or ""))
+        return record
+    return None
 
 
 def _items(kinds: Iterable[Any], values: list[object], plausible: Callable[[float], bool] | None) -> list[Any]:

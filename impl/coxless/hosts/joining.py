@@ -13,6 +13,7 @@ from coxless.protocol.variables import bad_value, variable
 from coxless.runtime.config import Settings, World
 from coxless.runtime.crew import Durations, join_within_host
 from coxless.runtime.launchers import JOB_RUN_ID, JOB_STORE
+from coxless.runtime.moving import follow, present_address
 from coxless.runtime.run_identity import checked_run
 from coxless.stores.connect import connect, refuse_unfit
 from coxless.stores.torch_stores import close_store
@@ -68,10 +69,11 @@ def join(
     world, run = World(host, hosts, min_hosts), checked_run(run_id, "run_id")
     with ExitStack() as opened:
         if isinstance(store, str):
-            store = connect(store)
+            store = connect(present_address(store))
             opened.callback(close_store, store)
         else:
             refuse_unfit(store)
+        follow(store)
         local = opened.enter_context(join_within_host(local_store, local_rank, local_world_size, **durations))
         if local.run_id == run:
             raise ValueError(

@@ -22,6 +22,7 @@ from coxless.launcher.dead_marks import present_run
 from coxless.launcher.events import Event, Kind
 from coxless.launcher.extension import USES_SAVEPOINTS
 from coxless.launcher.failover.access import StoreMovedError
+from coxless.launcher.failover.fencing import Seat
 from coxless.launcher.failover.service import Failover, Options
 from coxless.launcher.placement import Placement, Rendezvous, nodes, spares
 from coxless.launcher.placement.addresses import address_for_peers, address_for_store, is_ip_address
@@ -32,6 +33,7 @@ from coxless.protocol import keys
 from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.variables import variable
 from coxless.runtime.config import Settings
+from coxless.runtime.moving import Whereabouts
 from coxless.runtime.run_identity import prefix_of, wanted_run
 from coxless.stores.address import redacted
 from coxless.stores.blocking_calls import start_in_torch
@@ -49,6 +51,8 @@ _EXIT_BARRIER = 300.0
 _SILENCE, _SILENCE_WITH_SAVEPOINTS, _SHORTEST_SILENCE = 30.0, 10.0, 5 * nodes.BEAT
 """Seconds after which a launcher counts as gone: the heartbeat timeout, by default and at least."""
 _SHORTEST_FAILOVER = 2.0
+_AGAIN = 60.0
+"""Seconds after which a job without a quorum says so again."""
 _JOIN_TIMEOUT = timedelta(minutes=5)  # as that of `join`
 _SETTLE = 3 * nodes.BEAT
 """For so long (s) a newcomer only reads: in a store that was restarted, the keys of live launchers are missing."""
@@ -57,7 +61,7 @@ _FOR_AN_ADDRESS = 10.0
 _SPARE_WATCHERS, _BEATS_PER_LOOK = 2, 3
 """How many launchers check the spares' coxless versions, and the number of heartbeats between two checks."""
 _STORE_ERRORS = (CoxlessError, ConnectionBroken, RuntimeError)
-_OTHER_MACHINE = "To join a job with savepoints that has lost that machine, name any other of its machines instead"
+_OTHER_MACHINE = "To join a job that has lost that machine, name any other of its machines instead"
 _STOPPED = (*STOPPING.values(), supervisor.KILLED)
 _LAST_WORDS = timedelta(seconds=10)
 """How long the store stays after a signal, for ranks elsewhere that were stopped at the same time."""
@@ -111,6 +115,9 @@ class Node:
         self._connected_to = ""
         self._address_due: float | None = None
         self._outage_at = math.inf
+        self._census = nodes.Census(rendezvous.nodes, self._silence if silence else _SILENCE_WITH_SAVEPOINTS)
+        self._stores: dict[str, None] = {}
+        """The addresses that the store has had, in their order."""
         self.failover: Failover | None = None
         if rendezvous.endpoint is not None and self._line and sys.platform.startswith("linux"):
             timeout = max(silence.total_seconds() if silence else _SILENCE_WITH_SAVEPOINTS, _SHORTEST_FAILOVER)
@@ -126,6 +133,19 @@ class Node:
     @property
     def _is_host(self) -> bool:
         return self._server is not None if self.failover is None else self.failover.is_host
+
+    def whereabouts(self) -> Whereabouts:
+        """What the ranks have to know of the store and of the other machines. The supervisor's thread calls it."""
+        failover, lost = self.failover, self._census.lost
+        if failover is None or (term := failover.voter.term) is None:
+            return Whereabouts(lost=lost, ranks=self._me.ranks)
+        self._stores |= dict.fromkeys((term.endpoint, self._first_store, failover.store_of(None)))
+        self._stores[store := failover.store_of(term)] = None
+        if term.generation:
+            present = {each.first_rank // each.ranks for each in term.voters if each.ranks}
+            lost = tuple(node for node in range(self._me.nodes) if node not in present)
+        obstacle = failover.obstacle or str(failover.voter.dismissal or "")
+        return Whereabouts((*self._stores, store), (term.host, term.job), lost, self._me.ranks, obstacle)
 
     # --- Before the ranks
 
@@ -172,6 +192,8 @@ class Node:
             time.sleep(0.2)
         first = node * self._me.ranks
         self._say(f"this is node {node} of {self._me.nodes}, with the ranks {first} to {first + self._me.ranks - 1}")
+        if self.failover is not None:
+            self.failover.fencing.seat = Seat(node, self._me.nodes, self._me.ranks)
         self._left.clear()
         start_in_torch(lambda: self._beat(connection, node), "coxless-node")
         return node
@@ -405,7 +427,7 @@ class Node:
         own_key, next_key = nodes.NodeKey(connection, node), nodes.key_of((node + 1) % self._me.nodes)
         of_the_next: set[str | None] = set()
         strangers: dict[str, set[int]] = {}
-        ended = False
+        ended, said_at = False, -math.inf
         try:
             while True:
                 if self._server is not None:
@@ -424,13 +446,28 @@ class Node:
                             nodes.MET, len(of_the_next) > 1 and bool(nodes.Launcher.parse(text))
                         )
                     own_key.write(self._farewell() if ended else self._me)
+                    self._take_census(connection)
                     if node < _SPARE_WATCHERS and not ended and self._me.beat % _BEATS_PER_LOOK == 0:
                         self._name_useless_spares(connection, strangers)
                 if ended:
                     return
+                if time.monotonic() - said_at > _AGAIN and self._say_why_the_job_waits():
+                    said_at = time.monotonic()
                 ended = self._ranks_ended.wait(nodes.BEAT)
         finally:
             self._left.set()
+
+    def _take_census(self, connection: Connection) -> None:
+        self._census.look(connection, often=self._is_host)
+        if self.failover is not None:
+            self.failover.fencing.holders = self._census.holders
+
+    def _say_why_the_job_waits(self) -> bool:
+        """Warn if the ranks of a job on the protocol cannot go on, and return whether that is so."""
+        if not (self.failover and self.failover.has_ranks_on_the_protocol and (obstacle := self.failover.obstacle)):
+            return False
+        logger.warning("the job has no quorum, and its ranks wait with their state (--advance-timeout): %s", obstacle)
+        return True
 
     def _name_useless_spares(self, connection: Connection, beats: dict[str, set[int]]) -> None:
         """Warn once of each live spare with an incompatible coxless version, since an old spare cannot detect that.
@@ -460,9 +497,18 @@ class Node:
 
     # --- After them
 
-    def _leave(self, cancelled: Callable[[], bool] = bool) -> None:
-        if self.failover is not None and not self._ranks_ended.is_set():
+    @property
+    def _serves_ranks(self) -> bool:
+        """Whether ranks on the protocol need this launcher's permits. It then keeps the store until it is stopped."""
+        return self.failover is not None and self.failover.has_ranks_on_the_protocol and self.failover.is_host
+
+    def _hand_over(self, cancelled: Callable[[], bool]) -> None:
+        if self.failover is not None:
             self.failover.hand_over(lambda: cancelled() or any(each._stops > 1 for each in self._supervisors))
+
+    def _leave(self, cancelled: Callable[[], bool] = bool) -> None:
+        if not self._ranks_ended.is_set() and (self._code in _STOPPED or not self._serves_ranks):
+            self._hand_over(cancelled)
         self._ranks_ended.set()
         self._left.wait(5 * nodes.BEAT)
 
@@ -486,12 +532,14 @@ class Node:
             while waits():
                 with contextlib.suppress(CoxlessError, ConnectionBroken):
                     self._watch_the_others(waits)
-                    return
+                    break
                 if not serves or self._server is None or self._server.lost:  # the store has ended, so all have
-                    return
+                    break
                 back = time.monotonic() + self._silence  # the store is restarted, and the keys come back
                 while waits() and time.monotonic() < back:
                     time.sleep(0.2)
+            if stopped and self._serves_ranks:
+                self._hand_over(lambda: len(stopped) > 1)
 
     def _watch_the_others(self, waits: Callable[[], bool]) -> None:
         serves, told = self._is_host, False
@@ -502,7 +550,8 @@ class Node:
         began = needed = time.monotonic()
         while waits():
             watch.read()
-            running = sorted(set(watch.running(members).values()))
+            self._take_census(connection)
+            running = sorted({host for node, host in watch.running(members).items() if node not in self._census.lost})
             is_at_endpoint = serves and self.store == self._first_store  # a moved one has no key of a lost machine
             to_come = is_at_endpoint and self._code == 0 and time.monotonic() < self._deadline
             if running or (to_come and watch.seen() < self._rendezvous.least):

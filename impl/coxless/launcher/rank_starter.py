@@ -18,10 +18,11 @@ from coxless.launcher.standby.seeding import SEED
 from coxless.launcher.torch_environment import SAVEPOINTS
 from coxless.protocol.variables import variable
 from coxless.runtime.config import RESCUE
-from coxless.runtime.launchers import END_FILE, MEMBER_FILE
+from coxless.runtime.launchers import END_FILE, JOB_STORE, MEMBER_FILE
 
 _PER_PROCESS = ("TORCHELASTIC_RESTART_COUNT", MEMBER_FILE, END_FILE, SAVEPOINTS)
 _PER_PLAN = ("MASTER_ADDR", *(f"{of}{name}" for of in ("", "ROLE_", "GROUP_") for name in ("RANK", "WORLD_SIZE")))
+_PER_STORE = ("COXLESS_STORE", "MASTER_ADDR", "MASTER_PORT")
 _ANY_LATER_STORE = "127.0.0.1:1"
 """Stands for `Status.store` where only the variables that differ between starts matter."""
 _NO_STANDBY = f"{COLD}, the job has no standby"
@@ -48,6 +49,7 @@ class RankStarter:
     sources: LedgerKeeper | None
     extension: Extension
     standby: Standby | None
+    store_moves: bool = False
     keeper: Keeper | None = None
     """Of the standby."""
 
@@ -79,11 +81,15 @@ class RankStarter:
         later = _ANY_LATER_STORE if moves or (self.extension.is_listening and self.is_alone) else None
         varying = _PER_PROCESS + _PER_PLAN * moves
         snapshot = self._snapshot_variables(min(self.ranks))
-        return [
+        samples = [
             whole_environment(self._environment_of(rank, store) | snapshot | dict.fromkeys(varying, life))
             for rank in self.ranks
             for life, store in (("0", self.store()), ("1", later or self.store()))
         ]
+        if self.store_moves and not moves:
+            of_the_store = (JOB_STORE,) if JOB_STORE in samples[-1] else _PER_STORE
+            samples[-1] |= {name: "1" for name in of_the_store if name not in self.given}
+        return samples
 
     def _environment_of(self, rank: int, store: str) -> dict[str, str]:
         environment = self.place_of(rank, store)

@@ -1,7 +1,7 @@
 """What the launchers of a torchrun line do before and after their ranks run.
 
 One of them runs the store, and the others wait for it. Each takes a node rank, or waits as a spare until one is vacant.
-With savepoints they follow the store when it moves: see `launcher.failover`.
+They follow the store when it moves: see `launcher.failover`.
 At the end they wait for each other, so that the store stays while a rank needs it, and the next job of a script does
 not meet this one's store.
 """
@@ -18,6 +18,7 @@ from coxless.launcher.auth_token import AuthToken, read_token
 from coxless.launcher.placement import Placement
 from coxless.launcher.replica import Replica, ReplicaSupervisor
 from coxless.launcher.signals import handling
+from coxless.runtime.moving import Whereabouts
 
 if TYPE_CHECKING:  # a job on one machine does not load it
     from coxless.launcher.failover.service import Failover
@@ -37,6 +38,7 @@ class Place:
     supervisors: list[supervisor.Supervisor] = field(default_factory=list)
     """Those that `supervisor` has made."""
     failover: "Failover | None" = None
+    whereabouts: Callable[[], Whereabouts] | None = None
     auth_token: AuthToken | None = None
     meet_again: "Callable[..., Place | None]" = lambda outage=None: None
     """Waits for another place if this one is void (`Failover.is_displaced`), or after this outage of its store."""
@@ -69,7 +71,7 @@ class Place:
             run_id=self.run_id,
             **options,
         )
-        made._failover, made._auth_token = self.failover, self.auth_token
+        made._failover, made._whereabouts, made._auth_token = self.failover, self.whereabouts, self.auth_token
         self.supervisors.append(made)
         return made
 
@@ -77,6 +79,7 @@ class Place:
         """As `supervisor`, where these ranks are one replica of a sharded model."""
         replica = Replica(self.first_rank // self.ranks, self.world_size // self.ranks, self.store, self.run_id)
         made = ReplicaSupervisor(command, replica, ranks=self.ranks, host=self.host, port=self.port, **options)
+        made._failover, made._whereabouts = self.failover, self.whereabouts
         self.supervisors.append(made)
         return made
 
@@ -122,7 +125,8 @@ def met(
             # Not the default action: the first process of a container has none.
             with handling(sys.exit, lambda number: None):
                 first = node.arrive() * place.ranks
-            return replace(place, first_rank=first, store=node.store, failover=node.failover, meet_again=meet_again)
+            found = replace(place, first_rank=first, store=node.store, meet_again=meet_again)
+            return replace(found, failover=node.failover, whereabouts=node.whereabouts)
 
         def meet_again(outage: StoreUnreachableError | None = None) -> Place | None:
             return arrive() if node.gives_up_its_place(outage) else None

@@ -110,10 +110,17 @@ class ReplicaSupervisor(Supervisor):
             expect_ranks(self._job_store, self._job_run, [self._replica.number])
             host = Rank(self._replica.number, self._restart, self._report)
             self._delegate = _Delegate(self._job_store, self._job_run, host, list(self._ranks.values()))
+            if self._failover is not None:
+                self._failover.fencing.dead = self._delegate.marker.ended
         except BaseException:
             self.stop()
             raise
         super().start()
+
+    def _follow_the_store(self) -> None:
+        super()._follow_the_store()
+        if self._failover is not None and self._delegate is not None:
+            self._job_store = self._delegate.marker.address = self._failover.store
 
     def poll(self) -> bool:
         """As `Supervisor.poll`."""
@@ -155,8 +162,8 @@ class _Delegate:
 
     def __init__(self, address: str, run_id: str, host: Rank, ranks: list[Rank]) -> None:
         """host: stands for the member, and never has a process."""
-        self._address, self._prefix, self._host, self._ranks = address, prefix_of(run_id), host, ranks
-        self._marker = DeadMarker(address, lambda rank, tokens: None, run_id=run_id)
+        self._prefix, self._host, self._ranks = prefix_of(run_id), host, ranks
+        self.marker = DeadMarker(address, lambda rank, tokens: None, run_id=run_id)
         self._hangs = Hangs([host])
         self._wake = threading.Event()
         self._leader_ended = self._closing = False
@@ -174,16 +181,19 @@ class _Delegate:
         self._wake.set()
         self._thread.join(2.0)
         if for_good:
-            self._marker.abandon(self._host.number)
-        self._marker.close()
+            self.marker.abandon(self._host.number)
+        self.marker.close()
 
     def _run(self) -> None:
-        connection = LazyConnection(lambda: connection_to(self._address, outage=Outage(logging.DEBUG)), _INTERVAL)
+        address, connection = self._connect_later()
         looked, last = time.monotonic(), False
         while not last:
             self._wake.wait(_INTERVAL)
             self._wake.clear()
             last = self._closing
+            if address != self.marker.address:  # the store has moved
+                connection.close()
+                address, connection = self._connect_later()
             before, looked = looked, time.monotonic()
             try:
                 self._look(connection.get(), min(looked - before, 2 * _INTERVAL))
@@ -191,6 +201,10 @@ class _Delegate:
                 logger.debug("the job's store cannot be watched: %s", error)
         with contextlib.suppress(CoxlessError):
             connection.close()
+
+    def _connect_later(self) -> tuple[str, LazyConnection]:
+        address = self.marker.address
+        return address, LazyConnection(lambda: connection_to(address, outage=Outage(logging.DEBUG)), _INTERVAL)
 
     def _look(self, connection: Connection, seconds: float) -> None:
         ended, self._leader_ended = self._leader_ended, False  # a mark that comes later could hit the successor
@@ -200,7 +214,7 @@ class _Delegate:
         if host.token is None:
             return
         if ended:
-            self._marker.mark(host.number, [host.token])
+            self.marker.mark(host.number, [host.token])
         self._hangs.look(connection, seconds)
         hang, host.hang = host.hang, None
         # The ranks of a host notice when one of them hangs. When all do, only the other hosts can tell.

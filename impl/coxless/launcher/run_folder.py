@@ -1,13 +1,27 @@
 """The temporary folder of a run."""
 
 import contextlib
+import json
 import os
 import shutil
 from pathlib import Path
 
+from coxless.runtime.moving import Whereabouts
+
 RESCUE_FOLDER = "rescue"
 LEDGER_FILE = "ledger"
 STANDBY_FOLDER = "standby"
+WHEREABOUTS_FILE = "store.json"
+
+
+def write_whereabouts(folder: Path, whereabouts: Whereabouts) -> bool:
+    """Replace the file through which the ranks follow the store. Returns whether that has worked."""
+    with contextlib.suppress(OSError):
+        partial = folder / f"{WHEREABOUTS_FILE}.partial"
+        partial.write_text(json.dumps(whereabouts), encoding="ascii")
+        partial.replace(folder / WHEREABOUTS_FILE)
+        return True
+    return False
 
 
 def lacks_last_checkpoint(folder: Path) -> bool:

@@ -19,6 +19,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
+from coxless.launcher import run_folder
 from coxless.launcher.auth_token import AuthToken, read_token
 from coxless.launcher.command_line import line_of, script_of, wrappers_of
 from coxless.launcher.contacts import Listing
@@ -43,6 +44,7 @@ from coxless.launcher.watch.store_server import SupervisedServer
 from coxless.launcher.watch.watcher import Watcher
 from coxless.protocol.text import printable
 from coxless.runtime.config import JOIN_TIMEOUT, Settings
+from coxless.runtime.moving import STORE_FILE, Whereabouts
 from coxless.runtime.recording import recorder_from_env
 from coxless.runtime.run_identity import prefix_of, wanted_run, without_run
 from coxless.stores.address import normalized, parse
@@ -169,6 +171,8 @@ class Supervisor:
         self._starter: RankStarter | None = None
         self._extension = Extension()
         self._failover: Failover | None = None
+        self._whereabouts: Callable[[], Whereabouts] | None = None
+        self._told: Whereabouts | None = None
         self._auth_token: AuthToken | None = None
         self._console: Console | None = None
         """`coxless run` sets it. Without one the ranks have pipes, and no input."""
@@ -214,13 +218,14 @@ class Supervisor:
                 self._watcher.listing = Listing(self.store_address, prefix_of(self.run_id), self._first_rank, token)
             line = line_of(self.command, self._settings) if on_linux else ()
             tenancy = None if alone or self._failover else Tenancy(line)
-            access = self._failover.access if self._failover else tenancy
+            access = self._own_failover.access if self._own_failover else tenancy
             opener = self._watcher.opener = access.connect if access else None
             self._watcher.start(cancelled=lambda: self._stop_code is not None)
             if self._given_store is not None:
                 expect_ranks(self._given_store, self.run_id, self._ranks, opener)
             self._forwarder = (self._console.forwarder if self._console else OutputForwarder)(self._forward)
             self._folder = Path(tempfile.mkdtemp(prefix="coxless-run-"))
+            self._follow_the_store()
             if on_linux:
                 self._snapshot = LedgerKeeper(self._folder / LEDGER_FILE, wrappers_of(self.command))
                 self._extension = extension_for(self._launch_of(line, tenancy, token))
@@ -231,6 +236,8 @@ class Supervisor:
             self._marker = DeadMarker(self.store_address, self._marked, run_id=self.run_id, opener=opener)
             for state in self._ranks.values():
                 state.marker = self._marker
+            if self._own_failover is not None:
+                self._own_failover.fencing.dead = self._marker.ended
         except BaseException:
             self.stop(grace=timedelta(0))
             raise
@@ -249,10 +256,11 @@ class Supervisor:
             self._failure = (
                 self._watcher.failure.error or self._forwarder.failure.error or self._extension.status.failure
             )
+        self._follow_the_store()
+        if self._failover is not None and self._failover.has_ranks_on_the_protocol:
+            self._failure = self._failure or self._failover.voter.dismissal
         if self._failure is not None:
             return True
-        if self._failover is not None and self._marker is not None:
-            self._watcher.address = self._marker.address = self._failover.store
         if self._is_displaced:
             self._stop_code = self._stop_code or TERMINATED
         starter = self._starter
@@ -268,6 +276,15 @@ class Supervisor:
         elif not self._closed:
             self._extension.poll(standby_pending=held)
         return self._lost_the_store or all(state.ended is not None for state in self._ranks.values())
+
+    def _follow_the_store(self) -> None:
+        """Pass a move of the job's store on to the ranks, and to this supervisor's own connections."""
+        if self._own_failover is not None and self._watcher is not None and self._marker is not None:
+            self._given_store = self._watcher.address = self._marker.address = self._own_failover.store
+        if self._whereabouts is None or self._folder is None or self._closed or self._is_displaced:
+            return
+        if (now := self._whereabouts()) != self._told and run_folder.write_whereabouts(self._folder, now):
+            self._told = now
 
     def _extension_restarts(self) -> bool:
         """Whether the extension restarts the ranks. It takes over once the script is known to keep savepoints."""
@@ -386,6 +403,7 @@ class Supervisor:
 
     def _pause(self) -> None:
         self._forward_signals()
+        self._follow_the_store()
         time.sleep(_TICK)
 
     def _forward_signals(self) -> None:
@@ -489,6 +507,11 @@ class Supervisor:
         return USES_SAVEPOINTS in self._environment or bool(self._settings.resume_from())
 
     @property
+    def _own_failover(self) -> "Failover | None":
+        """The job's failover, if the job's store is this supervisor's too. A replica has one of its own."""
+        return None if self._given_store is None else self._failover
+
+    @property
     def _is_displaced(self) -> bool:
         return self._failover is not None and self._failover.is_displaced
 
@@ -520,7 +543,10 @@ class Supervisor:
     def _place_of(self, rank: int, store: str) -> dict[str, str]:
         """The variables that tell a rank who it is, and where the others are."""
         planned = self._extension.status.world_size
-        return rank_environment(
+        told = (
+            {STORE_FILE: str(self._folder / run_folder.WHEREABOUTS_FILE)} if self._whereabouts and self._folder else {}
+        )
+        return told | rank_environment(
             rank=self._number_of(rank),
             local_rank=rank - self._first_rank,
             ranks=len(self._ranks),
@@ -546,7 +572,7 @@ class Supervisor:
             rescue=self._folder / RESCUE_FOLDER,
             sources=self._snapshot.ledger,
             events=self._events,
-            failover=self._failover,
+            failover=self._own_failover,
             tenancy=tenancy,
             auth_token=token,
             console=self._console,
@@ -569,6 +595,7 @@ class Supervisor:
             sources=self._snapshot,
             extension=self._extension,
             standby=self._standby,
+            store_moves=self._failover is not None,
         )
         if self._standby is not None:
             folder, on_terminal = self._folder / STANDBY_FOLDER, self._console.on_terminal if self._console else ()

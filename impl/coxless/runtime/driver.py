@@ -30,6 +30,8 @@ from coxless.protocol.operations import (
 from coxless.protocol.state import NOBODY, NOTHING
 from coxless.protocol.values import Member, corrupt, parse_counter, parse_record
 from coxless.runtime.failure_detector import FailureDetector
+from coxless.runtime.fence import Gate
+from coxless.runtime.moving import whereabouts
 from coxless.runtime.patience import Patience
 from coxless.runtime.peers import Peers
 from coxless.runtime.peers.releases import agree_on_release, heed_refusal
@@ -127,6 +129,8 @@ class Driver:
     """Called with the run that this rank joins instead of its provisional one, before the driver uses that run."""
     provisional: bool = False
     """The run's name is made up, and this rank knows of no iteration of it. So it may still follow another run."""
+    gate: Gate | None = None
+    """Only on a store that the launchers can move."""
     peers: Peers = field(init=False)
     waits: Patience = field(init=False)
     """Says how long each wait for the others may take: at most `patience`."""
@@ -149,7 +153,7 @@ class Driver:
         self.waits = Patience(self.patience)
         self._perform = {
             Barrier: self._arrive,
-            CompareSet: lambda op: connection.compare_set(op.key, op.expected, op.desired),
+            CompareSet: self._compare_set,
             Set: lambda op: connection.set(op.key, op.value),
             Wait: self._await,
             Add: self._add,
@@ -223,7 +227,7 @@ class Driver:
                     if self.connection.broken:
                         current.in_doubt = True
                         self.connection.reconnect(deadline)  # its error says what is wrong with the store
-                    raise IterationTimeoutError(self.peers.missing())
+                    raise IterationTimeoutError(self._why_undecided())
                 self._left = timedelta(seconds=max(left, _SHORTEST_WAIT))
                 if current.in_doubt or self.recover_first:
                     if self._has_decided(current.since):
@@ -263,6 +267,12 @@ class Driver:
                 recorder.error(error)
             raise
 
+    def _why_undecided(self) -> str:
+        if self.gate is None or not self.gate.is_refused:
+            return self.peers.missing()
+        why = whereabouts().obstacle or "the launcher that runs the store does not answer. See its log"
+        return f"iteration {self.state.record.iteration + 1}: a quorum of the launchers has to permit it, but {why}"
+
     def _observe(self, operation: Operation, reply: object) -> None:
         """Check the reply to a store operation, and pass it to the registered callbacks, such as fault injectors.
 
@@ -301,6 +311,9 @@ class Driver:
             self._last_logged = state.record.iteration
         if finished is not None and finished.in_doubt:
             self.recover_first = True
+        if self.gate is not None:
+            self.gate.is_refused = False
+            self.recover_first |= not self.gate.is_open()  # the fast path would pass the gate by
         self.in_progress = None
         return decision
 
@@ -472,6 +485,12 @@ class Driver:
         raise StoreUnreachableError(f"the store does not answer: asked twice in {_ANSWER_LIMIT:g} s")
 
     # --- operations that need more than one call
+
+    def _compare_set(self, operation: CompareSet) -> str:
+        gate = self.gate if operation.step == "propose_new_epoch" else None
+        if gate is not None and (reply := gate.hold_back(operation)) is not None:
+            return reply
+        return self.connection.compare_set(operation.key, operation.expected, operation.desired)
 
     def _add(self, operation: Add) -> int:
         """Add to a counter in the store, after checking that it holds a number, and return the new value.

@@ -56,9 +56,6 @@ ATTEMPT_LIMIT = 30.0
 """The most seconds before an attempt to connect is abandoned for a new one, since its host may be gone. The first
 attempt gets only the time of two replies, and each further one twice as much. Otherwise one lost message would stop the
 heartbeats for a whole heartbeat timeout.
-
-The first one gets only the time of two replies, and each further one twice as much. Else one lost message would stop
-the heartbeats for a whole heartbeat timeout.
 """
 _SLOW = 1.0
 """After this many seconds without an answer, an outage is logged."""
@@ -105,12 +102,13 @@ class Connection:
         self.prefix = ""
         """The prefix of each key: that of the run (`run_identity.py`). Set by the owner of the connection."""
         self._owned = False
-        self._slack = guard_of(store).slack
+        self._guard = guard_of(store)
+        self._slack = self._guard.slack
         self._refuses_writes: Callable[[], str] = str
         """Returns why the store refuses writes although it answers; "" if it accepts them."""
         self._socket: socket.socket | None = None
         self._attempt: Attempt[Store] | None = None
-        self._attempt_limit = ATTEMPT_LIMIT
+        self._attempt_limit, self._attempt_address = ATTEMPT_LIMIT, ""
         self._outage = Outage() if outage is None else outage
         watchdog.watch(self)
         try:
@@ -327,6 +325,11 @@ class Connection:
         except AttributeError as error:  # `_call` would take it for an interrupt, and give the connection up
             raise NotImplementedError from error
 
+    @property
+    def is_stale(self) -> bool:
+        """Whether the store has moved since this connection was made. The watchdog then breaks it."""
+        return self._guard.is_stale(self.store)
+
     def shut_down(self, silent: float = 0.0) -> None:
         """Break the connection, which unblocks the call in flight. The watchdog calls this from its own thread.
 
@@ -357,6 +360,9 @@ class Connection:
         self._close_socket()
         reason = self._refuses_writes() or "it accepts connections but does not answer"
         while True:
+            if self._attempt_address != (present := self._guard.address()):  # the old server may never answer
+                self._attempt_address = present
+                self._abandon_attempt()
             if self._attempt is None and not self._has_held_off(deadline):
                 raise StoreUnreachableError(
                     f"the store at {address(self.store)} did not answer in time, and is not asked again at once"

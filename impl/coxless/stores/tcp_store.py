@@ -20,7 +20,7 @@ from coxless.errors import CoxlessError, StoreUnreachableError, UnfitStoreError
 from coxless.protocol import keys
 from coxless.stores.address import TcpAddress, host_and_port, not_an_address
 from coxless.stores.blocking_calls import Attempt
-from coxless.stores.guards import NO_GUARD, Guard, guarded
+from coxless.stores.guards import NO_GUARD, Guard, guard_of, guarded
 from coxless.stores.kinds import StoreKind, address_forms
 from coxless.stores.resolver import needs_dns, without_dns
 from coxless.stores.torch_stores import CLONE_TIMEOUT, base_of, fresh_clone
@@ -87,10 +87,10 @@ class TcpStoreKind(StoreKind):
         origin = base_of(store)
         # A clone for a server that is not there retries for its whole timeout, prints stack traces, and aborts the
         # process if that ends meanwhile. A plain socket says the same at once.
-        where = _where(origin)
+        where = self.parse(present) if (present := guard_of(store).address()) else _where(origin)
         with socket.create_connection((where.host, where.port), timeout=CLONE_TIMEOUT.total_seconds()) as probe:
             address = probe.getpeername()[0]
-        if not hasattr(store, "clone") or (store is origin and needs_dns(where.host)):
+        if not hasattr(store, "clone") or where != _where(origin) or (store is origin and needs_dns(where.host)):
             return _client(where, address, origin.timeout)
         with contextlib.nullcontext() if needs_dns(origin.host) else without_dns():
             return _kept_alive(store.clone())

@@ -5,6 +5,7 @@ watchdog, looks at all connections ten times a second. It frees a call when
 
 - its reply is overdue;
 - the deadline of its caller has passed;
+- the store has moved. Then it also breaks a connection that is idle;
 - a signal has come, other than a mere notification. Python runs a signal's handler in the main thread, between two of
   its instructions. Without the watchdog, Ctrl-C would wait for the reply of a stopped store.
 """
@@ -50,6 +51,10 @@ class Watched(Protocol):
     @property
     def reply_limit(self) -> float:
         """How long (s) a call may be in flight."""
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether the store has moved since the connection was made."""
 
     def shut_down(self, silent: float = 0.0) -> None:
         """Make the blocked call return. `silent`: for how long (s) the store has not answered, if that is why."""
@@ -128,7 +133,7 @@ class Watchdog:
                 flights[connection] = (flight, ticks, late)
                 overdue = ticks * _TICK > connection.reply_limit or late >= _PAST_DEADLINE
                 signalled = since_signal == _SIGNAL_TICKS and ticks >= _SIGNAL_TICKS
-                if (overdue or signalled) and not connection.broken:
+                if not connection.broken and (overdue or signalled or connection.is_stale):
                     # A call that a signal ends says nothing about the store: its reply was still to come.
                     connection.shut_down(ticks * _TICK if overdue else 0.0)
                 del connection  # or the last one would keep its socket open

@@ -64,7 +64,7 @@ class JobSource(Source):
             with suppress(StoreUnreachableError):
                 return super().ask(question)
         raise StoreUnreachableError(
-            f"the job's store at {found} cannot be reached. If its machine is lost, a job with savepoints and "
+            f"the job's store at {found} cannot be reached. If its machine is lost, a job "
             "without --store moves it after the heartbeat timeout"
         )
 

@@ -3,17 +3,17 @@
 import json
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from datetime import timedelta
 from typing import NamedTuple, TypeVar
 
 from torch.distributed import Store
 
-from coxless._internal.codec import typed
+from coxless._internal.codec import parsed as parsed
 from coxless.errors import CoxlessError
 from coxless.launcher.failover.terms import Peer, Roster
 from coxless.launcher.identity import Line
 from coxless.protocol.operations import ConnectionBroken
+from coxless.runtime.moving import HOST_KEY
 from coxless.stores.connection import Connection, LazyConnection
 from coxless.stores.outage import Outage
 
@@ -21,11 +21,13 @@ T = TypeVar("T")
 
 TERM = "coxless_failover:term"
 """The latest `Term` that the launcher of this store knows. It may name another store."""
-BEAT = "coxless_failover:beat"
+BEAT = HOST_KEY
 CREW = "coxless_failover:crew"
 PEER = "coxless_failover:peer:{}"
 """The `Peer` of each member of the crew, by the nonce in its name."""
 SPARE = "coxless_failover:spare"
+LEAVER = "coxless_failover:leaver"
+"""In a job on the protocol: the `Peer` of a voter that is about to end."""
 CALLER = "coxless_failover:caller"
 """At the job's first address: a `Peer` that looks for a replacement there."""
 FOUNDER = "coxless_failover:founder"
@@ -69,14 +71,6 @@ class Offer(NamedTuple):
     serial: int
 
 
-def parsed(kind: type[T], text: str | bytes | None) -> T | None:
-    """A record; None for anything else."""
-    with suppress(ValueError, RecursionError):
-        record: T = typed(kind, json.loads(text or ""))
-        return record
-    return None
-
-
 class Board:
     """A connection for one thread, made at its first use. Its methods raise one of `STORE_ERRORS`."""
 
@@ -89,6 +83,11 @@ class Board:
 
     def _connect(self) -> Connection:
         return Connection(self._open(self.address, _CONNECT), limit=_CONNECT, outage=Outage(logging.DEBUG))
+
+    @property
+    def connection(self) -> Connection:
+        """The connection itself, for other keys than the board's."""
+        return self._connection.get()
 
     def get(self, kind: type[T], key: str) -> T | None:
         """Read a record."""

@@ -124,7 +124,7 @@ def decide(survey: Survey) -> Propose | Wait | GiveUp:
 
 def _moved(survey: Survey, voters: tuple[Peer, ...]) -> Term:
     term = survey.term
-    roster = Roster(least=term.roster.least, owner=term.roster.owner)
+    roster = Roster(least=term.roster.least, owner=term.roster.owner, fence=term.roster.fence)
     return term._replace(
         number=term.number + 1, generation=term.generation + 1, host=survey.me, voters=voters, roster=roster
     )
@@ -197,6 +197,8 @@ def _obstacle(survey: Survey) -> str:
     if may_force(survey._replace(crew=crew, replacement=Replacement.SAME_ADDRESS)):
         where = "" if term.roster.owner or term.tiebreaker in survey.answers else f", one of them at {term.endpoint}"
         return f"{text}. Restore the network, or if they are gone, start their replacements{where}"
+    if term.roster.fence is not None:
+        return f"{text}. Restore the network, or if they are gone, stop the job and resume it from the saved state"
     training = [each.member in survey.answers for each in term.voters if each.ranks]
     if 2 * sum(training) < len(training):
         return f"{text}. Restore the network: the job has no --checkpoint, and they hold a part of its state"

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from typing import NamedTuple
 
@@ -18,15 +19,17 @@ from coxless.launcher.failover.admissions import Admissions
 from coxless.launcher.failover.board import STORE_ERRORS, Application, Beat, Board, Founder, Offer
 from coxless.launcher.failover.candidate import Candidate
 from coxless.launcher.failover.election import Role, Survey
+from coxless.launcher.failover.fencing import Fencing
 from coxless.launcher.failover.finder import Finder
 from coxless.launcher.failover.paxos import Request
 from coxless.launcher.failover.slowness import Slowness
 from coxless.launcher.failover.terms import JobView, Peer, Replacement, Roster, Term
 from coxless.launcher.failover.voter import CALL_TIMEOUT, Standing, Voter
-from coxless.launcher.identity import Identity, Line, refusal
+from coxless.launcher.identity import Identity, Line, identity_of, refusal
 from coxless.launcher.peers import within
 from coxless.launcher.wire import Wire, greet
 from coxless.protocol.text import printable
+from coxless.runtime.fence import APPLICATION
 from coxless.storage.files import Place
 from coxless.stores.address import TcpAddress
 from coxless.stores.blocking_calls import start_in_torch
@@ -86,6 +89,8 @@ class Failover:
         self._stranger = ""
         """The other job that was last seen at the endpoint."""
         self._admissions = Admissions(options.timeout)
+        self.fencing = Fencing(options.timeout)
+        self.has_ranks_on_the_protocol = False
         self._finder = Finder(self.voter, options.endpoint, options.run, options.line, self._refused)
         self._first_store, self._own_store = str(options.endpoint), ""
         self._founding: Term | None = None
@@ -100,7 +105,7 @@ class Failover:
         self._closed = threading.Event()
         where = TcpAddress(options.address, options.endpoint.port)
         answer = partial(discovery.answer_until, self._closed, where, self._directions)
-        for run in (self._watch_store, self._elect, self._watch_endpoint):
+        for run in (self._watch_store, self._elect, self._watch_endpoint, self._await_applications):
             start_in_torch(partial(self._guarded, run), "coxless-failover")
         for may_hang in (self._search, self._watch_folder, self._watch_names, answer):
             threading.Thread(target=may_hang, name="coxless-discovery", daemon=True).start()
@@ -144,7 +149,10 @@ class Failover:
     def obstacle(self) -> str:
         """Why the job cannot choose the term that it waits for; "" if nothing is known to prevent it."""
         beat = self._host_beat()
-        return printable(self._candidate.obstacle or (beat.obstacle if beat and self._hears_host() else ""))
+        return printable(self._own_obstacle() or (beat.obstacle if beat and self._hears_host() else ""))
+
+    def _own_obstacle(self) -> str:
+        return self._candidate.obstacle or (self.fencing.obstacle if self.is_host else "")
 
     def found(self, store: str, own: str) -> None:
         """This launcher has started a store at the endpoint. It begins a new job, unless it hears of a running one.
@@ -172,6 +180,7 @@ class Failover:
         if self.is_displaced:
             self.job_view, self.has_arrived, self.has_trained, self.is_spare = None, False, False, False
             self.voter.me = self.voter.me._replace(first_rank=0, ranks=0, nonce="")
+            self.fencing.seat, self.has_ranks_on_the_protocol = None, False
             self.access.is_barred = self._is_leaving = self._has_ended = self._was_member = False
         self.has_arrived &= self.is_spare  # a launcher without a place is not bound to a job that has ended
         self._closed.wait(max(0.0, self._founded_at + _FOR_CALLERS - time.monotonic()))
@@ -223,9 +232,10 @@ class Failover:
 
     def leave(self, *, job_goes_on: bool) -> None:
         """This launcher has left the crew. If it is the host and the job goes on, the others move the store."""
-        self._was_member |= self.job_view is not None
-        self.job_view, self._is_leaving, self._has_ended = None, job_goes_on, not job_goes_on
-        self.wake()
+        with self.voter.changed:
+            self._was_member |= self.job_view is not None
+            self.job_view, self._is_leaving, self._has_ended = None, job_goes_on, not job_goes_on
+            self.wake()
 
     def hand_over(self, cancelled: Callable[[], bool]) -> None:
         """Vote until there is a term without this launcher, or nobody is left to choose one."""
@@ -292,21 +302,55 @@ class Failover:
         present = Board(self.store, self.access.look_into)
         while self.pause(self._interval()):
             term = self.voter.term
-            address = term.store if term and term.generation else self._own_store or self._first_store
-            if present.address != address:
-                present.close()
-                present = Board(address, self.access.look_into)
+            present = self._board_at(self._address_of(term), present)
             with suppress(*STORE_ERRORS):
                 if term is not None and term.host == self._options.token:
                     self._publish(present, term)
                 if (beat := present.get(Beat, board.BEAT)) is not None:
                     self._hear(present, term, beat)
                 if term is not None and beat is not None and is_store_of(term, beat):
+                    self._stand_in_for_the_ranks(present, term)
                     self._apply(present, term)
                     admits = term.host == self._options.token and not self._may_find_a_job()
-                    self._crew = self._admissions.due(present, term) if admits else None
+                    admissions = self.fencing if self.has_ranks_on_the_protocol else self._admissions
+                    self._crew = admissions.due(present, term) if admits else None
             self._looks += 1
         present.close()
+
+    def _stand_in_for_the_ranks(self, store: Board, term: Term) -> None:
+        """In a job on the protocol, be a member without a crew of launchers."""
+        if not self.has_ranks_on_the_protocol:
+            if self.job_view is not None or self._is_leaving or not self.fencing.is_wanted(store, term, self.voter.me):
+                return
+            self.has_ranks_on_the_protocol, self.voter.me = True, self.fencing.seated(self.voter.me)
+        self.fencing.mark_the_dead(store, term)
+        if self._is_leaving and self._options.token in term.members:
+            store.put(board.LEAVER, self.voter.me)
+        has_begun = bool(term.roster.fence and term.roster.fence.lists)
+        self.has_trained |= has_begun and self._options.token in term.members
+        with self.voter.changed:
+            if not self._is_leaving:
+                self.job_view = JobView(identity=identity_of([self._options.line]), has_state=has_begun)
+
+    def _await_applications(self) -> None:
+        """On the host: wake the other threads as soon as the ranks ask for a permit, since they wait for it."""
+        own = Board("", self.access.look_into)
+        while not self._closed.wait(_QUICK_TICK / 4 if self.is_host and self.has_ranks_on_the_protocol else _TICK):
+            if self.is_host and self.has_ranks_on_the_protocol:
+                own = self._board_at(self._address_of(self.voter.term), own)
+                with suppress(*STORE_ERRORS):
+                    if own.connection.wait(APPLICATION, timedelta(seconds=_TICK)):
+                        self.wake()
+        own.close()
+
+    def _address_of(self, term: Term | None) -> str:
+        return term.store if term and term.generation else self._own_store or self._first_store
+
+    def _board_at(self, address: str, before: Board) -> Board:
+        if before.address == address:
+            return before
+        before.close()
+        return Board(address, self.access.look_into)
 
     def _may_find_a_job(self) -> bool:
         """Whether a founder's first search still runs. After its first crew it could not follow what that finds."""
@@ -328,7 +372,7 @@ class Failover:
         # The first store is known by the endpoint's name. If a replacement has that, the store needs another address.
         has_lost_name = not term.generation and self.voter.replacement[0] is not Replacement.NONE
         resigns = (self._is_leaving and bool(term.voters[1:])) or has_lost_name
-        state = resigns, self._candidate.obstacle, last.serial + 1 if last else 0
+        state = resigns, self._own_obstacle(), last.serial + 1 if last else 0
         store.put(board.BEAT, Beat(self._options.token, term.job, term.position, *state))
 
     def _is_replacement(self, store: Board, beat: Beat, job_view: JobView | None) -> bool:
@@ -450,9 +494,7 @@ class Failover:
         """A replacement at the endpoint starts an empty store there, and would begin a second job."""
         endpoint = Board(self._first_store, self.access.look_into)
         while self.pause(_TICK):
-            if endpoint.address != (address := self._own_store or self._first_store):
-                endpoint.close()
-                endpoint = Board(address, self.access.look_into)
+            endpoint = self._board_at(self._address_of(None), endpoint)
             if (term := self.voter.term) is None:
                 continue
             misses_host = self._silence > self._interval() + 3 * _TICK

@@ -5,6 +5,7 @@ from enum import StrEnum, auto
 from typing import NamedTuple
 
 from coxless._internal.processes import ProcessId
+from coxless.launcher.failover.fences import Fence
 from coxless.launcher.identity import Identity
 
 WITNESS = "the checkpoint folder"
@@ -49,6 +50,13 @@ class Roster(NamedTuple):
     """The number of ranks with which the job may train."""
     owner: str = ""
     """The name under which the job owns a checkpoint folder; "" if it has none, or has not taken it yet."""
+    fence: Fence | None = None
+    """Only in a job on the protocol."""
+
+    @staticmethod
+    def older_length() -> int:
+        """The number of fields in the terms that releases up to 0.7.0 have left in checkpoint folders."""
+        return 5
 
 
 class Term(NamedTuple):

@@ -4,6 +4,7 @@ This gives a launcher a node rank where nothing else does, and tells when the ot
 reads none of it. Spares hold the keys after the last node rank.
 """
 
+import math
 import os
 import re
 import socket
@@ -121,6 +122,34 @@ class Watch:
     def seen(self) -> int:
         """How many launchers have ever come."""
         return sum(text is not None for text in self.values.values())
+
+
+class Census:
+    """Which launchers are alive, from a look at all their keys now and then. One thread at a time calls `look`."""
+
+    def __init__(self, nodes: int, timeout: float) -> None:
+        """timeout: the seconds of silence after which a launcher counts as lost."""
+        self.holders: dict[int, str] = {}
+        """The token of the launcher of each node rank; "" if it has ended or is lost. A missing key has none."""
+        self.lost: tuple[int, ...] = ()
+        self._nodes, self._timeout, self._looked_at = nodes, timeout, -math.inf
+        self._watch: tuple[Connection, Watch] | None = None
+        self._texts: dict[int, str | None] = {}
+
+    def look(self, connection: Connection, *, often: bool) -> None:
+        """Read the keys if that is due: in a large job seldom, unless `often`. Raises as `Watch.read`."""
+        if time.monotonic() - self._looked_at < (BEAT / 2 if often else self._nodes * BEAT / 8):
+            return
+        if self._watch is None or self._watch[0] is not connection:
+            self._watch = connection, Watch(connection, self._nodes, self._timeout)
+        watch, self._looked_at = self._watch[1], time.monotonic()
+        was_lost = {node: self._texts.get(node) for node in self.lost}
+        watch.read()
+        self._texts = watch.values
+        silent = watch.silent | {node for node, text in was_lost.items() if text and text == watch.values[node]}
+        launchers = {node: Launcher.parse(text) for node, text in watch.values.items() if text or node in silent}
+        self.holders = {node: each.token if each and node not in silent else "" for node, each in launchers.items()}
+        self.lost = tuple(node for node in sorted(silent) if not Left.parse(watch.values[node]))
 
 
 class NodeKey:

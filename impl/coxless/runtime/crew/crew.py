@@ -14,7 +14,7 @@ from functools import partial
 from types import TracebackType
 from typing import Self
 
-from torch.distributed import Store
+from torch.distributed import Store, TCPStore
 
 from coxless.errors import CoxlessError, CrewEndedError, IterationTimeoutError, StoreUnreachableError, SupersededError
 from coxless.events import happened
@@ -40,9 +40,11 @@ from coxless.runtime.driver import Driver
 from coxless.runtime.failure_detector import FailureDetector
 from coxless.runtime.fast_path import FastPath, fast_path
 from coxless.runtime.fault_injection import observers_of_crew
+from coxless.runtime.fence import Gate, announce, has_permits
 from coxless.runtime.housekeeping import Housekeeper
 from coxless.runtime.iteration import Iteration, iteration_from
 from coxless.runtime.launchers import Ending, cause_of, launched_ranks, tell_ending, tell_member
+from coxless.runtime.moving import is_followed, is_on_a_lost_machine
 from coxless.runtime.peers.absences import long_silence
 from coxless.runtime.peers.deaths import DeathWatch, overdue_after
 from coxless.runtime.peers.releases import agree_on_release
@@ -163,6 +165,10 @@ class Crew:
             self._driver.belong_to(settled, named=run.in_empty_store is not None)
             self._driver.ask(agree_on_release)
             self._driver.ask(Connection.agree_on_barrier)
+            if is_followed(store) or (isinstance(store, TCPStore) and self._driver.ask(has_permits)):
+                self._driver.gate = Gate(connection, self._state)
+                self._driver.ask(announce)
+                self._driver.peers.is_on_a_lost_machine = partial(is_on_a_lost_machine, of_hosts=of_hosts)
             second = Connection(
                 store,
                 limit=max(timedelta(0), limit - timedelta(seconds=time.monotonic() - began)),

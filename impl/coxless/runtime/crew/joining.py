@@ -1,5 +1,7 @@
 """`join` and its variants, which connect to the store and build a `Crew` from arguments and environment variables."""
 
+import functools
+import logging
 import os
 import time
 from dataclasses import fields
@@ -14,13 +16,16 @@ from coxless.runtime.config import Settings, Timing, World, world_from
 from coxless.runtime.crew.crew import Crew
 from coxless.runtime.crew.internals import watch_deaths
 from coxless.runtime.launchers import JOB_STORE, Ending, cause_of, meet_launcher, tell_ending
+from coxless.runtime.moving import follow, present_address
 from coxless.runtime.peers.links import own_host
 from coxless.runtime.run_identity import (
     Wanted,
     wanted_run,
 )
-from coxless.stores.connect import connect, refuse_unfit, store_from_env
-from coxless.stores.torch_stores import CONNECT_TIMEOUT, close_store
+from coxless.stores.connect import address_from_env, connect, refuse_unfit, store_from_env
+from coxless.stores.torch_stores import CONNECT_TIMEOUT, close_store, runs_server
+
+logger = logging.getLogger("coxless.runtime.crew")
 
 
 def join(
@@ -116,19 +121,32 @@ def _join(store: Store | str | None, world: World, timing: Timing, run: Wanted) 
 def _open(store: Store | str | None, world: World, timing: Timing, run: Wanted) -> Crew:
     limit = min(CONNECT_TIMEOUT, timing.timeout)
     deadline = time.monotonic() + limit.total_seconds()
+    if store is None and variable("COXLESS_STORE", os.environ):
+        store = address_from_env()
     if store is None:
         opened = store_from_env(timeout=limit)
+        if world.world_size > 1 and runs_server(opened):
+            _warn_of_the_embedded_store()
     elif isinstance(store, str):
-        opened = connect(store, timeout=limit)
+        opened = connect(present_address(store), timeout=limit)
     else:
         refuse_unfit(store, timeout=limit)
         opened = store
     try:
+        follow(opened)
         return Crew(opened, world, timing, limit=timedelta(seconds=max(0.5, deadline - time.monotonic())), run=run)
     except BaseException:
         if opened is not store:
             close_store(opened)
         raise
+
+
+@functools.cache
+def _warn_of_the_embedded_store() -> None:
+    logger.warning(
+        "rank 0 runs the store in its own process, so this job ends with rank 0. To survive the loss of any rank, "
+        "start the job with 'coxless run', or name a store of its own in COXLESS_STORE: 'coxless serve', or etcd"
+    )
 
 
 class Durations(TypedDict, total=False):

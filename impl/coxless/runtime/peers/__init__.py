@@ -11,6 +11,7 @@ releases.py    refuses ranks with an incompatible version of coxless
 
 import logging
 import time
+from collections.abc import Callable
 from contextlib import suppress
 
 from coxless.errors import CorruptStoreError, CrewEndedError
@@ -28,6 +29,8 @@ from coxless.stores.connection import Connection
 from coxless.stores.outage import WARN_AFTER
 
 logger = logging.getLogger(__name__)
+
+_LOST = "its machine has not come to the new store"
 
 
 class Peers:
@@ -50,6 +53,7 @@ class Peers:
         self.join_timeout = join_timeout
         self.reads_reports = False
         """Whether the ranks watch each other's connections, and report those that are closed or silent."""
+        self.is_on_a_lost_machine: Callable[[Member], bool] = lambda member: False
         self.absences = Absences(state, timeout=failure_detector.timeout)
         self.absences.cause_of_drop = self._cause_of_drop
         self.evictions = Evictions(connection, state, self.absences)
@@ -146,6 +150,8 @@ class Peers:
                 return "marked dead by a supervisor" if heartbeat == DEAD else None
             if self.reads_reports and (report := report_on(self._connection, member, heartbeat)):
                 return report.value
+            if heartbeat is None and self.is_on_a_lost_machine(member):
+                return _LOST
             return f"no heartbeat for {self._failure_detector.timeout:g} s"
         return "the store does not say why"
 
@@ -169,6 +175,9 @@ class Peers:
         suspected = self._failure_detector.observe(member, value, time.monotonic())
         self.absences.observe(member, value, self._failure_detector.silence(member))
         self._causes.pop(member.rank, None)
+        if value is None and self.is_on_a_lost_machine(member):  # the launchers have waited before they moved the store
+            self._causes[member.rank] = (member, self._state.record.iteration, _LOST)
+            return True
         if not suspected:
             self._silent.discard(member)
         elif value not in (DEAD, LEFT) and member not in self._silent:

@@ -33,6 +33,7 @@ from coxless.protocol.variables import variable
 from coxless.runtime import recording
 from coxless.runtime.config import REJOIN_TIMEOUT, duration_from_env
 from coxless.runtime.crew import Crew, driver_of
+from coxless.runtime.moving import await_unless_lost
 from coxless.training.data.generators import Generators
 from coxless.training.driver.attempt import Attempt, OnError
 from coxless.training.driver.journal import FinalState, Journal
@@ -296,7 +297,10 @@ class Context(ABC):
         logger.info("waiting up to %g s for ranks %s to come back", seconds, sorted(ranks))
         began = recording.now()
         with self.termination:
-            away: frozenset[int] = crew.await_return(ranks, self.rejoin_timeout)
+            if now.kind is Kind.CLOSE:  # the work is done, so no machine is worth waiting for
+                away = await_unless_lost(crew.await_return, ranks, self.rejoin_timeout)
+            else:
+                away = crew.await_return(ranks, self.rejoin_timeout)
         self.recorded_steps.awaited(self.machine.number, ranks, began)
         if away:
             logger.warning("ranks %s have not come back, and are not waited for any longer", sorted(away))

@@ -24,10 +24,11 @@ from coxless.protocol.text import printable
 from coxless.protocol.variables import path_variable
 from coxless.runtime.config import RESCUE, Settings, Timing
 from coxless.runtime.crew import Crew, driver_of
+from coxless.runtime.moving import lasting_address, whereabouts
 from coxless.storage.objects import Url
 from coxless.storage.ownership import Stage
 from coxless.stores.address import is_local
-from coxless.stores.torch_stores import address, base_of
+from coxless.stores.torch_stores import base_of
 from coxless.training.driver.unsaved import UnsavedMarks
 from coxless.training.group.crew_interface import CrewLike
 from coxless.training.restart.checkpoints import Checkpoints
@@ -101,9 +102,15 @@ class Storage:
     def save(self, state: Callable[[], Mapping[str, Any]], *, wait: bool = True) -> None:
         """Write a checkpoint that may be the job's last; if that fails, write the state to the rescue folder.
 
-        Does nothing without a checkpoint folder. Without `wait`, a local folder is written in the background.
+        Does nothing without a checkpoint folder. Without `wait`, a local folder is written in the background. On a
+        machine without a quorum only the rescue folder is written, since the job may have gone on elsewhere.
         """
         if (saver := self.saver) is None:
+            return
+        if self._is_cut_off():
+            if self._kept != self._state.position and (folder := self.rescue_for_launcher(state)):
+                self._kept, message = self._state.position, "without a quorum, position %d is saved only in %s"
+                logger.warning(message, self._kept, printable(str(folder)))
             return
         position, self._kept = self._state.position, None
         saver.copy(position, state, self._state.structure().fixed)
@@ -115,6 +122,11 @@ class Storage:
             self._settle(saver.finish(), state)
         else:
             saver.write_last(position, lambda copy: self._keep(position, partial(_write_copy, copy, lambda: None)))
+
+    def _is_cut_off(self) -> bool:
+        crew = self._crew()
+        gate = driver_of(crew).gate if isinstance(crew, Crew) else None
+        return bool(whereabouts().obstacle) or (gate is not None and gate.is_refused)
 
     def _await_upload(self, saver: Saver, state: Callable[[], Mapping[str, Any]]) -> None:
         """Write the state to the rescue folder while the last upload runs, since the grace period may end first."""
@@ -236,7 +248,7 @@ class Storage:
         Several ranks may call this at once. `final` marks the state after a trainer call, which goes only to the rescue
         folder: the script may have changed it before a `break`, and a later run must not find its loop ended.
         """
-        if self.saver is not None and not final:
+        if self.saver is not None and not final and not self._is_cut_off():
             self.save(state)
             if self.saver.unsaved_position is None:
                 return self.saver.checkpoints.folder
@@ -359,13 +371,13 @@ def _job_of(crew: Any) -> Job:
         job = job._replace(silence=timing.heartbeat_timeout.total_seconds())
     if not isinstance(crew, Crew):  # a crew of hosts has no generation
         return job
-    host = socket.gethostname() if is_local(address(crew.store)) else ""
+    host = socket.gethostname() if is_local(lasting_address(crew.store)) else ""
     name = hashlib.sha256(f"{_place_of(crew)} {host}".encode(errors="replace")).hexdigest()[:16]
     return job._replace(name=name, crew=driver_of(crew).state.record.generation)
 
 
 def _place_of(crew: CrewLike) -> str:
-    return f"{crew.run_id} {address(crew.store)} {getattr(base_of(crew.store), 'path', '')}"
+    return f"{crew.run_id} {lasting_address(crew.store)} {getattr(base_of(crew.store), 'path', '')}"
 
 
 def _publish(crew: Any, trouble: str) -> None:

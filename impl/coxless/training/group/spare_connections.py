@@ -7,6 +7,7 @@ from torch.distributed import Store, TCPStore
 
 from coxless.protocol import keys
 from coxless.stores.blocking_calls import Attempt
+from coxless.stores.guards import guard_of
 from coxless.stores.torch_stores import base_of, fresh_clone
 
 PATIENCE = 1.0
@@ -27,7 +28,7 @@ class Spares:
         try:
             clone = self._idle.pop(origin)
             probe = Attempt(partial(clone.check, [keys.REGISTER]))
-            if probe.ended(PATIENCE):
+            if not guard_of(origin).is_stale(clone) and probe.ended(PATIENCE):
                 probe.result()
                 return clone
         except (LookupError, OSError, RuntimeError):

@@ -1,0 +1,131 @@
+"""A launcher's part in the failover of a job on the protocol, where the ranks commit without their launchers.
+
+The voters are the launchers that hold a node rank. The host turns each application of the ranks (`runtime.fence`) into
+a term, and writes the permit when that is chosen.
+"""
+
+import json
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from coxless.launcher.dead_marks import mark_dead
+from coxless.launcher.failover import board
+from coxless.launcher.failover.admissions import Admissions
+from coxless.launcher.failover.board import Board
+from coxless.launcher.failover.fences import Fence, Names, granted, settled
+from coxless.launcher.failover.terms import Peer, Roster, Term, with_spare
+from coxless.protocol import keys
+from coxless.protocol.values import DEAD, parse_members, parse_record
+from coxless.runtime.fence import APPLICATION, PERMIT, Application, Permit, barrier_of, digest_of, names_in
+from coxless.runtime.run_identity import without_run
+from coxless.stores.connection import Connection
+
+_CREW = "the ranks"
+"""The digest of each roster that the host has chosen. The fence has the members."""
+_UNANCHORED = (
+    "the last members of the crew were all on machines that cannot be reached, and may be training on there. Restore "
+    "the network, or if those machines are gone, start the job again from its checkpoint"
+)
+
+
+class Seat(NamedTuple):
+    """A launcher's place in the job."""
+
+    node: int
+    nodes: int
+    ranks: int
+
+
+class Fencing(Admissions):
+    """The thread on the job's store calls its methods, which raise as `Board` does. Any thread may set the fields."""
+
+    def __init__(self, timeout: float) -> None:
+        """timeout: the seconds of silence after which a spare loses its vote."""
+        super().__init__(timeout)
+        self.seat: Seat | None = None
+        self.holders: Mapping[int, str] = {}
+        """The token of the launcher that holds each node rank; "" if it has ended or is silent. Others are unknown."""
+        self.dead: Mapping[int, tuple[str, ...]] = {}
+        """For each rank of this launcher, the members of its last process that has ended, with their run's prefix."""
+        self.obstacle = ""
+        """On the host: why its store gets no permit."""
+        self._application = Application()
+        self._leavers: set[str] = set()
+        self._introduced: tuple[str, int] | None = None
+
+    def seated(self, me: Peer) -> Peer:
+        """Return this launcher as a voter with its ranks."""
+        assert self.seat is not None
+        return me._replace(first_rank=self.seat.node * self.seat.ranks, ranks=self.seat.ranks, nonce=me.member)
+
+    def is_wanted(self, store: Board, term: Term, me: Peer) -> bool:
+        """Whether the ranks have turned out to run the protocol. Also leaves this launcher's address for the host."""
+        if self.seat is not None and self._introduced != term.server:
+            store.connection.set(board.PEER.format(me.member), json.dumps(self.seated(me)))
+            self._introduced = term.server
+        is_asked = term.host == me.member and store.get(Application, APPLICATION) is not None
+        return self.seat is not None and (term.roster.fence is not None or is_asked)
+
+    def mark_the_dead(self, store: Board, term: Term) -> None:
+        """Tell a store that has had no permit yet which members of the fence have ended on this machine."""
+        if (fence := term.roster.fence) is not None and fence.server != term.server:
+            wanted = {name for each in fence.lists for name in each}
+            ended = [token for each in list(self.dead.values()) for token in each if without_run(token) in wanted]
+            mark_dead(store.connection, ended)
+
+    def due(self, store: Board, term: Term) -> tuple[Term, Roster, tuple[Peer, ...]] | None:
+        """On the host: publish the permit of this term, and return what `Admissions.due` does."""
+        assert self.seat is not None
+        fence = term.roster.fence or Fence()
+        permit = Permit(fence.at, tuple(map(digest_of, fence.lists))) if fence.server == term.server else Permit()
+        if store.get(Permit, PERMIT) != permit:
+            store.put(PERMIT, permit)
+        if (asked := store.get(Application, APPLICATION)) is not None:
+            store.connection.delete(APPLICATION)
+            self._application = asked if asked.at else self._application
+        fence = self._next_fence(store.connection, fence, term.server)
+        # No side is taken to be too small to train: the ranks have the whole state, and their own `min_ranks`.
+        roster = Roster(_CREW, least=self.seat.nodes * self.seat.ranks, fence=fence)
+        voters = self._voters(store, term)
+        return (term, roster, voters) if (roster, voters) != (term.roster, term.voters) else None
+
+    def _next_fence(self, connection: Connection, fence: Fence, server: tuple[str, int]) -> Fence:
+        asked, obstacle = self._application, ""
+        prefix = asked.prefix if asked.at else fence.prefix
+        if asked.at or fence.server == server:
+            with connection.within(prefix):
+                record = None if (text := connection.read(keys.REGISTER)) is None else parse_record(text)
+                listed = () if record is None or not record.iteration else _members(connection, record.epoch)
+                if record is None or listed is None:  # the store is empty, or the crew has just gone on
+                    return fence
+                if asked.at != barrier_of(record):
+                    self._application, fence = Application(), settled(fence, server, barrier_of(record), listed)
+                elif proposed := _members(connection, asked.epoch):
+                    doubted = () if fence.server == server else {*sum(fence.lists, ())}.difference(proposed)
+                    dead = [name for name in doubted if connection.read(keys.heartbeat(name)) == DEAD]
+                    new = granted(fence._replace(prefix=prefix), server, asked.at, listed, proposed, dead)
+                    fence, obstacle = (fence, _UNANCHORED) if new is None else (new, "")
+        self.obstacle = obstacle
+        return fence
+
+    def _voters(self, store: Board, term: Term) -> tuple[Peer, ...]:
+        if (leaver := store.get(Peer, board.LEAVER)) is not None:
+            self._leavers.add(leaver.member)
+        holders, old_spare = self.holders, term.spare
+        voters = {
+            each.member: each
+            for each in term.voters
+            if each.ranks and holders.get(each.first_rank // each.ranks, each.member) == each.member
+        }
+        for token in {term.host, *holders.values()} - {"", *voters}:
+            if (peer := store.get(Peer, board.PEER.format(token))) is not None:
+                voters[token] = peer
+        voters.setdefault(term.host, term.peer(term.host))
+        staying = [each for each in voters.values() if each.member == term.host or each.member not in self._leavers]
+        spare = self._spare(store)
+        return with_spare(tuple(sorted(staying, key=lambda each: each.first_rank)), spare and (old_spare or spare))
+
+
+def _members(connection: Connection, epoch: str) -> Names | None:
+    text = connection.read(keys.members(epoch))
+    return None if text is None else names_in(parse_members(epoch, text))
