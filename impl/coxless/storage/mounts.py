@@ -2,6 +2,9 @@
 
 A mount that delays its writes confirms a file from the local disk, and uploads it later. Its deletions do not wait. So
 a prune can empty the bucket before any newer checkpoint has arrived there.
+
+Such mounts are refused without `--allow-delayed-writes`: rclone (including SkyPilot's `MOUNT_CACHED`), SageMaker's
+checkpoint folder, S3QL, davfs2 and Google Drive.
 """
 
 import json

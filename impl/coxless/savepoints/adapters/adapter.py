@@ -27,6 +27,25 @@ class Adapter:
     is then not called. Attributes that change are saved automatically, like the variables of a loop, except for what
     the methods below name. Only `after_load` may run a collective.
 
+        @register("mylib.engine.Engine")  # or the class itself
+        class EngineAdapter(Adapter):
+            def parts(self):  # tracked as usual; the optimizer's steps count as the updates
+                return [self.target.model, self.target.optimizer]
+
+            def tensors(self):  # saved without another copy, and restored in place
+                return {"master": self.target.master_weights}
+
+            def state_dict(self):
+                return {"calls": self.target.calls}
+
+            def load_state_dict(self, state):
+                self.target.calls = state["calls"]
+
+            def left_alone(self):  # not searched for changes
+                return [(self.target, ["calls", "cache"])]
+
+    The script then calls `coxless.track(engine, loader)`.
+
     Args:
         target: The object. It becomes the attribute `target`.
     """

@@ -66,6 +66,15 @@ def elastic(
     `coxless.track`, or use a Trainer of `coxless.integrations`. The call returns once the function has returned on all
     ranks. Without a launcher it runs in one process, with `RANK=0` and `WORLD_SIZE=1`, and raises errors at once.
 
+    The function resumes as a restarted script does, with three differences:
+
+    - What its set-up has changed outside the function is rolled back, so `args.batch_size //= world_size` divides only
+      once. But a list or a dictionary keeps what was added to it, so build those inside. Do not change a layer that is
+      built outside.
+    - `finally` blocks run at each fault, because a BaseException ends the call. Save nothing there, and do not catch
+      that exception.
+    - `RANK` and `WORLD_SIZE` can change, so read them inside the function.
+
     `init_process_group` takes the backends "gloo" and "nccl", or a mix such as "cpu:gloo,cuda:nccl". It ignores
     `init_method`, `store` and `pg_options`. `rank` and `world_size` must be those of the call. Its `timeout` holds up
     to 20 days, and torch's default stands for the `timeout` below. Without `device_id`, NCCL connects on the current
@@ -84,6 +93,13 @@ def elastic(
     A model that is built outside the function already has its trained weights when the function is called again. A
     change of rank or world size recompiles `torch.compile` code. Under torchrun only a checkpoint survives a kill, and
     no events are recorded for `coxless report`.
+
+    Under a launcher other than `coxless run`, each rank keeps its savepoints in its own process, with a copy on the
+    next rank. That survives an exception, or the restart of a single rank.
+
+    Two limits are silent. The comparison of DDP replicas leaves out tensors below 16 KiB. Just after a fault on NCCL,
+    the script can log or write stale numbers, which no savepoint holds. So call `dist.barrier()` before you write a
+    model other than by `torch.save`.
 
     Args:
         function: The training function. It creates its process group and does all the work, including the final save.

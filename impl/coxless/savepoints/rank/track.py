@@ -28,6 +28,29 @@ def track(*things: Any, **named: Any) -> State:
     loader, unless gradients are being accumulated. A loop nested in a loop over a loader takes none. Loaders are
     patched in place. Without a fault, they yield the same batches as without coxless.
 
+    Pass a prefetcher in place of the `DataLoader` within it. If the prefetcher is made anew in each epoch, pass the
+    `DataLoader`; with a prefetching thread, savepoints are then taken only between epochs.
+
+    Loaders have these silent limits:
+
+    - When a stream resumes in mid-epoch, 100 batches or more are read again as a check. Lost state that changes none of
+      them goes unnoticed, so put all of it into the stream's `state_dict`.
+    - A sampler that shuffles in place can resume with another order, if its array is above 1 MiB or with `--state
+      explicit`. Derive the order from a seed and the epoch.
+    - A prefetcher's thread must not draw from the training's random generators. Give it its own.
+
+    If the script ends by `break`, `return` or `sys.exit(0)`, its last checkpoint still has the final weights. That
+    takes memory for one more copy of them. coxless cannot tell whether the script has finished or has only run out of
+    time. So a later launch repeats the steps since the last savepoint, and the script decides again whether to stop.
+
+    Every savepoint contains the results of all earlier trainings of the script. In a long sweep, put each training into
+    a function with `@coxless.elastic`, of which only the return value is kept.
+
+    Frozen weights are held and written only once, if they are at least 32 MiB and a quarter of a rank's weights. Named
+    values are copied several times, so track large state, such as averaged weights, as a module. If savepoints would
+    leave less than a tenth of the memory free, they become files in `TMPDIR` or `/var/tmp`, with a warning. `/dev/shm`
+    is not used.
+
     Args:
         things: Modules, optimizers, schedulers, a GradScaler, loaders, random generators, torchmetrics, anything with
             `state_dict` and `load_state_dict`, or lists and dictionaries of these. A None is ignored.
@@ -87,6 +110,25 @@ def savepoint() -> None:
 
     A call costs next to nothing unless a savepoint is due. It does nothing without `coxless run`, or inside a loop that
     takes savepoints already, such as one over a tracked data loader.
+
+    In ignite, also turn off guards against old files, as with `require_empty=False`:
+
+        coxless.track(model, optimizer, scheduler, loader, trainer)
+        trainer.add_event_handler(Events.GET_BATCH_STARTED, coxless.savepoint)
+        trainer.run(loader, max_epochs=10)
+
+    In torchtitan 0.3.0, use a subclass. Its own checkpoints can stay on. This is tested with a Llama in FSDP2, with
+    SDPA in place of flex attention. After a resume, it may silently keep its first timeouts in place of
+    `comm.train_timeout_seconds`.
+
+        class Trainer(torchtitan.trainer.Trainer):
+            def should_continue_training(self):
+                coxless.savepoint()
+                return super().should_continue_training()
+
+        trainer = Trainer(config)  # in place of config.build()
+        coxless.track(trainer)
+        trainer.train()
 
     Raises:
         RuntimeError: The first call comes after a batch or an update.

@@ -1,4 +1,7 @@
-"""A stop: the last savepoint, a backup if the grace runs short, and the warning of a grace that would."""
+"""A stop: the last savepoint, a backup if the grace runs short, and the warning of a grace that would.
+
+The backup goes to a rescue folder on another disk than the checkpoints, if there is one.
+"""
 
 import math
 

@@ -22,6 +22,25 @@ class State:
 
     Each rank has values of its own. A value is a number, a string, None, a tensor, or a list, tuple or dictionary of
     these. Anything else raises TypeError when it is assigned.
+
+    With `--state explicit`, a script needs these changes:
+
+    - Write `state.enumerate(loader)` for `enumerate(loader)`, or a fault repeats the pass.
+    - A loop over a generator, such as `for batch in forever(loader)`, has no savepoints. Write
+      `for step, batch in zip(state.count(), forever(loader))`.
+    - A schedule from `len(loader)` before `track` can change with the number of ranks. Fix the global batch size, and
+      divide it by the world size.
+    - A repeated `os.remove(old)` raises `FileNotFoundError`. Write `Path(old).unlink(missing_ok=True)`.
+    - After a resume at the loop's end, `print(loss)` raises `NameError`. Keep the value as `state.loss`.
+
+    Explicit state also has silent limits:
+
+    - State that the script has not named begins anew. `--drill` finds it, except in loader workers.
+    - The data and the paths that the set-up computes are not compared, except for the fingerprints of datasets.
+    - Trainings are known by their order, so a script that skips finished ones restores the wrong state. Make the same
+      calls of `track` in each start.
+    - A warm restart misses a patch before an import, and an environment variable or an entry of `sys.path` that only
+      some starts set there.
     """
 
     __slots__ = ("__weakref__", "_link", "_things", "_values")

@@ -8,5 +8,8 @@ streams.py      random streams for the ranks that are new
 loaders.py      keeps the global batches of the tracked loaders
 weighting.py    weights the loss where a global batch does not divide among the ranks
 
+Metrics of torchmetrics are merged. Other state of lost ranks, such as running sums and batch norm statistics, is
+dropped with a warning. New ranks get a copy of such state, and their own random streams.
+
 What cannot be resumed raises StateMismatchError with the cause, which the engine hands to the launcher.
 """

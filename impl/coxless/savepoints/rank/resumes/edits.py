@@ -12,6 +12,8 @@ docs/checkpoints.md has the common edits. These are the finer rules:
 - Edited items of a list that the loop changes apply if it has up to 64 items, and the loop has changed none of them.
 - A variable, an attribute of a layer or a non-persistent buffer applies, unless the loop assigns it. A persistent
   buffer stays as saved. One of up to 64 numbers is reported, and takes `--reset`.
+- `torch.compile` and `checkpoint_wrapper` around a block can be added and removed.
+- If a saved variable was renamed, the log reports the lost value, and how to keep or drop it.
 - A restart within one launch applies no edit. A `?` in the table marks a value that the checkpoint has not recorded.
 """
 

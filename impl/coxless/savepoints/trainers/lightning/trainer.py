@@ -26,6 +26,25 @@ class Trainer(_Stock):  # type: ignore[misc]  # Lightning's types are not follow
     Each `fit` has savepoints. After a fault its set-up runs again, up to `on_train_start`, and so do `validate`, `test`
     and `predict`. A `fit` that was over restores its result.
 
+    After a fault the sanity check and `on_train_start` run again, but the interrupted epoch's `on_train_epoch_start`
+    does not. Loggers keep their version, and `ModelCheckpoint` repeats a save under the same name. With `--state
+    explicit`, a savepoint holds only what Lightning's own checkpoint would, with what the hooks `on_save_checkpoint`
+    add. These hooks then get only their rank's part of the weights.
+
+    On SLURM, SIGUSR1 to the launcher makes Lightning save its checkpoint and requeue the job, as under `srun`. A
+    `SLURMEnvironment` plugin can switch that off, or choose SIGUSR2. A later launch goes on after a callback has
+    stopped the training. But `EarlyStopping` and `max_time` still hold, unless you raise their limits.
+
+    These limits are silent:
+
+    - The code between two calls of `fit` runs again, and finds the files of the later call. Give each call its own
+      checkpoint folder, and ask for `log_dir` after `fit`.
+    - With `reload_dataloaders_every_n_epochs`, a resume calls the loader's hook once more. Choose the data by
+      `current_epoch`, and not by counting calls.
+    - The datasets are not compared between the ranks.
+    - `received_sigterm` stays false, and `train_time_interval` begins anew at a restart.
+    - An edit of `on_train_epoch_start` between two launches applies only from the next epoch.
+
     Raises:
         ValueError: The strategy or a plugin is not supported, or `devices` and `num_nodes` do not give the number of
             ranks that were started.

@@ -17,6 +17,16 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     For a subclass of the original, derive from both: `class Mine(TheirTrainer, Trainer)`. It has to leave the training
     loop to `transformers.Trainer`. The package also has `Seq2SeqTrainer`.
+
+    After a fault, `evaluate()` before `train()` runs again, and callbacks get `on_train_begin`, `on_epoch_begin` and
+    the events since the savepoint again. A kill during a save can leave a hidden `.tmp` file beside the model, which
+    you can delete. With `--state explicit`, a savepoint holds only what the Trainer's own checkpoint would, which
+    includes callbacks that are an `ExportableState`.
+
+    A later launch goes on after a callback has stopped the training. But the built-in early stopping still holds,
+    unless you raise its patience.
+
+    One limit is silent: with `group_by_length`, another number of ranks can change the order of later epochs.
     """
 
     args: transformers.TrainingArguments
