@@ -445,7 +445,8 @@ class Node:
                         self._me = self._me.flagged(
                             nodes.MET, len(of_the_next) > 1 and bool(nodes.Launcher.parse(text))
                         )
-                    own_key.write(self._farewell() if ended else self._me)
+                    admits = bool(self._supervisors) and not self._supervisors[-1]._has_trained_with_savepoints
+                    own_key.write(self._farewell() if ended else self._me.flagged(nodes.ADMITS, admits))
                     self._take_census(connection)
                     if node < _SPARE_WATCHERS and not ended and self._me.beat % _BEATS_PER_LOOK == 0:
                         self._name_useless_spares(connection, strangers)

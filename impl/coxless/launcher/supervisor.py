@@ -183,7 +183,7 @@ class Supervisor:
         self._snapshot: LedgerKeeper | None = None
         self._shutdown: Shutdown | None = None
         self._stop_code: int | None = None
-        self._lacks_checkpoint = False
+        self._lacks_checkpoint = self._has_trained_with_savepoints = False
         self._signals_to_forward: deque[int] = deque()
         self._failure: Exception | None = None
         """The death of a thread that the ranks depend on. It ends the run."""
@@ -275,6 +275,7 @@ class Supervisor:
             self._check_ranks(self._watcher, held=held)
         elif not self._closed:
             self._extension.poll(standby_pending=held)
+            self._has_trained_with_savepoints |= self._extension.status.is_calm
         return self._lost_the_store or all(state.ended is not None for state in self._ranks.values())
 
     def _follow_the_store(self) -> None:

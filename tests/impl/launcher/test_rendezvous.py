@@ -52,7 +52,7 @@ class Job:
         self.failover = Mock(
             store=str(ENDPOINT), is_host=False, is_displaced=False, refusal="", arrive=str, finds_job=bool
         )
-        self.failover.voter.term = None
+        self.failover.voter.term, self.failover.has_ranks_on_the_protocol = None, False
         clock.drive(launcher_node, nodes)
         returned = {"quiet_connection": self.store, "Failover": self.failover, "address_for_store": "127.0.0.1"}
         for name in (*returned, "connect", "close_store", "SupervisedServer", "address_for_peers"):
@@ -87,7 +87,8 @@ class Job:
     def run(self, code, *arguments, **options):
         """Meet, and end with this code at once. Returns the first rank."""
         with self.met(*arguments, **options) as place:
-            place.supervisors.append(SimpleNamespace(exit_code=code, _stop_code=None, _stops=0, _vacates=False))
+            untold = {"_stop_code": None, "_stops": 0, "_vacates": False, "_has_trained_with_savepoints": True}
+            place.supervisors.append(SimpleNamespace(exit_code=code, **untold))
         return place.first_rank
 
     def seconds_until(self, error, text, *arguments, **options):
@@ -270,8 +271,8 @@ def test_a_displaced_launcher_meets_again_unless_it_is_being_stopped(clock, job)
 
 
 def test_a_place_numbers_its_replica_by_its_ranks(monkeypatch):
-    monkeypatch.setattr(rendezvous, "ReplicaSupervisor", lambda command, replica, **_: replica)
-    replica = rendezvous.Place(3, 15, None, "store", "", 0, "run").replica_supervisor([])
+    monkeypatch.setattr(rendezvous, "ReplicaSupervisor", lambda command, replica, **_: SimpleNamespace(of=replica))
+    replica = rendezvous.Place(3, 15, None, "store", "", 0, "run").replica_supervisor([]).of
     assert repr(replica) == repr(rendezvous.Replica(5, 6, "store", "run"))
 
 

@@ -1,7 +1,8 @@
 """The README's loop, which trains until there is a file `stop`.
 
 A file `hold-HOST` makes that host's rank hold the GIL once, for as many seconds as it says. $LONG_STEPS has the seconds
-of some steps by their position, as JSON. $BALLAST adds megabytes of state that needs no gradients.
+of some steps by their position, as JSON. $BALLAST adds megabytes of state that needs no gradients. $CHECKPOINT names
+a folder.
 """
 
 import ctypes
@@ -11,7 +12,7 @@ import socket
 import time
 from pathlib import Path
 
-import coxless
+import coxless.hosts
 from coxless.training import DataParallel
 
 # isort: split
@@ -65,9 +66,10 @@ def main():
     if ballast.numel():  # only a transfer gives it to a rank that comes later
         is_late = Path(f"{host}.steps").exists()
         model.ballast = torch.nn.Parameter(ballast * (not is_late), requires_grad=False)
-    with coxless.join_from_env() as crew, open(f"{host}.steps", "a", buffering=1) as steps:
+    join = coxless.hosts.join_from_env if "COXLESS_JOB_STORE" in os.environ else coxless.join_from_env
+    with join() as crew, open(f"{host}.steps", "a", buffering=1) as steps:
         print("joined")
-        trainer = DataParallel(crew, model, optimizer)
+        trainer = DataParallel(crew, model, optimizer, checkpoint=os.environ.get("CHECKPOINT"), every=10)
         for step in trainer.steps(10**6):
             if trainer.reported.any("stop"):
                 break

@@ -281,7 +281,7 @@ class InFlight:
     """What the watchdog looks at."""
 
     def __init__(self, *, reply_limit: float = 1e9, deadline: float = 1e99, busy: bool = False) -> None:
-        self.reply_limit, self.deadline = reply_limit, deadline
+        self.reply_limit, self.deadline, self.is_stale = reply_limit, deadline, False
         self.broken = False
         self._flight, self._busy = 1, busy
         self.looks = 0

@@ -48,6 +48,21 @@ def test_a_scenario_prints_what_the_tutorial_shows(name, place):
     assert comparable(done.stdout + done.stderr) == comparable(code_in(TUTORIAL, "text")[place])
 
 
+@pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.usefixtures("quick_processes")
+def test_the_scenario_of_a_lost_store_prints_what_the_tutorial_shows():
+    def comparable(text):
+        """Either survivor may restore the store, or both."""
+        lines = (line for line in text.splitlines() if line.startswith("[rank") and " is away " not in line)
+        return {line.partition("] ")[2] if "restored" in line else line for line in lines if " is back" not in line}
+
+    command = [sys.executable, str(EXAMPLES / "lost_store.py")]
+    done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=240, check=False)
+    assert "exit codes: [-9, 0, 0]" in done.stdout, done.stdout + done.stderr
+    assert comparable(done.stdout + done.stderr) == comparable(code_in(TUTORIAL, "text")[3])
+
+
 def without_moments(line):
     """The line without the step and iteration that the kill has hit, and without the loss there."""
     return re.sub(r"(step|[Ii]teration|loss) \d([\d.e-]*\d)?", "…", line)

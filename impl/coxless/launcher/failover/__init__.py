@@ -8,6 +8,9 @@ Paxos. Whenever the crew's members change, the store's launcher proposes a term 
 a store that is cut off cannot shrink the job and go on. A commit needs no ballot, since it needs a yes of every voter
 anyway. After a move, the launchers form a new crew in the empty store, and plan from what they have in memory.
 
+In a job on the protocol the ranks are the crew. They ask for a term before they change their members, and restore the
+empty store themselves.
+
 terms.py        a term, and the quorums that may choose the next one. Start here
 paxos.py        the acceptor and the proposer
 election.py     when a launcher proposes a term, or why it has to wait
@@ -16,9 +19,10 @@ witness.py      the checkpoint folder as a further acceptor, and as a fence for 
 board.py        the keys in the store: the host's heartbeat, the term, and the crew that asks for one
 access.py       checks that a store is the job's own, and slowness.py how long it may take
 admissions.py   the voters that the host reads from those keys
+fences.py       on the protocol: when the ranks get a permit, and fencing.py how the host grants it
 finder.py       how a newcomer finds a store that has moved, and discovery.py how any member tells where it is
 candidate.py    the thread that surveys the acceptors, and proposes
 service.py      the threads on the store, and what the rest of the launcher calls
 
-The first three do no I/O. `coxless check failover` searches their model.
+The first three and fences.py do no I/O. `coxless check failover` searches the model of the first three.
 """

@@ -22,6 +22,8 @@ BEAT = 1.0
 """Seconds between two writes of a launcher."""
 FIXED, MET, STOPPING = "fixed", "met", "stopping"
 """Flags of a launcher: it was given this node rank; it has seen the next node's launcher alive; a signal has come."""
+ADMITS = "admits"
+"""A flag of a launcher whose job does not end with another launcher's failure: it has not trained with savepoints."""
 _PEER = "peer"
 NOT_STARTED = 2
 """The exit code of a launcher that has started no rank, perhaps since another one still runs them."""
@@ -132,6 +134,7 @@ class Census:
         self.holders: dict[int, str] = {}
         """The token of the launcher of each node rank; "" if it has ended or is lost. A missing key has none."""
         self.lost: tuple[int, ...] = ()
+        """The node ranks whose launchers are silent, or have not come for as long."""
         self._nodes, self._timeout, self._looked_at = nodes, timeout, -math.inf
         self._watch: tuple[Connection, Watch] | None = None
         self._texts: dict[int, str | None] = {}

@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from coxless.launcher.placement import how_to_grow
-from coxless.launcher.placement.nodes import BEAT, FIXED, MET, NOT_STARTED, STOPPING, Launcher, Left
+from coxless.launcher.placement.nodes import ADMITS, BEAT, FIXED, MET, NOT_STARTED, STOPPING, Launcher, Left
 from coxless.protocol.version import __version__
 
 
@@ -92,11 +92,15 @@ def vacancies(sight: Sight, join_timeout: float) -> list[int]:
     current, held = sight.current, sight.held
     overdue = any(each.beat * BEAT >= join_timeout for each in sight.live.values())
 
+    outlives_failures = bool(sight.live) and all(ADMITS in each.flags for each in held.values())
+
     def vacant(node: int) -> bool:
         if node not in current:
             return overdue and node in sight.silent
         left = Left.parse(current[node])
-        return node in sight.silent if left is None or left.code == NOT_STARTED else left.vacates
+        if left is None or left.code == NOT_STARTED:
+            return node in sight.silent
+        return left.vacates or (left.code != 0 and outlives_failures and node in sight.silent)
 
     return [node for node in sight.now if node not in held and vacant(node)]
 

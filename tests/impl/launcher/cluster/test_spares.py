@@ -7,7 +7,7 @@ import pytest
 from torch.distributed import HashStore
 
 from coxless.launcher.placement import Placement, Rendezvous, nodes
-from coxless.launcher.placement.nodes import FIXED, MET, STOPPING, Launcher, Left
+from coxless.launcher.placement.nodes import ADMITS, FIXED, MET, STOPPING, Launcher, Left
 from coxless.launcher.placement.spares import Sight, candidates, check_size, outcome, vacancies
 from coxless.launcher.rendezvous import met
 from coxless.runtime.run_identity import prefix_of
@@ -75,6 +75,13 @@ def test_a_spare_takes_the_place_of_a_lost_machine_also_if_it_comes_after_the_lo
     for first in (beat(1), value):
         keys = [beat(1), first], [beat(9, MET), value]
         assert (vacancies(sight(*keys), 300), vacancies(sight(*keys, 1), 300)) == (at_once, when_silent)
+
+
+def test_a_spare_takes_the_place_of_a_failed_launcher_once_a_job_without_savepoints_so_far_has_outlived_it() -> None:
+    def free(value, *silent):
+        return vacancies(sight([beat(1), beat(1)], [beat(9, ADMITS), value], *silent), 300)
+
+    assert (free(FAILED), free(FAILED, 1), free(FINISHED, 1)) == ([], [1], [])
 
 
 @pytest.mark.parametrize(
