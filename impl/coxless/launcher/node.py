@@ -124,6 +124,7 @@ class Node:
             address = address_for_peers(rendezvous.endpoint, rendezvous.listen)
             job = settings.checkpoint(), self._prefix, self._line, self._auth_token
             self.failover = Failover(Options(self._me.token, rendezvous.endpoint, address, timeout, *job), say)
+            self.failover.fencing.seat = Seat(rendezvous.nodes, placement.ranks)
 
     @property
     def store(self) -> str:
@@ -193,7 +194,7 @@ class Node:
         first = node * self._me.ranks
         self._say(f"this is node {node} of {self._me.nodes}, with the ranks {first} to {first + self._me.ranks - 1}")
         if self.failover is not None:
-            self.failover.fencing.seat = Seat(node, self._me.nodes, self._me.ranks)
+            self.failover.fencing.seat = Seat(self._me.nodes, self._me.ranks, node)
         self._left.clear()
         start_in_torch(lambda: self._beat(connection, node), "coxless-node")
         return node
@@ -378,6 +379,8 @@ class Node:
                 read_at, quiet = time.monotonic(), quiet + watch.pause
                 spares.check_size(self._me, sight)
                 spares.check_release(self._me, sight)
+                if self._is_host:
+                    self._take_census(connection)
                 self._check_identity(connection)
                 shares_token = shares_token or check_token(connection, self._auth_token)
                 vacant = []

@@ -95,10 +95,11 @@ class Gate:
         at, listed, proposed = barrier_of(state.record), names_in(state.listed), names_in(state.written[epoch])
         if proposed == listed and self.is_open():
             return None
-        deadline, pause = time.monotonic() + PATIENCE, _FIRST_PAUSE
+        spread, pause = _PER_RANK * len(proposed), _FIRST_PAUSE
+        deadline = time.monotonic() + PATIENCE + 10 * spread
         while time.monotonic() < deadline:
             _apply(self._connection, Application(self._connection.prefix, at, epoch))
-            time.sleep(pause + _PER_RANK * len(proposed))
+            time.sleep(pause + spread)
             pause = min(1.3 * pause, _LONGEST_PAUSE)
             if allows(self._permit(), at, listed, proposed):
                 self.is_refused = False

@@ -392,9 +392,11 @@ class Connection:
             # The first connection reports nothing: its caller gets the error. An attempt that has ended by now was
             # refused.
             if self._owned and (self._attempt is None or now - attempt.began > _SLOW):
-                self._outage.noticed(address(self.store), attempt.began, reason)
+                self._outage.noticed(present or address(self.store), attempt.began, reason)
             if now >= deadline:
-                raise StoreUnreachableError(f"the store at {address(self.store)} cannot be reached: {reason}")
+                raise StoreUnreachableError(
+                    f"the store at {present or address(self.store)} cannot be reached: {reason}"
+                )
             if self._attempt is None:
                 time.sleep(min(0.05, max(0.0, deadline - time.monotonic())))
 

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import signal
 import time
 from pathlib import Path
@@ -9,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.impl.launcher.cluster.hosts import Cluster, Host
-from tests.impl.launcher.cluster.job import steps
+from tests.impl.launcher.cluster.job import steps, train_on
+from tests.impl.network import loop
 from tests.impl.network.job import TIMED_OUT, Job
 
 pytestmark = pytest.mark.processes
@@ -24,6 +26,19 @@ with coxless.join_from_env() as crew, open(socket.gethostname() + ".steps", "a",
     for iteration in crew.iterations():
         print(iteration.number, len(iteration.participants), crew.rank, os.getpid(), file=steps)
         time.sleep(0.05)
+"""
+
+
+LATE = """
+import os, time
+import coxless
+import loop
+
+if os.environ["IS_LATE"] == "1":
+    with coxless.join_from_env():
+        print("joined")
+        time.sleep(1000)
+loop.main()
 """
 
 
@@ -175,6 +190,31 @@ def test_two_machines_and_a_spare_survive_the_loss_of_the_first(tmp_path: Path) 
         job.trains_on(1, 2)
         job.ends_as_one_process(1, 2)
         assert kept_their_processes(cluster, 1)
+
+
+@long
+@pytest.mark.parametrize("lost", [0, 1], ids=["the store's machine", "another one"])
+def test_a_spare_steps_in_before_the_first_step(cluster: Cluster, lost: int) -> None:
+    shutil.copy(loop.__file__, cluster.folder)
+    (cluster.folder / "late.py").write_text(LATE)
+    command, launchers = line("2", script="late.py"), []
+    for host, sign in zip(cluster.hosts, ("joined", "joined", "is a spare"), strict=True):
+        launchers.append(host.start(command, IS_LATE=int(host is cluster.hosts[lost])))
+        cluster.until(lambda sign=sign: sign in launchers[-1].output, sign)
+    time.sleep(3)  # for the spare's vote
+    cluster.lose(cluster.hosts[lost])
+    train_on(cluster, [cluster.hosts[1 - lost], cluster.hosts[2]])
+    assert steps(cluster.hosts[2])[0].position == 0
+
+
+@long
+def test_a_job_that_is_stopped_on_all_machines_writes_its_last_checkpoint(cluster: Cluster) -> None:
+    job = Job(cluster, line(), CHECKPOINT="saved")
+    for each in job.processes.values():
+        each.signal(signal.SIGTERM)
+    assert [each.wait() for each in job.processes.values()] == [143] * 3
+    newest = max(int(each.stem.partition("-")[2]) for each in (cluster.folder / "saved").glob("position-*.pt"))
+    assert newest >= max(map(job.position, job.processes)) and not job.said("quorum"), cluster.logs()
 
 
 @long

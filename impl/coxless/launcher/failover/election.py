@@ -26,6 +26,7 @@ _TURN = 0.25
 """A candidate leaves so much time to each one before it."""
 _HALF_WAITS, _MINORITY_WAITS, _FORCE_WAITS = 0.5, 1.0, 1.5
 """A larger side, if there is one, gets so much time to record its term in the checkpoint folder."""
+_THAWED_TOO_LATE = "this machine was frozen, and the other launchers have ended meanwhile: see their logs"
 
 
 class Role(StrEnum):
@@ -115,7 +116,7 @@ def decide(survey: Survey) -> Propose | Wait | GiveUp:
         return Propose(value) if survey.overdue >= delay else Wait()
     if not may_force(survey):
         if survey.has_thawed and not term.roster.owner and not is_quorum(term, set(term.members) - survey.refusing):
-            return GiveUp("this machine was frozen, and the other launchers have ended meanwhile: see their logs")
+            return GiveUp(_THAWED_TOO_LATE)
         return Wait(_obstacle(survey))
     if survey.overdue < delay + _FORCE_WAITS * bool(term.roster.owner):
         return Wait()
@@ -134,6 +135,8 @@ def _take_over(survey: Survey) -> Propose | Wait:
     """A launcher that was left out succeeds voters that are replaced, and that the folder does not show to train."""
     term, answers = survey.term, survey.answers
     text = "the job has gone on without this machine, and its store cannot be reached. Check the network"
+    if survey.has_thawed and term.roster.fence is not None and survey.refusing >= set(term.members):
+        return GiveUp(_THAWED_TOO_LATE)
     if WITNESS not in answers or any(answers.get(each) is Role.CANDIDATE for each in term.members):
         return Wait(text)
     if can_train(term, term.members) and not survey.leases_expired:

@@ -31,9 +31,10 @@ _UNANCHORED = (
 class Seat(NamedTuple):
     """A launcher's place in the job."""
 
-    node: int
-    nodes: int
-    ranks: int
+    nodes: int = 1
+    ranks: int = 1
+    node: int | None = None
+    """None while it has no node rank."""
 
 
 class Fencing(Admissions):
@@ -42,7 +43,7 @@ class Fencing(Admissions):
     def __init__(self, timeout: float) -> None:
         """timeout: the seconds of silence after which a spare loses its vote."""
         super().__init__(timeout)
-        self.seat: Seat | None = None
+        self.seat = Seat()
         self.holders: Mapping[int, str] = {}
         """The token of the launcher that holds each node rank; "" if it has ended or is silent. Others are unknown."""
         self.dead: Mapping[int, tuple[str, ...]] = {}
@@ -51,20 +52,21 @@ class Fencing(Admissions):
         """On the host: why its store gets no permit."""
         self._application = Application()
         self._leavers: set[str] = set()
-        self._introduced: tuple[str, int] | None = None
+        self._introduced: tuple[tuple[str, int], Peer] | None = None
 
     def seated(self, me: Peer) -> Peer:
         """Return this launcher as a voter with its ranks."""
-        assert self.seat is not None
-        return me._replace(first_rank=self.seat.node * self.seat.ranks, ranks=self.seat.ranks, nonce=me.member)
+        _, ranks, node = self.seat
+        return me if node is None else me._replace(first_rank=node * ranks, ranks=ranks, nonce=me.member)
 
     def is_wanted(self, store: Board, term: Term, me: Peer) -> bool:
         """Whether the ranks have turned out to run the protocol. Also leaves this launcher's address for the host."""
-        if self.seat is not None and self._introduced != term.server:
-            store.connection.set(board.PEER.format(me.member), json.dumps(self.seated(me)))
-            self._introduced = term.server
-        is_asked = term.host == me.member and store.get(Application, APPLICATION) is not None
-        return self.seat is not None and (term.roster.fence is not None or is_asked)
+        if self.seat.node is not None and self._introduced != (introduction := (term.server, self.seated(me))):
+            store.connection.set(board.PEER.format(me.member), json.dumps(introduction[1]))
+            self._introduced = introduction
+        if term.host == me.member:  # the ranks need its permits even if it is a spare
+            return term.roster.fence is not None or store.get(Application, APPLICATION) is not None
+        return term.roster.fence is not None and self.seat.node is not None
 
     def mark_the_dead(self, store: Board, term: Term) -> None:
         """Tell a store that has had no permit yet which members of the fence have ended on this machine."""
@@ -75,7 +77,6 @@ class Fencing(Admissions):
 
     def due(self, store: Board, term: Term) -> tuple[Term, Roster, tuple[Peer, ...]] | None:
         """On the host: publish the permit of this term, and return what `Admissions.due` does."""
-        assert self.seat is not None
         fence = term.roster.fence or Fence()
         permit = Permit(fence.at, tuple(map(digest_of, fence.lists))) if fence.server == term.server else Permit()
         if store.get(Permit, PERMIT) != permit:

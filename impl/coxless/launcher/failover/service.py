@@ -180,7 +180,7 @@ class Failover:
         if self.is_displaced:
             self.job_view, self.has_arrived, self.has_trained, self.is_spare = None, False, False, False
             self.voter.me = self.voter.me._replace(first_rank=0, ranks=0, nonce="")
-            self.fencing.seat, self.has_ranks_on_the_protocol = None, False
+            self.fencing.seat, self.has_ranks_on_the_protocol = self.fencing.seat._replace(node=None), False
             self.access.is_barred = self._is_leaving = self._has_ended = self._was_member = False
         self.has_arrived &= self.is_spare  # a launcher without a place is not bound to a job that has ended
         self._closed.wait(max(0.0, self._founded_at + _FOR_CALLERS - time.monotonic()))
@@ -322,13 +322,14 @@ class Failover:
         if not self.has_ranks_on_the_protocol:
             if self.job_view is not None or self._is_leaving or not self.fencing.is_wanted(store, term, self.voter.me):
                 return
-            self.has_ranks_on_the_protocol, self.voter.me = True, self.fencing.seated(self.voter.me)
+            self.has_ranks_on_the_protocol = True
         self.fencing.mark_the_dead(store, term)
         if self._is_leaving and self._options.token in term.members:
             store.put(board.LEAVER, self.voter.me)
         has_begun = bool(term.roster.fence and term.roster.fence.lists)
         self.has_trained |= has_begun and self._options.token in term.members
         with self.voter.changed:
+            self.voter.me = self.fencing.seated(self.voter.me)
             if not self._is_leaving:
                 self.job_view = JobView(identity=identity_of([self._options.line]), has_state=has_begun)
 

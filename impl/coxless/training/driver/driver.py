@@ -245,7 +245,7 @@ class Driver(Context):
         if isinstance(error, Terminated):
             logger.warning("SIGTERM: this rank leaves at position %d", self.state.position)
             if may_checkpoint(before):  # the others may leave, too; it is written while the process ends
-                self.storage.save(self.checkpoint, wait=False)
+                self.storage.save_at_sigterm(self.checkpoint)
             else:
                 self.rescue()
         elif before.kind is Kind.CLOSE and isinstance(error, CoxlessError):

@@ -102,15 +102,9 @@ class Storage:
     def save(self, state: Callable[[], Mapping[str, Any]], *, wait: bool = True) -> None:
         """Write a checkpoint that may be the job's last; if that fails, write the state to the rescue folder.
 
-        Does nothing without a checkpoint folder. Without `wait`, a local folder is written in the background. On a
-        machine without a quorum only the rescue folder is written, since the job may have gone on elsewhere.
+        Does nothing without a checkpoint folder. Without `wait`, a local folder is written in the background.
         """
         if (saver := self.saver) is None:
-            return
-        if self._is_cut_off():
-            if self._kept != self._state.position and (folder := self.rescue_for_launcher(state)):
-                self._kept, message = self._state.position, "without a quorum, position %d is saved only in %s"
-                logger.warning(message, self._kept, printable(str(folder)))
             return
         position, self._kept = self._state.position, None
         saver.copy(position, state, self._state.structure().fixed)
@@ -123,7 +117,16 @@ class Storage:
         else:
             saver.write_last(position, lambda copy: self._keep(position, partial(_write_copy, copy, lambda: None)))
 
+    def save_at_sigterm(self, state: Callable[[], Mapping[str, Any]]) -> None:
+        """Write a checkpoint while the process ends; on a machine without a quorum, only to the rescue folder."""
+        if self.saver is None or not self._is_cut_off():
+            self.save(state, wait=False)
+        elif folder := self.rescue_for_launcher(state):
+            message = "without a quorum, the state of position %d is saved only in %s"
+            logger.warning(message, self._state.position, printable(str(folder)))
+
     def _is_cut_off(self) -> bool:
+        """Whether the job may have gone on elsewhere, so that its checkpoint folder is not this rank's to write."""
         crew = self._crew()
         gate = driver_of(crew).gate if isinstance(crew, Crew) else None
         return bool(whereabouts().obstacle) or (gate is not None and gate.is_refused)

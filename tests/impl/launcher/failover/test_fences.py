@@ -60,7 +60,7 @@ class Site:
 
     def __init__(self, opened, folder, monkeypatch):
         self.has_quorum, self.host = True, fencing.Fencing(timeout=10)
-        self.host.seat = fencing.Seat(0, 3, 1)
+        self.host.seat = fencing.Seat(3, 1, 0)
         self._opened, self._folder, self._monkeypatch, self._servers = opened, folder, monkeypatch, []
         self._closed, self._lock, self._addresses = threading.Event(), threading.Lock(), ()
         self.term = Term("job", "", "", "m0", PEERS, generation=-1)
