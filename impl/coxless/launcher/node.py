@@ -24,6 +24,7 @@ from coxless.launcher.extension import USES_SAVEPOINTS
 from coxless.launcher.failover.access import StoreMovedError
 from coxless.launcher.failover.fencing import Seat
 from coxless.launcher.failover.service import Failover, Options
+from coxless.launcher.machines import Machines
 from coxless.launcher.placement import Placement, Rendezvous, nodes, spares
 from coxless.launcher.placement.addresses import address_for_peers, address_for_store, is_ip_address
 from coxless.launcher.records import IDENTITY, PUBLISH_EVERY, Announcement, decoded
@@ -33,7 +34,6 @@ from coxless.protocol import keys
 from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.variables import variable
 from coxless.runtime.config import Settings
-from coxless.runtime.moving import Whereabouts
 from coxless.runtime.run_identity import prefix_of, wanted_run
 from coxless.stores.address import redacted
 from coxless.stores.blocking_calls import start_in_torch
@@ -51,8 +51,6 @@ _EXIT_BARRIER = 300.0
 _SILENCE, _SILENCE_WITH_SAVEPOINTS, _SHORTEST_SILENCE = 30.0, 10.0, 5 * nodes.BEAT
 """Seconds after which a launcher counts as gone: the heartbeat timeout, by default and at least."""
 _SHORTEST_FAILOVER = 2.0
-_AGAIN = 60.0
-"""Seconds after which a job without a quorum says so again."""
 _JOIN_TIMEOUT = timedelta(minutes=5)  # as that of `join`
 _SETTLE = 3 * nodes.BEAT
 """For so long (s) a newcomer only reads: in a store that was restarted, the keys of live launchers are missing."""
@@ -115,9 +113,6 @@ class Node:
         self._connected_to = ""
         self._address_due: float | None = None
         self._outage_at = math.inf
-        self._census = nodes.Census(rendezvous.nodes, self._silence if silence else _SILENCE_WITH_SAVEPOINTS)
-        self._stores: dict[str, None] = {}
-        """The addresses that the store has had, in their order."""
         self.failover: Failover | None = None
         if rendezvous.endpoint is not None and self._line and sys.platform.startswith("linux"):
             timeout = max(silence.total_seconds() if silence else _SILENCE_WITH_SAVEPOINTS, _SHORTEST_FAILOVER)
@@ -125,6 +120,8 @@ class Node:
             job = settings.checkpoint(), self._prefix, self._line, self._auth_token
             self.failover = Failover(Options(self._me.token, rendezvous.endpoint, address, timeout, *job), say)
             self.failover.fencing.seat = Seat(rendezvous.nodes, placement.ranks)
+        lost_after = self._silence if silence else _SILENCE_WITH_SAVEPOINTS
+        self.machines = Machines(rendezvous.nodes, placement.ranks, lost_after, self.failover)
 
     @property
     def store(self) -> str:
@@ -134,19 +131,6 @@ class Node:
     @property
     def _is_host(self) -> bool:
         return self._server is not None if self.failover is None else self.failover.is_host
-
-    def whereabouts(self) -> Whereabouts:
-        """What the ranks have to know of the store and of the other machines. The supervisor's thread calls it."""
-        failover, lost = self.failover, self._census.lost
-        if failover is None or (term := failover.voter.term) is None:
-            return Whereabouts(lost=lost, ranks=self._me.ranks)
-        self._stores |= dict.fromkeys((term.endpoint, self._first_store, failover.store_of(None)))
-        self._stores[store := failover.store_of(term)] = None
-        if term.generation:
-            present = {each.first_rank // each.ranks for each in term.voters if each.ranks}
-            lost = tuple(node for node in range(self._me.nodes) if node not in present)
-        obstacle = failover.obstacle or str(failover.voter.dismissal or "")
-        return Whereabouts((*self._stores, store), (term.host, term.job), lost, self._me.ranks, obstacle)
 
     # --- Before the ranks
 
@@ -380,7 +364,7 @@ class Node:
                 spares.check_size(self._me, sight)
                 spares.check_release(self._me, sight)
                 if self._is_host:
-                    self._take_census(connection)
+                    self.machines.look(connection)
                 self._check_identity(connection)
                 shares_token = shares_token or check_token(connection, self._auth_token)
                 vacant = []
@@ -430,7 +414,7 @@ class Node:
         own_key, next_key = nodes.NodeKey(connection, node), nodes.key_of((node + 1) % self._me.nodes)
         of_the_next: set[str | None] = set()
         strangers: dict[str, set[int]] = {}
-        ended, said_at = False, -math.inf
+        ended = False
         try:
             while True:
                 if self._server is not None:
@@ -450,28 +434,15 @@ class Node:
                         )
                     admits = bool(self._supervisors) and not self._supervisors[-1]._has_trained_with_savepoints
                     own_key.write(self._farewell() if ended else self._me.flagged(nodes.ADMITS, admits))
-                    self._take_census(connection)
+                    self.machines.look(connection)
                     if node < _SPARE_WATCHERS and not ended and self._me.beat % _BEATS_PER_LOOK == 0:
                         self._name_useless_spares(connection, strangers)
                 if ended:
                     return
-                if time.monotonic() - said_at > _AGAIN and self._say_why_the_job_waits():
-                    said_at = time.monotonic()
+                self.machines.warn_without_a_quorum()
                 ended = self._ranks_ended.wait(nodes.BEAT)
         finally:
             self._left.set()
-
-    def _take_census(self, connection: Connection) -> None:
-        self._census.look(connection, often=self._is_host)
-        if self.failover is not None:
-            self.failover.fencing.holders = self._census.holders
-
-    def _say_why_the_job_waits(self) -> bool:
-        """Warn if the ranks of a job on the protocol cannot go on, and return whether that is so."""
-        if not (self.failover and self.failover.has_ranks_on_the_protocol and (obstacle := self.failover.obstacle)):
-            return False
-        logger.warning("the job has no quorum, and its ranks wait with their state (--advance-timeout): %s", obstacle)
-        return True
 
     def _name_useless_spares(self, connection: Connection, beats: dict[str, set[int]]) -> None:
         """Warn once of each live spare with an incompatible coxless version, since an old spare cannot detect that.
@@ -554,8 +525,10 @@ class Node:
         began = needed = time.monotonic()
         while waits():
             watch.read()
-            self._take_census(connection)
-            running = sorted({host for node, host in watch.running(members).items() if node not in self._census.lost})
+            self.machines.look(connection)
+            running = sorted(
+                {host for node, host in watch.running(members).items() if node not in self.machines.census.lost}
+            )
             is_at_endpoint = serves and self.store == self._first_store  # a moved one has no key of a lost machine
             to_come = is_at_endpoint and self._code == 0 and time.monotonic() < self._deadline
             if running or (to_come and watch.seen() < self._rendezvous.least):

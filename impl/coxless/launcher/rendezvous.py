@@ -126,7 +126,7 @@ def met(
             with handling(sys.exit, lambda number: None):
                 first = node.arrive() * place.ranks
             found = replace(place, first_rank=first, store=node.store, meet_again=meet_again)
-            return replace(found, failover=node.failover, whereabouts=node.whereabouts)
+            return replace(found, failover=node.failover, whereabouts=node.machines.whereabouts)
 
         def meet_again(outage: StoreUnreachableError | None = None) -> Place | None:
             return arrive() if node.gives_up_its_place(outage) else None

@@ -35,7 +35,7 @@ def granted(
         at: The barrier of the register in that store.
         listed: The register's members. They may go on without a permit.
         proposed: The new list. Its members have signed in that store.
-        dead: The members whose launchers have seen them end.
+        dead: The members that have left, or whose launchers have seen them end.
     """
     arrived = {*proposed, *dead}
     if fence.server != server and any(arrived.isdisjoint(each) for each in fence.lists):

@@ -15,7 +15,7 @@ from coxless.launcher.failover.board import Board
 from coxless.launcher.failover.fences import Fence, Names, granted, settled
 from coxless.launcher.failover.terms import Peer, Roster, Term, with_spare
 from coxless.protocol import keys
-from coxless.protocol.values import DEAD, parse_members, parse_record
+from coxless.protocol.values import DEAD, LEFT, parse_members, parse_record
 from coxless.runtime.fence import APPLICATION, PERMIT, Application, Permit, barrier_of, digest_of, names_in
 from coxless.runtime.run_identity import without_run
 from coxless.stores.connection import Connection
@@ -103,7 +103,7 @@ class Fencing(Admissions):
                     self._application, fence = Application(), settled(fence, server, barrier_of(record), listed)
                 elif proposed := _members(connection, asked.epoch):
                     doubted = () if fence.server == server else {*sum(fence.lists, ())}.difference(proposed)
-                    dead = [name for name in doubted if connection.read(keys.heartbeat(name)) == DEAD]
+                    dead = [name for name in doubted if connection.read(keys.heartbeat(name)) in (DEAD, LEFT)]
                     new = granted(fence._replace(prefix=prefix), server, asked.at, listed, proposed, dead)
                     fence, obstacle = (fence, _UNANCHORED) if new is None else (new, "")
         self.obstacle = obstacle

@@ -225,9 +225,12 @@ class Failover:
 
     def pause(self, seconds: float) -> bool:
         """Wait for a change, or so long. Returns whether to go on."""
+        began = time.monotonic()
         with self.voter.changed:
             if not self._closed.is_set():
                 self.voter.changed.wait(seconds)
+        if time.monotonic() - began > self._options.timeout:  # each thread looks, since one may freeze in a ballot
+            self._thawed_at = time.monotonic()
         return not self._closed.is_set()
 
     def leave(self, *, job_goes_on: bool) -> None:
@@ -428,7 +431,6 @@ class Failover:
         while self.pause(_QUICK_TICK if self._candidate.poll else _TICK):
             now, term = time.monotonic(), self.voter.term
             self._silence += min(now - before, _LONGEST_GAP)
-            self._thawed_at = now if now - before > self._options.timeout else self._thawed_at
             if (term and term.server) != (known and known.server):
                 self._silence = 0.0
                 if term is not None and term.generation and self.has_arrived:
