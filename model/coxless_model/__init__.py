@@ -4,7 +4,8 @@
     Model(ranks=2, iterations=3, crashes=1, restarts=1, properties=[mine]).run_hypothesis()
 
 - `spec`: what the protocols do, which faults can happen, and which properties must hold.
-- `failover`: the election of a new store. `savepoints`: the models of the second way to train.
+- `failover`: the election of a new store. `moves`: how the ranks go on in it.
+- `savepoints`: the models of the second way to train.
 - `checker`: searches the states of any system. It knows no protocol.
 - `runs`: reads, writes and generates traces.
 - `narration`: describes steps in English.

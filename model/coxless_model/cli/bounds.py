@@ -21,6 +21,8 @@ SIZES = ("ranks", "iterations", "min_ranks", "lag")
 JOB_HELP = {
     "machines": "The number of machines in the job, each with one rank.",
     "ballots": "How many Paxos ballots may begin, by which the machines move the store.",
+    "moves": "How often the launchers may move the store to a new, empty one.",
+    "permits": "How many changes of the members may be permitted, besides the first in each store.",
     "losses": "How often a machine may be lost with its memory.",
     "replacements": "How many replacement machines may come.",
     "stops": "How often a machine may get SIGTERM.",

@@ -145,6 +145,9 @@ def check(context: click.Context, /, what: str, **options: Any) -> None:
 
     `hosts` models how the ranks of one host act as one member of a job (`coxless.hosts`), with the properties H1 to H4.
 
+    `fencing` models how 3 ranks change their members while the store moves, with the properties G1 to G4. If no fault
+    is given, one move and one such change may happen. `moving` is `hardened` with one move, and has S1 to S8 too.
+
     `MODEL:GUARD` names a mutant of any of these: the model without the safety measure GUARD.
 
     Exit code: 0 all properties hold, 1 violated, 2 wrong usage, 3 undetermined: a limit or Ctrl-C came first.
@@ -288,8 +291,9 @@ def _show(
 def mutants(context: click.Context, /, names: tuple[str, ...], only_list: bool, as_json: bool, **options: Any) -> None:
     """Remove each safety measure (guard) of a model in turn, and check that the resulting mutant violates a property.
 
-    The models are `hardened` (the default), `savepoints`, `mirrors`, `failover` and `hosts`. Without a name, --list
-    shows the mutants of them all. `--list training` shows those of `DataParallel`'s state machine, for `coxless check`.
+    The models are `hardened` (the default), `savepoints`, `mirrors`, `failover`, `hosts` and `fencing`. Without a name,
+    --list shows the mutants of them all. `--list training` shows those of `DataParallel`'s state machine, for `coxless
+    check`.
 
     Exit code: 0 every mutant is killed, except those listed as equivalent; 1 a mutant survives, or an equivalent one is
     killed; 2 wrong usage; 3 a limit was reached.

@@ -12,6 +12,7 @@ from coxless_model.checker.results import Result, Verdict
 from coxless_model.checker.search import DEADLOCK, goal_of
 from coxless_model.checker.system import System
 from coxless_model.cli.report import COLORS
+from coxless_model.moves.moving import Moving
 from coxless_model.narration.faults import counted
 from coxless_model.narration.properties import GOALS, INVARIANTS
 from coxless_model.registry.lookup import entry_of
@@ -98,7 +99,9 @@ def bounds_in_words(system: System) -> Iterator[str]:
     faults = ", ".join(counted(most, model.term(name)) for name, most in bounds["budgets"].items())
     faults += " besides restarts" if "in_all" in bounds["budgets"] else ""
     yield f"faults: at most {faults}; no other kind" if faults else f"faults: {model.unbounded_faults or 'none'}"
-    if isinstance(system, Hardened) and system.budgets.store_losses and not system.beyond:
+    if isinstance(system, Moving):
+        yield "a run is not followed beyond the move clause, which G2 states"
+    elif isinstance(system, Hardened) and system.budgets.store_losses and not system.beyond:
         yield "a run is not followed once the store has lost what no rank can restore (--beyond goes on)"
 
 

@@ -55,7 +55,7 @@ class _Processes(NamedTuple):
         if action.name == "mark_dead" and action.op is not None:
             return self.of[action.op[1][1]]
         processes: tuple[Any, ...] | None = getattr(after.ranks[action.rank], "processes", None)
-        if processes is None:  # the naive protocol has one process for each rank
+        if processes is None or action.name == "follow":  # the naive protocol has one process for each rank
             return action.rank, 0
         taken = self.taken[action.rank]
         place = int("second process" in action.note)

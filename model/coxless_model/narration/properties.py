@@ -49,6 +49,10 @@ _OF_OTHER_MODELS = {
     "H2": "host-commit",
     "H3": "host-state",
     "H4": "host-rejoin",
+    "G1": "one-group",
+    "G2": "same-update",
+    "G3": "one-anchor",
+    "G4": "dead-anchor",
 }
 INVARIANTS: Mapping[str, str] = _OF_PROTOCOLS | _OF_OTHER_MODELS
 GOALS: Mapping[str, str] = {"L1": "progress", "L2": "rejoin"}

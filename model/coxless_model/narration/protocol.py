@@ -20,6 +20,10 @@ EVENTS: Mapping[str, str] = {
     "go_stale": "has sent no heartbeat for the whole timeout",
     "mark_dead": "its supervisor reports it dead",
     "lose_store": "dies, and comes back empty",
+    "move_store": "the launchers choose a new, empty store",
+    "permit": "gets a permit for its list",
+    "await_permit": "gets no permit in time, and begins its recovery",
+    "settle": "the fence drops the lists that were not decided",
     "join_timeout": "the join timeout passes",
     "hang": "hangs, and goes on beating",
     "wake_up": "wakes up",
@@ -57,6 +61,8 @@ def step(lane: int, before: State, action: Action, after: State) -> Step:
     if isinstance(action.result, Cut):
         what = "is cut" if action.name == "cut_link" else "heals"
         return Step(lane, f"the link of rank {action.result.culprit} to rank {action.result.other} {what}")
+    if action.name == "follow":
+        return Step(lane, f"follows to store {action.result}")
     if action.name in EVENTS:
         return Step(
             lane,

@@ -1,4 +1,4 @@
-"""What each mutant of the models of jobs and hosts does, and the bounds within which it fails."""
+"""What each mutant of the models of jobs, hosts and the fence does, and the bounds within which it fails."""
 
 from collections.abc import Mapping
 from typing import ClassVar, NamedTuple
@@ -121,6 +121,28 @@ FAILOVER = {
             {"crashes": 1, "link_faults": 1, "restarts": 1},
         ),
     }.items()
+}
+_MOVE, _TWO_RANKS = {"store_losses": 1}, {"ranks": 2}
+_AND_A_PERMIT = _MOVE | {"suspicions": 1}
+FENCING = {
+    "permit": Mutation("change the members without a permit", _MOVE, _TWO_RANKS),
+    "permit_at": Mutation("use a permit of an earlier barrier", _MOVE | {"suspicions": 2}, _TWO_RANKS),
+    "register_at": Mutation(
+        "grant an application although the register has moved on",
+        _MOVE | {"suspicions": 2},
+        _TWO_RANKS | {"iterations": 4},
+    ),
+    "present_only": Mutation("let the host of an old store give permits", _AND_A_PERMIT, _TWO_RANKS),
+    "keep_list": Mutation("leave the unchanged list out of the fence", _AND_A_PERMIT, _TWO_RANKS),
+    "add_list": Mutation("forget the earlier permits of the same barrier", _AND_A_PERMIT, _TWO_RANKS),
+    "anchor": Mutation("give a new store its first permit without an anchor", _MOVE, _TWO_RANKS),
+    "each_list": Mutation("ask for an anchor in only one of the fence's lists", _AND_A_PERMIT, _TWO_RANKS),
+    "never_back": Mutation("let a rank return to an earlier store", _MOVE, _TWO_RANKS),
+    "closed_per_list": Mutation("let a restored list go on once its store has any permit", {"store_losses": 2}),
+    "settle_late": Mutation("settle while the permitted lists can still be decided", _AND_A_PERMIT, _TWO_RANKS),
+    "settle_own": Mutation("let a store settle that has had no permit", _AND_A_PERMIT, _TWO_RANKS),
+    "settle": Mutation("keep the lists that were not decided", {"suspicions": 1}, _TWO_RANKS),
+    "dead_anchor": Mutation("accept only a live member as an anchor", _MOVE | {"crashes": 1}, _TWO_RANKS),
 }
 HOSTS = {
     "all_ok": Mutation("vote yes for the host if only its leader's step has worked"),

@@ -20,6 +20,8 @@ MODELS: Mapping[str, Entry] = {
         jobs.FailoverEntry(),
         protocols.TrainingEntry(),
         protocols.HostsEntry(),
+        protocols.FencingEntry(),
+        protocols.MovingEntry(),
         protocols.NaiveEntry(),
         protocols.TwoPhaseCommitEntry(),
     )

@@ -8,10 +8,12 @@ from coxless_model import hosts
 from coxless_model.checker.results import Trace
 from coxless_model.checker.search import DEADLOCK
 from coxless_model.checker.system import Action, State, System
+from coxless_model.moves import fencing, moving
 from coxless_model.narration import protocol
 from coxless_model.narration.faults import HAPPENS
 from coxless_model.narration.hosts import narrate as narrate_hosts
 from coxless_model.narration.lanes import AGAIN
+from coxless_model.narration.moves import narrate as narrate_fencing
 from coxless_model.narration.step import Narration
 from coxless_model.narration.words import sentence
 from coxless_model.registry import guards
@@ -133,6 +135,55 @@ def _rejoins(before: State, action: Action, after: State) -> bool:
         return False
     then, now = before.ranks[action.rank], after.ranks[action.rank]
     return 0 < then.highest < now.highest and not any(p.member for p in then.processes)
+
+
+class MovingEntry(HardenedEntry):
+    name = moving.PROTOCOL
+    commands = ("check", "hypothesis", "fuzz", "picture", "replay")
+    terms: ClassVar[Mapping[str, str]] = {"store_losses": "moves"}
+    random_bounds: ClassVar[Mapping[str, Bounds]] = dict.fromkeys(
+        ("hypothesis", "fuzz"), Bounds({"ranks": 3, "iterations": 4}, dict.fromkeys(moving.FAULTS, 2))
+    )
+    rare: ClassVar[Mapping[str, Bounds]] = {}
+    hidden_effects: ClassVar[Mapping[str, str]] = {}
+    slow_actions: ClassVar[Mapping[str, float]] = {"follow": 0.5, "settle": 0.5, "await_permit": 0.8}
+
+    def system(self, guard: str, given: Bounds) -> System:
+        sizes, faults = given.over(Bounds(_SMALL | {"lag": 0}, {"store_losses": 1}))
+        founders = sizes["ranks"] * (1 + faults.get("store_losses", 0)) + faults.get("restarts", 0)
+        return configured({"protocol": self.name, **sizes, "budgets": {"join_timeouts": founders, **faults}})
+
+    def mutants(self) -> Mapping[str, Mutant]:
+        return {}
+
+    def sound(self, system: Any) -> System:
+        return configured(self.stored(system)) if system.setting.variants else system
+
+    def fault_clause(self, narration: Narration, index: int, budget: str) -> str:
+        return "the store moves" if budget == "store_losses" else super().fault_clause(narration, index, budget)
+
+    def fault_kinds(self) -> Mapping[str, str]:
+        return {}
+
+
+class FencingEntry(Guarded):
+    name = fencing.PROTOCOL
+    commands = ("check", "hypothesis", "fuzz", "mutants")
+    terms: ClassVar[Mapping[str, str]] = {"store_losses": "moves", "suspicions": "permits"}
+    random_bounds: ClassVar[Mapping[str, Bounds]] = dict.fromkeys(
+        ("hypothesis", "fuzz"), Bounds({"ranks": 3, "iterations": 6}, dict.fromkeys(fencing.Budgets._fields, 2))
+    )
+    killers, mutations = fencing.GUARDS, guards.FENCING
+    counted = ("faults",)
+
+    def narrate(self, run: Trace) -> Narration:
+        return narrate_fencing(run)
+
+    def phases(self, state: State) -> Iterable[tuple[int, str]]:
+        return ((who, f"in store {each[0]}") for who, each in enumerate(state.shared.ranks) if each is not None)
+
+    def rules(self, system: Any) -> int:
+        return 30
 
 
 class NaiveEntry(_OnAStore):

@@ -12,6 +12,7 @@ from coxless_model.checker.system import System
 from coxless_model.failover.state import GUARDS as FAILOVER_GUARDS
 from coxless_model.failover.system import PROTOCOL as FAILOVER
 from coxless_model.failover.system import Failover
+from coxless_model.moves import fencing, moving
 from coxless_model.runs import names
 from coxless_model.savepoints.machine.ledger import GUARDS as SAVEPOINT_GUARDS
 from coxless_model.savepoints.machine.system import PROTOCOL as SAVEPOINTS
@@ -28,6 +29,7 @@ from coxless_model.spec.two_phase_commit import TwoPhaseCommit
 
 BUDGETS: Mapping[str, tuple[str, ...]] = {
     "hardened": HardenedBudgets._fields,
+    moving.PROTOCOL: moving.FAULTS,
     "naive": NaiveBudgets._fields,
     "two-phase-commit": (),
 }
@@ -35,6 +37,7 @@ BUDGETS: Mapping[str, tuple[str, ...]] = {
 
 BOUNDS: Mapping[str, tuple[str, ...]] = {
     "hardened": ("ranks", "iterations", "min_ranks", "lag", "missing", "beyond"),
+    moving.PROTOCOL: ("ranks", "iterations", "min_ranks", "lag"),
     "naive": ("ranks", "iterations", "cold_start"),
     "two-phase-commit": ("ranks", "flaw"),
 }
@@ -56,19 +59,22 @@ Each is a function of the name of a mutant (or "") and the bounds. Its systems h
 """
 
 Configuration = Mapping[str, Any]
-_OF_SAVEPOINTS: Mapping[str, tuple[Any, Mapping[str, str]]] = {
+_WITH_GUARDS: Mapping[str, tuple[Any, Mapping[str, str]]] = {
     SAVEPOINTS: (Savepoints(), SAVEPOINT_GUARDS),
     MIRRORS: (Mirrors(), MIRROR_GUARDS),
     FAILOVER: (Failover(), FAILOVER_GUARDS),
+    fencing.PROTOCOL: (fencing.Fencing(), fencing.GUARDS),
 }
 
 
 def protocols() -> tuple[str, ...]:
-    return (*BUDGETS, *_OF_SAVEPOINTS, hosts.PROTOCOL, *sorted(entry_points(group=SYSTEMS).names))
+    return (*BUDGETS, *_WITH_GUARDS, hosts.PROTOCOL, *sorted(entry_points(group=SYSTEMS).names))
 
 
 def protocol_of(system: System) -> str:
     """The name of the system's model; empty if it has no configuration."""
+    if isinstance(system, moving.Moving):
+        return moving.PROTOCOL
     for kind, name in ((Hardened, "hardened"), (Naive, "naive"), (TwoPhaseCommit, "two-phase-commit")):
         if isinstance(system, kind):
             return name
@@ -86,6 +92,8 @@ def configuration(system: System) -> dict[str, Any]:
             "min_ranks": setting.min_ranks,
             "lag": setting.lag,
         }
+        if isinstance(system, moving.Moving):
+            return {"protocol": moving.PROTOCOL, **bounds, "budgets": _spent(system.budgets)}
         beyond = {"beyond": True} if system.beyond else {}
         return {
             "protocol": "hardened",
@@ -123,19 +131,19 @@ def configured(configuration: Configuration) -> System:
     budgets = given.pop("budgets", {})
     if protocol == FORMERLY_NAIVE:
         protocol, given = "naive", {"cold_start": True, **given}
-    if not isinstance(protocol, str) or protocol not in (*BUDGETS, *_OF_SAVEPOINTS):
+    if not isinstance(protocol, str) or protocol not in (*BUDGETS, *_WITH_GUARDS):
         protocol = names.named(str(protocol), protocols(), "protocol")
     if not isinstance(budgets, Mapping):
         raise ValueError(f"the budgets have to be named, not {budgets!r:.60}")
     for name, value in (*budgets.items(), *given.items()):
         if name in budgets or name in ("ranks", "iterations", "min_ranks", "lag"):
             _check_number(name, value)
-    if protocol in _OF_SAVEPOINTS:
-        latest = getattr(_OF_SAVEPOINTS[protocol][0], "edition", 0)
+    if protocol in _WITH_GUARDS:
+        latest = getattr(_WITH_GUARDS[protocol][0], "edition", 0)
         edition = given.pop("edition", 1) if latest else None  # the traces of the first edition name none
         if type(edition or 0) is not int or edition not in (None, *range(1, latest + 1)):
             raise ValueError(f"edition is {edition!r:.60}, and this coxless knows 1 to {latest}: upgrade it")
-        system = _savepoints(protocol, str(given.pop("mutant", "")), {**given, **budgets})
+        system = _with_guards(protocol, str(given.pop("mutant", "")), {**given, **budgets})
         return system._replace(edition=edition or 1) if isinstance(system, Mirrors | Failover) else system
     if protocol == hosts.PROTOCOL:
         return _hosts(str(given.pop("mutant", "")), {**given, **budgets})
@@ -159,14 +167,16 @@ def configured(configuration: Configuration) -> System:
         if protocol == "naive":
             cold_start = bool(given.pop("cold_start", False))
             return naive(**given, **budgets)._replace(cold_start=cold_start)
+        if protocol == moving.PROTOCOL:
+            return moving.Moving(*hardened(**given, **budgets)._replace(name=protocol))
         beyond = given.pop("beyond", False)
         return hardened(**given, **budgets)._replace(beyond=bool(beyond))
     except (TypeError, KeyError) as error:
         raise ValueError(f"the {protocol} protocol cannot be configured so: {error}") from None
 
 
-def _savepoints(protocol: str, mutant: str, options: Configuration) -> System:
-    usual, guards = _OF_SAVEPOINTS[protocol]
+def _with_guards(protocol: str, mutant: str, options: Configuration) -> System:
+    usual, guards = _WITH_GUARDS[protocol]
     known = ("ranks", "iterations", *usual.budgets._fields)
     if unknown := sorted(options.keys() - set(known)):
         raise ValueError(f"the {protocol} protocol knows no {', '.join(unknown)}; it knows {', '.join(known)}")

@@ -4,6 +4,8 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from coxless_model.checker.system import ENVIRONMENT, Action, State, violations
+from coxless_model.moves.moving import FOR_THE_FENCE, Moving
+from coxless_model.registry.lookup import entry_of
 from coxless_model.runs import names
 from coxless_model.runs.configuration import MOST
 from coxless_model.spec.sickness import Cut
@@ -18,6 +20,7 @@ USUAL = {
     "lose_reply": ("lost_replies", "reply lost"),
     "lose_request": ("lost_replies", "not applied"),
     "lose_store": ("store_losses", "lose_store"),
+    "move_store": ("store_losses", "move_store"),
 }
 """For each event with its own Hypothesis rule: the fault limit that allows it, and the name or note of its action."""
 RARE = {
@@ -44,7 +47,7 @@ _MISJUDGED = ("suspicions", "clock_skews", "skews")
 _TRAINING = ("arrive", "train")
 """The values of `Process.at` during training: in coxless's protocol, and in the naive one."""
 _FOUNDING = ("join_timeouts",)
-_BACKGROUND = ("clean_up", "go_stale")
+_BACKGROUND = ("clean_up", "go_stale", "follow")
 _ENDED = ("down", "done", "stopped", "left")
 _MOST_ROUNDS = 200
 """The most rounds in one advance, which takes about 20. The limit ends a run that never decides."""
@@ -66,7 +69,8 @@ class EventRun:
         self.run, self.system = run, run.system
         self.ranks = range(len(run.state.ranks))
         self.iterations: int = getattr(self.system, "setting", self.system).iterations  # type: ignore[union-attr]
-        self._allowed = {name for name, most in budgets(run.state).items() if most}
+        self._terms = entry_of(self.system).terms
+        self._allowed = {self._terms.get(name, name) for name, most in budgets(run.state).items() if most}
         self.rare_events = tuple(event for event, (budget, _) in RARE.items() if budget in self._allowed)
         self.own_properties = tuple(each.id for each in getattr(self.system, "own_invariants", ()))
         self.violations: dict[str, Failure] = {}
@@ -91,11 +95,19 @@ class EventRun:
         return tuple(dict.fromkeys(each.action.rank for each in self.run.options(()) if each.action.name == "clean_up"))
 
     @property
+    def left_behind(self) -> tuple[int, ...]:
+        """The ranks that have yet to follow a move of the store."""
+        if not isinstance(self.system, Moving):
+            return ()
+        return tuple(dict.fromkeys(each.action.rank for each in self.run.options(()) if each.action.name == "follow"))
+
+    @property
     def awaits_time(self) -> bool:
         return any(_is_time_passing(each.action) for each in self.run.options(() if self._decided else _FOUNDING))
 
     def has_left(self, budget: str) -> bool:
-        return bool(getattr(self.run.state.shared.budgets, budget, 0))
+        field = next((name for name, term in self._terms.items() if term == budget), budget)
+        return budget in self._allowed and bool(getattr(self.run.state.shared.budgets, field))
 
     # --- Events. Each ends early at a new violation.
 
@@ -151,6 +163,13 @@ class EventRun:
         self._begin(rank)
         self._take_all(lambda action: action.name == "clean_up" and action.rank == rank)
 
+    def follow(self, rank: int) -> None:
+        self._begin(rank)
+        for each in self.run.options(()):
+            if (each.action.name, each.action.rank) == ("follow", rank):
+                self._take(each)
+                return
+
     def let_time_pass(self) -> None:
         self._begin()
         self._take_all(_is_time_passing, _FOUNDING)
@@ -163,12 +182,12 @@ class EventRun:
     def inject(self, event: str, rank: int | None = None) -> bool:
         """Apply an event such as "crash" to `rank` now, if it is possible in this state, and return whether it was.
 
-        `rank` is None for the loss of the store. An event that happens during a store operation, such as a lost reply,
+        `rank` is None for an event of the store. An event that happens during a store operation, such as a lost reply,
         cannot be applied here: queue it with `schedule`.
         """
-        self._begin(*(() if event == "lose_store" else (rank,)))
+        self._begin(*(() if event in ("lose_store", "move_store") else (rank,)))
         budget, name = _EVENTS[event]
-        self._require(event, budget)
+        self._require(event, "moves" if event == "move_store" else budget)
         for each in self.run.options([budget]):
             if each.action.name == name and _struck(each.action) == rank:
                 if event == "crash":
@@ -209,7 +228,7 @@ class EventRun:
             seen[self.run.state] = len(self.run.actions)
             for rank in self.ranks:
                 self._turn(rank, timeouts=True)
-            self._take_all(_is_time_passing, _FOUNDING)
+            self._take_all(lambda action: _is_time_passing(action) or action.name == "follow", _FOUNDING)
             if self._interrupted or self._decided > decided:
                 return True
         self._note_hang(seen.get(self.run.state))
@@ -322,7 +341,7 @@ def _is(event: str, action: Action) -> bool:
 
 
 def _is_time_passing(action: Action) -> bool:
-    return action.name in ("go_stale", "join_timeout")
+    return action.name in ("go_stale", "join_timeout", "settle") or action.note == FOR_THE_FENCE
 
 
 def _struck(action: Action) -> int | None:

@@ -15,6 +15,7 @@ from hypothesis.control import current_build_context
 from hypothesis.stateful import INVARIANT_MARKER, RuleBasedStateMachine
 
 from coxless_model.checker.system import System
+from coxless_model.moves.history import INVARIANTS as OF_MOVES
 from coxless_model.savepoints.testing.job_model import JobModel
 from coxless_model.spec.environment import Hardened
 from coxless_model.spec.naive import Naive, naive
@@ -40,7 +41,7 @@ class Library(Protocol):
     def _lockstep(self, system: System) -> AbstractContextManager[Callable[[], Run]]: ...
 
 
-_BUILT_IN = {LIBRARY, HANG, *(each.id for each in (*INVARIANTS, *OF_EVICTIONS, *naive(1, 1).invariants))}
+_BUILT_IN = {LIBRARY, HANG, *(each.id for each in (*INVARIANTS, *OF_EVICTIONS, *OF_MOVES, *naive(1, 1).invariants))}
 _MACHINE = st.runner()
 _sampled_from = cache(st.sampled_from)
 
@@ -54,6 +55,7 @@ def _one_of(draw: st.DrawFn, choices: Callable[[EventRun], Sequence[Any]]) -> An
 RUNNING = _one_of(lambda run: run.running or run.ranks)
 CRASHED = _one_of(lambda run: run.crashed)
 UNTIDY = _one_of(lambda run: run.untidy)
+LEFT_BEHIND = _one_of(lambda run: run.left_behind)
 ITERATIONS = _one_of(lambda run: range(min(run.iterations, 3)))
 RARE_EVENTS = _one_of(lambda run: run.rare_events)
 

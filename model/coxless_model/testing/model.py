@@ -10,7 +10,8 @@ from coxless_model.checker.liveness import check_liveness
 from coxless_model.checker.results import Limits, Verdict
 from coxless_model.checker.search import explore, goal_of
 from coxless_model.checker.system import System
-from coxless_model.registry.lookup import entry_of
+from coxless_model.moves.moving import PROTOCOL as MOVING
+from coxless_model.registry.lookup import MODELS, entry_of
 from coxless_model.runs import names
 from coxless_model.runs.configuration import BUDGETS, configured, current_name
 from coxless_model.runs.mutant_runs import unrolled
@@ -29,7 +30,7 @@ _LASSO = "Found by the search of all fair runs."
 
 def protocol_named(protocol: str) -> str:
     """Return the canonical name of a protocol. Raises ValueError for an unknown one."""
-    return names.named(current_name(str(protocol)), ("hardened", "naive"), "protocol")
+    return names.named(current_name(str(protocol)), ("hardened", MOVING, "naive"), "protocol")
 
 
 def bounded(protocol: str, ranks: int, iterations: int, min_ranks: int, faults: Mapping[str, int]) -> Hardened | Naive:
@@ -57,6 +58,7 @@ class Model:
         ranks: The size of the job.
         iterations: A run ends when this iteration is decided.
         protocol: "hardened" is the library's protocol. "naive" is a flawed six-phase protocol, for you to repair.
+            "moving" is the library's with a store that the launchers can move, as often as the fault `moves` says.
         min_ranks: No iteration is decided with fewer participants.
         properties: Predicates that have to hold in every state. Each gets a `Snapshot`, a read-only view of the state.
         variants: Your changes to the protocol: maps a step's name to a function that returns the modified step.
@@ -81,12 +83,17 @@ class Model:
         **faults: int,
     ) -> None:
         protocol = protocol_named(protocol)
-        listing = f"the faults are {', '.join(BUDGETS[protocol])}"
-        budgets = {names.named(name, BUDGETS[protocol], "fault", listing): most for name, most in faults.items()}
+        known = {MODELS[protocol].term(name): name for name in BUDGETS[protocol]}
+        listing = f"the faults are {', '.join(known)}"
+        if "moves" in faults.keys() - known.keys():
+            raise ValueError(f"the {protocol} protocol has no moves: give protocol={MOVING!r}")
+        budgets = {known[names.named(name, known, "fault", listing)]: most for name, most in faults.items()}
         system = bounded(protocol, ranks, iterations, min_ranks, budgets)
         if isinstance(system, Hardened):
             # Without its join timeout, a process would wait for ever for a rank that crashed at the start.
-            budgets.setdefault("join_timeouts", ranks + system.budgets.restarts + system.budgets.second_processes)
+            processes = ranks + system.budgets.restarts + system.budgets.second_processes
+            stores = 1 + system.budgets.store_losses * (protocol == MOVING)
+            budgets.setdefault("join_timeouts", processes * stores)
             system = bounded(protocol, ranks, iterations, min_ranks, budgets)
         system = with_variants(system, {} if variants is None else variants)
         self._system: System = system._replace(

@@ -12,7 +12,16 @@ from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, precondition, rule
 
 from coxless_model.testing.event_run import HANG, LIBRARY
-from coxless_model.testing.machine_base import CRASHED, ITERATIONS, RARE_EVENTS, RUNNING, UNTIDY, MachineBase, allows
+from coxless_model.testing.machine_base import (
+    CRASHED,
+    ITERATIONS,
+    LEFT_BEHIND,
+    RARE_EVENTS,
+    RUNNING,
+    UNTIDY,
+    MachineBase,
+    allows,
+)
 from coxless_model.testing.model import Model
 
 
@@ -121,6 +130,18 @@ class ProtocolMachine(MachineBase):
         """Restart the store without its data. The ranks must restore the last agreed iteration from their memory."""
         self._run.inject("lose_store")
 
+    @precondition(allows("moves"))
+    @rule()
+    def move_store(self) -> None:
+        """Let the launchers choose a new, empty store. The old one lives on, with each rank that does not follow."""
+        self._run.inject("move_store")
+
+    @precondition(lambda self: self._run.left_behind)
+    @rule(rank=LEFT_BEHIND)
+    def follow(self, rank: int) -> None:
+        """Let the rank learn of the next store. Its connections break, and it never returns to an earlier one."""
+        self._run.follow(rank)
+
     @precondition(lambda self: self._run.rare_events)
     @rule(rank=RUNNING, event=RARE_EVENTS)
     def rare_event(self, rank: int, event: str) -> None:
@@ -164,6 +185,10 @@ class ProtocolMachine(MachineBase):
     @invariant()
     def the_last_holder_of_the_model_is_not_evicted(self) -> None:
         self._assert_holds("S9")
+
+    @invariant()
+    def two_groups_never_both_go_on(self) -> None:
+        self._assert_holds("G1", "G2")
 
     @invariant()
     def no_arrival_is_overlooked(self) -> None:

@@ -7,6 +7,8 @@ from typing import Self
 
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import ENVIRONMENT, System
+from coxless_model.moves.moving import PROTOCOL as MOVING
+from coxless_model.moves.moving import Moving
 from coxless_model.runs import itf
 from coxless_model.runs.configuration import MOST
 from coxless_model.spec.environment import Hardened
@@ -21,10 +23,11 @@ from coxless_model.testing.variants import Variant, step_named, with_variants
 
 TITLE = "a scenario"
 """The title of a saved scenario, by which `coxless replay` knows it."""
-_FAULTS = {
+_FAULTS: dict[str, tuple[str, ...]] = {
     "hardened": ("crashes", "restarts", "suspicions", "failed_votes", "lost_replies", "store_losses", "join_timeouts"),
     "naive": ("crashes", "restarts", "skews"),
 }
+_FAULTS[MOVING] = _FAULTS["hardened"]
 
 
 class Scenario:
@@ -38,7 +41,8 @@ class Scenario:
         ranks: The size of the job.
         protocol: "hardened" is coxless's protocol, and "naive" a flawed one, for comparison. In the naive one the ranks
             run in lockstep, the only faults are `crash`, `restart` and `suspect` (a live rank is taken for dead), and
-            an endless wait is reported as a violation of liveness (property L1).
+            an endless wait is reported as a violation of liveness (property L1). "moving" is coxless's protocol on a
+            store that the launchers can move: it has `move_store` and `follow` in place of `lose_store`.
         min_ranks: No iteration is decided with fewer participants.
         variants: Your changes to the protocol: maps a step's name to a function that returns the modified step.
         output: The folder for the trace of a counterexample.
@@ -85,6 +89,8 @@ class Scenario:
     def advance(self, times: int | None = None, *, to: int | None = None, first: int | None = None) -> Self:
         """Let the running ranks finish their step and agree on the next iteration. Timeouts expire if needed.
 
+        Once a rank has followed a move, this is about the ranks on its store. The others then get as far as they can.
+
         Args:
             times: How many iterations to advance by. One by default.
             to: The iteration to advance to, in place of `times`.
@@ -108,8 +114,11 @@ class Scenario:
         run = self._run.branch()
         for iteration in range(self._iteration + 1, target + 1):
             struck = sorted(each.rank for each in strikes)
-            order = tuple(dict.fromkeys((*fastest, *struck, *range(len(run.state.ranks)))))
-            self._schedule(run, iteration, order, strikes, calls)
+            behind = self._left_behind()
+            order = [
+                each for each in dict.fromkeys((*fastest, *struck, *range(len(run.state.ranks)))) if each not in behind
+            ]
+            self._schedule(run, iteration, order, strikes, calls, behind)
             strikes = []
         self._run, self._iteration = run, target
         self._calls += calls
@@ -136,7 +145,35 @@ class Scenario:
     def lose_store(self) -> Self:
         """Restart the store now, without its data. The ranks notice when they next try to agree on an iteration."""
         self._refuse_in_naive("lose_store")
+        if isinstance(self._system, Moving):
+            raise ValueError("a store that can move is not restarted: call move_store(), and follow() for each rank")
         self._inject("store_losses", ENVIRONMENT, _call("lose_store"))
+        return self
+
+    def move_store(self) -> Self:
+        """Let the launchers choose a new, empty store. The old one lives on, with each rank that does not `follow`."""
+        if not isinstance(self._system, Moving):
+            raise ValueError(f"this scenario's store cannot move: begin with Scenario(..., protocol={MOVING!r})")
+        self._inject("store_losses", ENVIRONMENT, _call("move_store"))
+        return self
+
+    def follow(self, rank: int, *, voted: bool = False) -> Self:
+        """Let the rank learn of the newest store. Its connections break, and it never returns to an earlier one.
+
+        With `voted`, it first arrives at the barrier of its old store, so that the ranks there can decide once more.
+        """
+        run, rank = self._run.branch(), self._rank(rank)
+        for name in ("arrive", "follow")[not voted :]:
+            steps = [each for each in run.options(()) if (each.action.rank, each.action.name) == (rank, name)]
+            if not steps:
+                raise ValueError(
+                    f"rank {rank} has no newer store to follow to: call move_store() first"
+                    if name == "follow"
+                    else f"rank {rank} is not training, so it cannot vote: leave out voted"
+                )
+            run.take(steps[-1])
+        self._run = run
+        self._calls.append(_call("follow", rank, voted=voted or None))
         return self
 
     def suspect(self, rank: int) -> Self:
@@ -191,6 +228,11 @@ class Scenario:
             raise ValueError(f"{strike.call} strikes in the next advance, and none follows: call advance()")
         return self._system, self._run.trace
 
+    def _left_behind(self) -> tuple[int, ...]:
+        """Return the ranks whose store is older than that of another rank."""
+        following = self._run.state.shared.following if isinstance(self._system, Moving) else ()
+        return tuple(rank for rank, store in enumerate(following) if store < max(following))
+
     def _refuse_in_naive(self, fault: str) -> None:
         if isinstance(self._system, Naive):
             raise ValueError(f"the naive protocol has no {fault}: its faults are crash, restart and suspect")
@@ -227,13 +269,21 @@ class Scenario:
         self._calls.append(call)
 
     def _schedule(
-        self, run: Run, target: int, order: Sequence[int], strikes: Sequence[Strike], calls: Sequence[str]
+        self,
+        run: Run,
+        target: int,
+        order: Sequence[int],
+        strikes: Sequence[Strike],
+        calls: Sequence[str],
+        behind: Sequence[int] = (),
     ) -> None:
         try:
             if isinstance(self._system, Naive):
                 NaiveScheduler(run, target, order, strikes).run()
             else:
                 Scheduler(self._system, run, target, order, strikes).run()
+                if behind:
+                    Scheduler(self._system, run, MOST, behind).run_left_behind()
         except ImpossibleError as error:
             raise ValueError(f"{calls[-1]}: {error}") from None
         if run.failure is not None:

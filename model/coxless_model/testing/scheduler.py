@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from coxless_model.checker.system import Action
+from coxless_model.moves.moving import Moving
 from coxless_model.spec.environment import Hardened
 from coxless_model.testing.run import Option, Run
 
@@ -70,6 +71,11 @@ class Scheduler:
         """
         most = self._start + 200 * len(self._order) * (len(self._order) + TIMEOUT_ROUNDS)
         while self._run.failure is None:
+            if self._run.state.shared.ghost.void and isinstance(self._system, Moving):
+                raise ImpossibleError(
+                    "the new store would go back behind an old one, and the protocol promises little then (the move "
+                    "clause): let a participant of the last iteration follow first"
+                )
             if self._run.state.shared.ghost.void:
                 raise ImpossibleError(
                     "no running rank could restore what the store has lost, and the protocol promises nothing then "
@@ -82,6 +88,14 @@ class Scheduler:
             elif self._decided() and not any(map(self._behind, self._order)):
                 self._check_strikes()
                 return
+            else:
+                self._time_out()
+
+    def run_left_behind(self) -> None:
+        """Run ranks that have stayed on an old store for as long as they get anywhere, with a few timeouts each."""
+        while self._run.failure is None and self._rounds < TIMEOUT_ROUNDS // 2:
+            if (step := self._next(self._order)) is not None:
+                self._run.take(step)
             else:
                 self._time_out()
 
@@ -101,7 +115,7 @@ class Scheduler:
             if rank in frozen:
                 continue
             for each in self._run.options(()):
-                if each.action.rank != rank or each.fault or _is_silence(each):
+                if each.action.rank != rank or each.fault or _is_silence(each) or each.action.name == "follow":
                     continue
                 allowed = self._behind(rank) or not (timeout or each.action.name in BEGINNING)
                 if allowed and timeout == ("patience ran out" in each.action.note):
@@ -166,6 +180,11 @@ class Scheduler:
         if len(running) < least:
             way_out = "suspect fewer ranks, or give the job more than min_ranks" if frozen else "restart one"
             return f"iteration {self._target} needs {least} of the ranks, and {len(running)} can take part: {way_out}"
+        if any(each.name == "await_permit" for each in self._run.actions[self._start :]):
+            return (
+                f"the ranks {running} get no permit for iteration {self._target}: only the newest store gets one, and "
+                "only when a member of each list of the fence has followed to it or has crashed"
+            )
         return f"the ranks {running} do not all get to iteration {self._target}: they wait or loop without end"
 
 
@@ -174,4 +193,4 @@ def _reads_heartbeat(action: Action, rank: int) -> bool:
 
 
 def _is_silence(each: Option) -> bool:
-    return each.action.name == "go_stale"
+    return each.action.name in ("go_stale", "settle")

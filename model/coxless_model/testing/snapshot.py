@@ -7,6 +7,7 @@ from typing import Any
 
 from coxless_model.checker.search import DEADLOCK
 from coxless_model.checker.system import Invariant, State, System, Views
+from coxless_model.moves.moving import Moving
 from coxless_model.runs import claims
 from coxless_model.spec import naive
 from coxless_model.spec.environment import Budgets, Hardened
@@ -49,6 +50,8 @@ Property = Callable[[Snapshot], bool | str | None]
 
 def snapshot(system: Hardened | naive.Naive, state: State) -> Snapshot:
     faults = {name: most - getattr(state.shared.budgets, name) for name, most in system.budgets._asdict().items()}
+    if isinstance(system, Moving):
+        faults["moves"] = faults.pop("store_losses")
     if isinstance(system, naive.Naive):
         alive = {rank: p for rank, p in enumerate(state.ranks) if p != naive.DOWN}
         taking_part = {rank: p.iteration for rank, p in alive.items() if p.at not in naive.RESTARTING}
