@@ -39,6 +39,12 @@ def _of_the_protocol(system: Any, store: Any) -> AbstractContextManager[NewRun]:
     return nullcontext(partial(LockstepRun, system, store))
 
 
+def _with_moves(system: Any, store: Any) -> AbstractContextManager[NewRun]:
+    from coxless_traces.conformance.protocol.moves import runs
+
+    return runs(system, store)
+
+
 def _of_the_naive_protocol(system: Any, store: Any) -> AbstractContextManager[NewRun]:
     from coxless_traces.conformance.naive.run import LockstepRun
 
@@ -62,6 +68,7 @@ def _of_one_machine(system: Any, store: Any) -> Iterator[NewRun]:
 
 DRIVERS: Mapping[str, Driver] = {
     "hardened": Driver(_of_the_protocol, needs_torch=False),
+    "moving": Driver(_with_moves, "the library on the store {}, and on a new TCPStore after each move"),
     "savepoints": Driver(_of_one_machine, duties=DUTIES),
     "mirrors": Driver(_of_a_job),
     "failover": Driver(

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Self
 from coxless_model import hypothesis_machine
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import System
+from coxless_model.moves.moving import Moving
 from coxless_model.registry.lookup import entry_of
 from coxless_model.runs import names
 from coxless_model.runs.opening import open_trace
@@ -85,6 +86,7 @@ class Library:
 
         A `JobScenario` runs on real launchers, with their savepoints and checkpoints. That needs Linux, and the
         store "tcp" or "etcd". A run of the naive protocol makes that protocol's store calls, or those of its variants.
+        One of the protocol "moving" needs "tcp" or "etcd" too, and starts a TCPStore for each move.
 
         Args:
             scenario: A scenario, the path of a trace, or a name from `coxless trace --list`.
@@ -137,6 +139,8 @@ class Library:
         if self._store != "tcp" or self._address is not None:
             raise ValueError("processes=True starts a TCPStore of its own: take Library('tcp'), without an address")
         system, trace = scenario._finished()
+        if isinstance(system, Moving):
+            raise ValueError("real processes run on one store, which does not move: leave out processes")
         if not isinstance(system, Hardened):
             raise ValueError("real processes run only the library's protocol, not the naive one: leave out processes")
         if (failure := run_on_processes(self._processes, system, trace)) is not None:

@@ -112,10 +112,10 @@ class Wire:
     """
 
     def __init__(self, connection: "Connection") -> None:
-        self._connection = connection
+        self.connection = connection
 
     def perform(self, operation: Operation) -> object:
-        connection = self._connection
+        connection = self.connection
         match operation:
             case CompareSet(_, key, expected, desired):
                 return connection.compare_set(key, expected, desired)
@@ -145,7 +145,7 @@ class Wire:
         return None
 
     def close(self) -> None:
-        self._connection.close()
+        self.connection.close()
 
 
 class Torch:

@@ -7,7 +7,7 @@ from coxless_model.checker.system import Action, State
 from coxless_model.spec.environment import Hardened
 from coxless_model.testing.run import Failure, Option, Run
 from coxless_traces.conformance.protocol.crew_replica import CrewLockstep
-from coxless_traces.conformance.protocol.lockstep import Mismatch
+from coxless_traces.conformance.protocol.lockstep import Lockstep, Mismatch
 from coxless_traces.conformance.protocol.walks import replayable
 from coxless_traces.conformance.protocol.words import differences_in_words, step_in_words
 from coxless_traces.conformance.targets import Target
@@ -19,9 +19,9 @@ class LockstepRun(Run):
     `__init__` and `take` raise StoreUnreachableError if the store does not answer, which is no fault of the library.
     """
 
-    def __init__(self, system: Hardened, target: Target) -> None:
+    def __init__(self, system: Hardened, target: Target, lockstep: Lockstep | None = None) -> None:
         super().__init__(system)
-        self._lockstep = CrewLockstep(system, target)
+        self._lockstep = lockstep or CrewLockstep(system, target)
 
     def options(self, paid_by: Collection[str] | None = None) -> tuple[Option, ...]:
         return tuple(option for option in super().options(paid_by) if self.can_take(option.action))

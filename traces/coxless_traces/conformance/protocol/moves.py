@@ -1,0 +1,192 @@
+"""Lockstep replay of the model `moving`: the protocol's generators on one real store for each term.
+
+Each proposal of a new epoch passes the library's `Gate`, on the rank's own connection. The host's part is played here,
+from what the store holds, with the library's `granted` and `settled`. Besides what `lockstep.py` compares on every
+store, this compares the fence, and whether the gate opens.
+"""
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from itertools import count
+from types import SimpleNamespace
+from unittest import mock
+
+from coxless._internal.codec import parsed
+from coxless.launcher.failover.fences import Fence, Names, granted, settled
+from coxless.protocol import ConnectionBroken, keys
+from coxless.protocol.operations import CompareSet, Read, Set
+from coxless.protocol.values import DEAD, parse_members, parse_record
+from coxless.runtime import fence as gates
+from coxless.runtime.fence import APPLICATION, PERMIT, Application, Gate, Permit, barrier_of, digest_of, names_in
+from coxless_model.checker.system import ENVIRONMENT, Action, State, enabled
+from coxless_model.moves.moving import Moving, Stores
+from coxless_model.spec.process import Process
+from coxless_model.spec.values import names
+from coxless_traces import translation
+from coxless_traces.conformance.protocol.lockstep import Difference, Lockstep, Replica
+from coxless_traces.conformance.protocol.run import LockstepRun
+from coxless_traces.conformance.targets import Line, Target, Wire, target
+
+
+@contextmanager
+def runs(system: Moving, first: Target) -> Iterator[Callable[[], LockstepRun]]:
+    """Yield a factory of runs in lockstep. They begin on the store `first`, and each move goes to a new TCPStore."""
+    with ExitStack() as stack:
+        started = [first]
+
+        def store(number: int) -> Target:
+            while len(started) <= number:
+                started.append(stack.enter_context(target("tcp")))
+            return started[number]
+
+        yield lambda: LockstepRun(system, first, MovingLockstep(system, store))
+
+
+class _Host:
+    """The launcher that runs one store."""
+
+    def __init__(self, number: int, store: Target) -> None:
+        self.server, self.store = ("host", number), store
+        self.line: Line = store.open()
+
+    def granting(self, fence: Fence) -> Fence | None:
+        """The fence with which the application in the store gets its permit, if it can."""
+        asked = parsed(Application, self._read(APPLICATION) or "")
+        at, listed = self._register()
+        if asked is None or asked.at != at:
+            return None
+        dead = [name for each in fence.lists for name in each if self._read(keys.heartbeat(name)) == DEAD]
+        return granted(fence, self.server, at, listed, self._members(asked.epoch), dead)
+
+    def settling(self, fence: Fence) -> Fence:
+        return settled(fence, self.server, *self._register())
+
+    def publish(self, fence: Fence) -> None:
+        self.line.perform(Set("permit", PERMIT, json.dumps(Permit(fence.at, tuple(map(digest_of, fence.lists))))))
+
+    def _register(self) -> tuple[str, Names]:
+        record = parse_record(self._read(keys.REGISTER) or "")
+        return barrier_of(record), self._members(record.epoch) if record.iteration else ()
+
+    def _members(self, epoch: str) -> Names:
+        text = self._read(keys.members(epoch))
+        return () if text is None else names_in(parse_members(epoch, text))
+
+    def _read(self, key: str) -> str | None:
+        text = self.line.perform(Read("permit", key))
+        return None if text is None else str(text)
+
+
+class MovingLockstep(Lockstep):
+    """Runs the library along a run of `moving`. `store` returns the store of each term, by its number."""
+
+    def __init__(self, system: Moving, store: Callable[[int], Target]) -> None:
+        super().__init__(system, store(0))
+        self._store = store
+        self._hosts = [_Host(0, self.target)]
+        self._control.close()
+        self._fence = Fence()
+
+    def close(self) -> None:
+        super().close()
+        for host in self._hosts:
+            host.line.close()
+
+    def _take(self, before: State, action: Action, after: State) -> list[Difference]:
+        if action.name == "move_store":
+            (store := self._store(len(self._hosts))).clear()
+            self._hosts.append(_Host(len(self._hosts), store))
+        elif action.name == "settle":
+            self._choose(self._hosts[-1].settling(self._fence))
+        if action.rank == ENVIRONMENT or action.name == "follow":  # the rank notices at its next operation
+            return []
+        number, place = before.shared.following[action.rank], int("second process" in action.note)
+        self.target, self._control = self._hosts[number].store, self._hosts[number].line
+        if action.name in ("permit", "await_permit", "propose_new_epoch") and "connection lost" not in action.note:
+            differences = self._at_the_gate(before, action, place)
+            if differences or action.op is None:
+                return differences
+        then, now = (State(each.shared.view(number), each.ranks) for each in (before, after))
+        differences = super()._take(then, action, now)
+        processes, replicas = after.ranks[action.rank].processes, self.ranks[action.rank]
+        if differences or action.op is None or len(processes) != len(before.ranks[action.rank].processes):
+            return differences
+        if action.name != "mark_dead" and _begins_to_train(before.ranks[action.rank].processes[place], processes[place]):
+            is_open = _gate(replicas[place]).is_open()
+            if is_open != (processes[place].conn == number):
+                return [Difference("whether it may take the fast path", not is_open, is_open)]
+        return []
+
+    def _at_the_gate(self, before: State, action: Action, place: int) -> list[Difference]:
+        stores: Stores = before.shared
+        replica, process = self.ranks[action.rank][place], before.ranks[action.rank].processes[place]
+        number = stores.following[action.rank]
+        if not isinstance(proposal := replica.operation, CompareSet) or proposal.step != "propose_new_epoch":
+            return [Difference("the operation", "propose_new_epoch", proposal)]
+        assert process.record is not None and process.proposal is not None
+        answers: list[Fence | None] = []
+
+        def host_answers(_: float) -> None:
+            replica.line.perform(Read("permit", APPLICATION))  # the application has no reply, and has arrived now
+            answers.append(self._hosts[-1].granting(self._fence) if number == len(self._hosts) - 1 else None)
+            if action.name == "permit" and answers[-1] is not None:
+                self._choose(answers[-1])
+
+        # The clock lets the gate look once.
+        clock = SimpleNamespace(monotonic=partial(next, count(0, 0.6 * gates.PATIENCE)), sleep=host_answers)
+        try:
+            with mock.patch.object(gates, "time", clock):
+                found = "it opens" if _gate(replica).hold_back(proposal) is None else "the register has changed"
+        except ConnectionBroken:
+            found = "it stays closed"
+        if action.name == "await_permit":
+            wanted = "it stays closed"
+        elif action.name == "permit" or stores.servers[number].allows(
+            process.record, names(process.proposal.epoch.members)
+        ):
+            wanted = "it opens"
+        else:
+            wanted = "the register has changed"
+        if found != wanted:
+            return [Difference("the gate", wanted, found)]
+        if action.name == "await_permit":
+            offered = ((each.rank, each.name, "second process" in each.note) for each in enabled(self.system, before))
+            grants = (action.rank, "permit", bool(place)) in offered
+            if grants != (answers[-1] is not None):
+                return [Difference("whether the host could give the permit", grants, not grants)]
+            replica.break_connection(self.target)
+        return []
+
+    def _choose(self, fence: Fence) -> None:
+        self._fence = fence
+        self._hosts[-1].publish(fence)
+
+    def _contents(self) -> dict[str, str]:
+        return {key: text for key, text in super()._contents().items() if key not in (APPLICATION, PERMIT)}
+
+    def _compare(self, after: State) -> list[Difference]:
+        stores: Stores = after.shared
+        for number, host in enumerate(self._hosts):
+            self.target = host.store
+            if differences := super()._compare(State(stores.view(number), after.ranks)):
+                return differences
+        server, at, lists = stores.fence
+        wanted = (
+            ("host", server) if lists else None,
+            "" if at is None else f"{translation.number_text(at[0])}:{at[1]}",
+            sorted(tuple(str(translation.member(member)) for member in each) for each in lists),
+        )
+        found = self._fence.server, self._fence.at, sorted(self._fence.lists)
+        return [] if wanted == found else [Difference("the fence", wanted, found)]
+
+
+def _gate(replica: Replica) -> Gate:
+    """A gate that remembers no earlier permit, as the model's does not."""
+    assert isinstance(replica.line, Wire)
+    return Gate(replica.line.connection, replica.state)
+
+
+def _begins_to_train(before: Process, after: Process) -> bool:
+    return after.at == "arrive" and before.at not in ("arrive", "wake")
