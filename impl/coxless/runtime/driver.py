@@ -241,6 +241,8 @@ class Driver:
                 current.in_doubt = True
                 current.asked_at = 0 if recorder is None else now()
                 try:
+                    if recorder is not None and self.gate is not None:
+                        recorder.store(self.connection)
                     if self._depends_on_the_run(operation) and not self._keeps_its_run(operation):
                         continue
                     reply = perform[operation.__class__](operation)

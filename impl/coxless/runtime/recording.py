@@ -12,8 +12,9 @@ a line that says so. Without COXLESS_TRACE nothing is written, and no clock is r
 
 n counts the lines of the file. t is the kind of the line: start, vote, op, broken (the operation may or may not have
 taken effect), fast, delete, forgot (keys that are not deleted after all, since the connection broke; the first of them
-may have been), decision, left, end (superseded), full (the limit) or provisional (the rank may still follow another run
-than the one that the line names; it then begins a new file, as a new process does).
+may have been), decision, left, end (superseded), full (the limit), store (where the launchers can move it: the ID of the
+store of the following operations) or provisional (the rank may still follow another run than the one that the line
+names; it then begins a new file, as a new process does).
 
 A fast line is a whole advance on the fast path: the vote o, the barrier with `size` members that let through, the
 compare_set of the register from x to d with its reply r, the wake by the winner, and the decision. The supervisor has a
@@ -27,7 +28,8 @@ import os
 import platform
 import threading
 import time
-from collections.abc import Mapping, Sequence
+import weakref
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -36,11 +38,14 @@ from coxless.errors import CoxlessError
 from coxless.protocol import Decision, Operation, RankState
 from coxless.protocol.values import encode_members
 from coxless.protocol.variables import path_variable, size_variable
+from coxless.stores.connection import Connection
 
 logger = logging.getLogger(__name__)
 
 LIMIT = 64 * 1024 * 1024
 SUFFIX = ".jsonl"
+STORE_ID = "coxless_failover:recorded_as"
+"""A key without the prefix of a run. The first rank that records in a store sets it."""
 _LONGEST_ERROR = 300
 now = time.monotonic_ns
 
@@ -74,6 +79,8 @@ class Recorder:
         """Bytes in whole lines so far."""
         self._last = 0
         """Bytes in the last line."""
+        self._store: tuple[Callable[[], object], str] = object, ""
+        """A weak reference to the client that has last asked for the ID of its store, and that ID."""
 
     def write(self, kind: str, **fields: Any) -> None:
         """Log one JSON line of this `kind` with these fields, unless the file has reached its size limit."""
@@ -146,6 +153,16 @@ class Recorder:
                 return
             os.close(former)
         self.start(state)
+
+    def store(self, connection: Connection) -> None:
+        """Log the ID of the connection's store if it is a new one. Raises ConnectionBroken."""
+        client, known = self._store
+        if client() is not connection.store:
+            with connection.within(""):
+                found = connection.compare_set(STORE_ID, "", os.urandom(8).hex())
+            self._store = weakref.ref(connection.store), found
+            if found != known:
+                self.write("store", id=found, b=now())
 
     def vote(self, state: RankState) -> None:
         """Log this rank's vote (whether its training step worked) on the present iteration, if it takes part in it."""
