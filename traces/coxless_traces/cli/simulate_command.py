@@ -26,7 +26,7 @@ from coxless_traces.simulation.coverage import Line, Point
 from coxless_traces.simulation.loops import BATCH, LOOPS
 from coxless_traces.simulation.run import Outcome
 from coxless_traces.simulation.sweep import Guide, Task, shrink, sweep
-from coxless_traces.simulation.world import LAUNCHERS, SAVEPOINTS, Setup
+from coxless_traces.simulation.world import LAUNCHERS, MOVING, SAVEPOINTS, Setup
 
 MOST_RANKS = 64
 EVERY = 10.0
@@ -56,7 +56,11 @@ def _list_faults(context: click.Context, _: click.Parameter, asked: bool) -> Non
     help="The number of ranks.  [default: 5, or 2 for each host]",
 )
 @click.option(
-    "--store", type=Name("store", ("tcp", "etcd")), default="tcp", show_default=True, help="The kind of store."
+    "--store",
+    type=Name("store", ("tcp", "etcd", MOVING)),
+    default="tcp",
+    show_default=True,
+    help="The kind of store. moving: a TCPStore that the launchers move, while the old one lives on.",
 )
 @click.option(
     "--loop",
@@ -133,6 +137,8 @@ def simulate(
             raise click.UsageError(f"{ranks} ranks cannot be shared evenly among {hosts} hosts: take --ranks {even}.")
     if loop == LAUNCHERS and (hosts or store != "tcp"):
         raise click.UsageError("--loop launchers has a machine for each rank, and its own store: give only --ranks.")
+    if store == MOVING and (hosts or loop == SAVEPOINTS):
+        raise click.UsageError(f"--store {MOVING} takes a crew of ranks: leave out --hosts and --loop {SAVEPOINTS}.")
     if loop in (SAVEPOINTS, LAUNCHERS):
         if validated:
             raise click.UsageError(

@@ -11,6 +11,7 @@ Format:
     With `COXLESS_TRACE=FOLDER`, each process writes JSON Lines there, for `coxless validate` and `coxless report`.
 
     - `rankRANK.PID.TIME.jsonl`: store operations, votes and decisions. A kill loses at most the operation in flight.
+      If the launchers can move the store, a line names each store that the rank comes to.
     - `trainingRANK.PID.TIME.jsonl`: the events of `DataParallel`'s state machine. A kill loses those since the last
       update. A crew of hosts records none.
     - `supervisor.PID.TIME.jsonl`: what `coxless run` saw of its processes. Lines of the kind `job` are its journal.

@@ -76,6 +76,8 @@ class Recording(NamedTuple):
     nonce: int = 0
     until: int = FOREVER
     """When its file reached the size limit."""
+    stores: tuple[tuple[int, str, int], ...] = ()
+    """If the launchers can move the store: the line, the ID and the time of each one that the process came to."""
 
     @property
     def first_moment(self) -> int:
@@ -121,6 +123,7 @@ class _Reader:
         self.clean_up: list[Item] = []
         self.start: dict[str, Any] = {}
         self.members: dict[str, None] = {}
+        self.stores: list[tuple[int, str, int]] = []
         self.last = 0
         self.until = FOREVER
 
@@ -182,6 +185,10 @@ class _Reader:
                 main.append(Item(self.name, number, "vote", "", None, (fields["k"], fields["flag"]), 0, 0))
             case "left" | "end" as kind:
                 main.append(Item(self.name, number, kind, "", None, fields.get("what"), 0, 0))
+            case "store":
+                if type(fields["id"]) is not str or type(fields["b"]) is not int:
+                    raise TypeError("a store has a text as its ID, and a number as its time")
+                self.stores.append((number, fields["id"], fields["b"]))
             case "full":
                 if type(fields["b"]) is not int:
                     raise TypeError("its time is no number")
@@ -249,7 +256,7 @@ class _Reader:
             return None
         return Recording(
             self.name, rank, pid, told[1], told[2], told[3], _stretched(main), tuple(self.clean_up),
-            tuple(self.members), self.words.number(nonce), self.until,
+            tuple(self.members), self.words.number(nonce), self.until, tuple(self.stores),
         )  # fmt: skip
 
 

@@ -95,7 +95,7 @@ class Director:
         if self._settling and not (all_train and abs(world.observer.last - self._lost_at) > 2):
             return False
         self._settling = False
-        if fault.kind in ("lose store", "lose local store"):
+        if fault.kind in ("lose store", "lose local store", "move store"):
             return all_train
         if fault.kind in REBOOTS:
             return all_train and self._spares_the_last_decision(fault)
@@ -168,7 +168,7 @@ class Director:
         self._acting.append((fault.kind, over))
         self._changes = 0.0
         do = self._to_the_store if fault.kind in (*NOBODYS, "lose local store") else self._to_a_rank
-        do = self._reboot if fault.kind in REBOOTS else do
+        do = self._reboot if fault.kind in REBOOTS else self._move if fault.kind == "move store" else do
         for undo in (self._to_the_job if fault.kind in OF_A_JOB else do)(fault, over):
             world.scheduler.call_at(over, undo)
         world.network.changed()
@@ -271,6 +271,17 @@ class Director:
             if place not in struck:
                 yield from self._to_a_rank(fault._replace(kind="partition", rank=place.rank), back)
 
+    def _move(self, fault: Fault, over: float) -> Iterator[Callable[[], object]]:
+        """Do the fault, and yield what ends it."""
+        world, behind = self._world, self._world.places[fault.rank].host
+        assert world.moves is not None
+        self._settling, self._lost_at = True, world.observer.last
+        world.server = world.moves.move()
+        for place in world.hosts[behind]:
+            place.touched = max(place.touched, over + world.pace.heartbeat_interval)
+        world.moves.follow(1 - behind)
+        yield partial(world.moves.follow, behind)
+
     def _to_the_store(self, fault: Fault, over: float) -> Iterator[Callable[[], object]]:
         """Do the fault, and yield what ends it."""
         world, server = self._world, self._world.server
@@ -356,5 +367,5 @@ class Director:
                 for link in world.links_of(process):
                     link.silent = True
                     # A host that is back resets the connection. Nothing else ends that of a group's meeting.
-                    if world.setup.store == "tcp" and world.setup.loop != "numbers":
+                    if world.setup.store != "etcd" and world.setup.loop != "numbers":
                         yield link.close

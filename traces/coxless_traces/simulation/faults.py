@@ -7,14 +7,14 @@ mistakes than one in which everything does.
 import json
 import math
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from operator import index
 from pathlib import Path
 from typing import NamedTuple
 
 from coxless_model.runs import files
 from coxless_traces.simulation.network.links import RARE
-from coxless_traces.simulation.world import LAUNCHERS, SAVEPOINTS, Setup, is_unnamed
+from coxless_traces.simulation.world import LAUNCHERS, MOVING, SAVEPOINTS, Setup, is_unnamed
 
 KINDS = {
     "kill": "a rank is killed, marked dead by its supervisor, and started again",
@@ -39,6 +39,7 @@ KINDS = {
     "hang store": "the store does not answer",
     "lose store": "the store is killed, and comes back empty",
     "lose store at will": "the same at any moment, also where the store-loss clause does not hold",
+    "move store": "with --store moving: it moves, and the rank's host stays on the old one while the fault lasts",
     "reboot": "the store is lost together with a rank, which reaches the empty store before the others do",
     "reboot host": "the same with a supervisor and all its ranks",
     "lose local store": "in a crew of hosts: the store of a rank's host is killed, and comes back empty",
@@ -131,6 +132,7 @@ def kinds_in(setup: Setup) -> list[str]:
     if setup.loop == LAUNCHERS:
         return [*_ALSO_LAUNCHERS, *_ONLY_LAUNCHERS]
     lacks += _ONLY_SAVEPOINTS + _ONLY_LAUNCHERS
+    lacks += ("lose store", "lose store at will", *REBOOTS) if setup.store == MOVING else ("move store",)
     lacks += () if setup.loop == "job" else OF_A_JOB
     lacks += () if setup.evicts else (*GRAY, *UNANNOUNCED, "close lines")
     return [kind for kind in KINDS if kind not in lacks and (setup.hosts or kind != "lose local store")]
@@ -144,7 +146,9 @@ def plan(seed: int, setup: Setup, seconds: float) -> tuple[Fault, ...]:
         return tuple(_of_launchers(random.Random(f"faults {seed} {setup.ranks}"), setup, seconds))
     gray = _gray(random.Random(f"gray {seed}"), setup, seconds) if setup.evicts else ()
     closes = _closes(random.Random(f"closes {seed}"), setup, seconds) if setup.evicts else ()
-    reboots = _reboots(random.Random(f"reboots {seed}"), setup, seconds) if is_unnamed(seed) else ()
+    reboots: Iterable[Fault] = _reboots(random.Random(f"reboots {seed}"), setup, seconds) if is_unnamed(seed) else ()
+    if setup.store == MOVING:
+        reboots = _moves(random.Random(f"moves {seed}"), setup, seconds)
     quiet = _unannounced(random.Random(f"unannounced {seed}"), setup, seconds) if setup.evicts else ()
     others = _others(random.Random(f"faults {seed}"), setup, seconds)
     return tuple(sorted((*others, *gray, *closes, *reboots, *quiet), key=lambda each: each.at))
@@ -191,6 +195,13 @@ def _unannounced(chance: random.Random, setup: Setup, seconds: float) -> Iterato
 def _reboots(chance: random.Random, setup: Setup, seconds: float) -> Iterator[Fault]:
     for _ in range(chance.randint(1, max(3, round(seconds / 60)))):
         yield _drawn(chance, chance.uniform(0.0, seconds), chance.choice(REBOOTS), chance.randrange(setup.ranks))
+
+
+def _moves(chance: random.Random, setup: Setup, seconds: float) -> Iterator[Fault]:
+    for _ in range(chance.randint(1, max(3, round(seconds / 60)))):
+        at, rank = chance.uniform(0.0, seconds), chance.randrange(setup.ranks)
+        # A stay beyond the heartbeat timeout lets each side try to go on without the other.
+        yield _drawn(chance, at, "move store", rank)._replace(lasts=chance.choice((0.01, 3.0, 45.0, 90.0)))
 
 
 def _others(chance: random.Random, setup: Setup, seconds: float) -> tuple[Fault, ...]:

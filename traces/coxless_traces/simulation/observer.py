@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from coxless import Iteration
 from coxless.protocol import keys
-from coxless.protocol.values import Member, parse_record
+from coxless.protocol.values import Member, Record, parse_record
 from coxless_traces.simulation.machine.scheduler import Process
 
 KEPT = 2000
@@ -53,6 +53,10 @@ class Observer:
         self._votes: dict[tuple[Member, int], bool] = {}
         self._seen: dict[int, tuple[int, Process]] = {}
         """For each rank, the last iteration that it was told, and the process that was."""
+        self._final: dict[int, tuple[str, Member | None]] = {}
+        """The epoch and the winner of each iteration that was the first decision of a new store."""
+        self._told: dict[Process, tuple[int, str, Member | None]] = {}
+        """The number, the epoch and the winner of the last iteration of each process."""
 
     def say(self, now: float, what: str) -> None:
         """Note something that is wrong, whatever has happened before."""
@@ -75,11 +79,25 @@ class Observer:
         elif record.iteration > self.last:
             self._broken(now, f"S2: iteration {record.iteration} follows {self.last}")
 
+    def overrule(self, record: Record) -> None:
+        """Note the first decision of a new store. It replaces one that an old store makes of the same iteration."""
+        number = record.iteration
+        self._final[number] = record.epoch, record.winner
+        for table in (self._agreed, self._state, self._witness):
+            table.pop(number, None)
+
+    def _is_overruled(self, process: Process) -> bool:
+        number, *decided = self._told.get(process, (0,))
+        return tuple(decided) != self._final.get(number, tuple(decided))
+
     # --- the ranks
 
     def entered(self, now: float, process: Process, iteration: Iteration) -> None:
         """Note what a rank was told (S1, S4, S5, S6, S8, S9)."""
         number, me = iteration.number, iteration.participants[iteration.index]
+        self._told[process] = number, iteration.epoch, iteration.winner
+        if self._is_overruled(process):
+            return
         agreed = Agreed(
             iteration.epoch, iteration.participants, iteration.holders, iteration.committed, iteration.winner
         )
@@ -89,7 +107,7 @@ class Observer:
         if str(me.rank) != process.name.partition(" ")[0].removeprefix("rank"):
             self._broken(now, f"S4: {process.name} takes part in iteration {number} as {me}")
         before, owner = self._seen.get(me.rank, (0, process))
-        if number <= before:
+        if number <= before and not (owner is not process and self._is_overruled(owner)):
             self._broken(now, f"S5: {process.name} is told of iteration {number} after {before}")
         if owner is not process and owner.code is None:
             self._broken(now, f"S6: {process.name} takes part in iteration {number}, and so does {owner.name}")
@@ -128,6 +146,8 @@ class Observer:
 
         early: its loop body goes on after `step.average()`. Then the most senior participant has to stay.
         """
+        if self._is_overruled(process):
+            return
         before, agreed = self._state.get(number - 1), self._agreed.get(number)
         if early and agreed and number not in self._witness:
             self._witness[number] = min(agreed.participants, key=lambda one: (self._since.get(one, number), one.rank))

@@ -30,6 +30,7 @@ from coxless.runtime.peers.reports import report_key
 from coxless.stores.connect import connect
 from coxless_traces.simulation.disk import Disk
 from coxless_traces.simulation.machine.scheduler import Process
+from coxless_traces.simulation.moves import Moves
 from coxless_traces.simulation.network.gloo import Gloo
 from coxless_traces.simulation.network.links import Link, Network
 from coxless_traces.simulation.network.probes import Probes
@@ -41,6 +42,8 @@ SAVEPOINTS = "savepoints"
 """A preset of `loops/launchers`, on the world's store. Its hosts are machines, and without any each rank has one."""
 LAUNCHERS = "launchers"
 """The other preset. Each rank has a machine, and the launchers run the store."""
+MOVING = "moving"
+"""The store that the launchers move."""
 REJOINS = 3600
 """How long (s) a job waits for a rank. Each one comes back, so a wait in vain is a fault, and breaks L1."""
 
@@ -174,7 +177,11 @@ class World:
         """What the library has to find in place of its own."""
         self.server: Any
         """The job's store."""
-        if setup.store == "etcd":
+        self.moves = Moves(self.scheduler, self.observer, self._written) if setup.store == MOVING else None
+        if self.moves is not None:
+            self.address, self.server = "simulated:29400", self.moves.servers[0]
+            self.standins += self.moves.standins()
+        elif setup.store == "etcd":
             from coxless_traces.simulation.network import etcd  # only this needs the extra `etcd`
 
             self.address, self.server = etcd.ADDRESS, etcd.Etcd(self.network, self._written)
@@ -264,7 +271,8 @@ class World:
             self.observer.say(now, f"the supervisor takes rank {place.rank} for hung, and nothing has silenced it")
 
     def links_of(self, process: Process) -> list[Link]:
-        return [link for each in (self.server, *self.local_servers) for link in each.links if link.owner is process]
+        servers = [self.server] if self.moves is None else self.moves.servers
+        return [link for each in (*servers, *self.local_servers) for link in each.links if link.owner is process]
 
     def _connect(self, address: str, *, timeout: timedelta = timedelta(seconds=10)) -> Any:
         if address.startswith("etcd://"):
@@ -273,7 +281,7 @@ class World:
         until = self.scheduler.now + timeout.total_seconds()
         while True:
             try:
-                return SimulatedStore(server, self.network)
+                return SimulatedStore(server if self.moves is None else self.moves.server_of, self.network)
             except OSError as error:
                 if self.scheduler.now >= until:
                     raise StoreUnreachableError(f"no store at {address}: {error}") from None

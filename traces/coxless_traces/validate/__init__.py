@@ -3,7 +3,8 @@
 A run with COXLESS_TRACE=FOLDER records one file for each process. `verdict.py` checks such a folder: start
 there. Then read `search.py` (the loop), `order.py` (which line comes next?), `explain.py` (how does the model do what
 a line tells?), `silent_actions.py` (what happened without a line?) and `alone.py` (is a line impossible in any order?).
-`search_node.py` and `readers.py` hold the data that they share. `savepoints/validate` checks the launchers.
+`search_node.py` and `readers.py` hold the data that they share. `moves.py` prepares a job whose store has
+moved. `savepoints/validate` checks the launchers.
 
 This folder may import `recordings`, `store_check`, `conformance` and the model.
 

@@ -17,11 +17,13 @@ from coxless_model.spec.process import Process
 from coxless_model.spec.store import REGISTER
 from coxless_model.spec.values import Member, Signature
 from coxless_traces.recordings.ranks import EVENTS, Item
+from coxless_traces.validate.moves import MOVE
 from coxless_traces.validate.search_node import Node, Run, Slot, model_steps
 from coxless_traces.validate.silent_actions import (
     begin_process,
     lose_store,
     losses_seen,
+    move_store,
     notice_broken_connection,
     notice_death,
     run_out_of_patience,
@@ -39,7 +41,9 @@ def explain(run: Run, node: Node, thread: int, item: Item) -> Iterator[Node]:
     """Read the next line of a thread, and yield each node to which the model gets by doing what the line tells."""
     node = node.after_line(run, thread)
     recording = thread // 2
-    if thread == run.environment:
+    if item.kind == MOVE:
+        yield move_store(node, beyond=item.result)
+    elif thread == run.environment:
         yield from lose_store(run, node)
         if not node.state.shared.store.entries:
             yield node  # there was nothing to lose

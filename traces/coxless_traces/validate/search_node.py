@@ -17,6 +17,7 @@ from coxless_model.spec.step_table import STEPS
 from coxless_model.spec.store import REGISTER
 from coxless_model.spec.values import Member
 from coxless_traces.recordings.ranks import FOREVER, Item, Recording
+from coxless_traces.validate.moves import MOVE, untangled
 from coxless_traces.validate.readers import Place, Readers
 
 NAMING = ("take_incarnation", "renew_incarnation", "create_register")
@@ -48,6 +49,12 @@ class Run(NamedTuple):
     """The recordings of the processes that were killed before their first operation had a line."""
     slack: int = 0
     """How far (ns) the times of two processes are taken to be off."""
+    split: tuple[str, ...] = ()
+    """The violations of G1, which need no search."""
+
+    @property
+    def has_moved(self) -> bool:
+        return any(item.kind == MOVE for item in self.threads[-1])
 
     @property
     def environment(self) -> int:
@@ -66,13 +73,17 @@ def run_of(recordings: list[Recording], seen_dead: list[int], losses: tuple[Item
     """
     if not timed:
         seen_dead, losses = [FOREVER] * len(recordings), None
+    split: tuple[str, ...] = ()
+    if (moved := untangled(recordings, seen_dead)) is not None:
+        recordings, seen_dead, losses, split = moved
     setting = Setting(max(one.world_size for one in recordings), recordings[0].min_ranks, PLENTY, PLENTY)
     budgets = Budgets(*(PLENTY for _ in Budgets._fields))._replace(lost_replies=0, **dict.fromkeys((*STALE, *GRAY), 0))
     threads = [thread for one in recordings for thread in (one.main, one.clean_up)]
     system = Hardened(setting, budgets, beyond=True)
     until = min(one.until for one in recordings)
     readers, mute = Readers(threads), tuple(number for number, one in enumerate(recordings) if not one.main)
-    return Run(recordings, [*threads, losses or ()], seen_dead, losses is not None, system, until, readers, timed, mute)
+    threads.append(losses or ())
+    return Run(recordings, threads, seen_dead, losses is not None, system, until, readers, timed, mute, split=split)
 
 
 class Slot(NamedTuple):

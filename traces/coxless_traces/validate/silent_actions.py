@@ -13,11 +13,12 @@ Each function yields the nodes after the action, or none where it cannot have ha
 
 from collections.abc import Iterator
 
-from coxless_model.checker.system import Action
+from coxless_model.checker.system import ENVIRONMENT, Action, State
 from coxless_model.spec.environment import with_another, with_process, with_pulse
-from coxless_model.spec.ghost import GroundTruth
+from coxless_model.spec.ghost import Ghost, GroundTruth
 from coxless_model.spec.hardened import slow
 from coxless_model.spec.process import RUN_OVER, start
+from coxless_model.spec.store import lost
 from coxless_model.spec.values import Member
 from coxless_traces.recordings.ranks import Item
 from coxless_traces.validate.search_node import Node, Run, Slot, model_steps
@@ -32,6 +33,18 @@ def lose_store(run: Run, node: Node) -> Iterator[Node]:
     for action, after in run.system.shared_steps(shared._replace(pulse=())):
         if action.name == "lose_store":
             yield node.with_shared(after._replace(pulse=shared.pulse)).with_actions(action)
+
+
+def move_store(node: Node, *, beyond: bool) -> Node:
+    """The ranks go on in a new store, which has a history of its own. `beyond`: the move clause does not hold.
+
+    A restarted rank may take part in the old store's last iteration again, since that may be overruled.
+    """
+    shared, ranks = node.state
+    ghost = Ghost(wrong=shared.ghost.wrong, void=shared.ghost.void or beyond)
+    ranks = tuple(each._replace(highest=min(each.highest, max(shared.ghost.decided - 1, 0))) for each in ranks)
+    node = node._replace(state=State(shared._replace(store=lost(shared.store), ghost=ghost, leaked=()), ranks))
+    return node.with_actions(Action(ENVIRONMENT, "lose_store", None, None))
 
 
 def losses_seen(run: Run, node: Node) -> tuple[Item, ...]:

@@ -219,7 +219,7 @@ def _of_the_protocol(
     # A store that replies falsely can make a line name a list that nobody wrote.
     whole = all(flaw.harmless or flaw.open_end or UNLISTED in flaw.what for flaw in verdict.flaws)
     unrecorded = unrecorded_ranks(files)
-    if run.timed and whole and not unrecorded:
+    if run.timed and whole and not unrecorded and not run.has_moved:  # that check knows only one store
         progress("checking the store's replies", 0, 1)
         history = history_of(files, supervisors)
         if faults := [] if history is None else check(history):
@@ -233,7 +233,7 @@ def _of_the_protocol(
         explained=lines_explained(run, result.node),
         wrong_suspicions=PLENTY - shared.budgets.suspicions,
         steps_back=result.steps_back,
-        broken=tuple(f"{one.property}: {one.what.format(one.member)}" for one in broken),
+        broken=(*run.split, *(f"{one.property}: {one.what.format(one.member)}" for one in broken)),
         void=shared.ghost.void,
         search=result if broken else None,
     )

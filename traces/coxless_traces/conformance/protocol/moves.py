@@ -1,30 +1,28 @@
 """Lockstep replay of the model `moving`: the protocol's generators on one real store for each term.
 
-Each proposal of a new epoch passes the library's `Gate`, on the rank's own connection. The host's part is played here,
-from what the store holds, with the library's `granted` and `settled`. Besides what `lockstep.py` compares on every
-store, this compares the fence, and whether the gate opens.
+Each proposal of a new epoch passes the library's `Gate`, on the rank's own connection. `host.py` answers it. Besides what
+`lockstep.py` compares on every store, this compares the fence, and whether the gate opens.
 """
 
-import json
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import count
 from types import SimpleNamespace
+from typing import NamedTuple, cast
 from unittest import mock
 
-from coxless._internal.codec import parsed
-from coxless.launcher.failover.fences import Fence, Names, granted, settled
-from coxless.protocol import ConnectionBroken, keys
+from coxless.launcher.failover.fences import Fence
+from coxless.protocol import ConnectionBroken
 from coxless.protocol.operations import CompareSet, Read, Set
-from coxless.protocol.values import DEAD, parse_members, parse_record
 from coxless.runtime import fence as gates
-from coxless.runtime.fence import APPLICATION, PERMIT, Application, Gate, Permit, barrier_of, digest_of, names_in
+from coxless.runtime.fence import APPLICATION, PERMIT, Gate
 from coxless_model.checker.system import ENVIRONMENT, Action, State, enabled
 from coxless_model.moves.moving import Moving, Stores
 from coxless_model.spec.process import Process
 from coxless_model.spec.values import names
 from coxless_traces import translation
+from coxless_traces.conformance.protocol.host import Host, permit_of
 from coxless_traces.conformance.protocol.lockstep import Difference, Lockstep, Replica
 from coxless_traces.conformance.protocol.run import LockstepRun
 from coxless_traces.conformance.targets import Line, Target, Wire, target
@@ -44,39 +42,16 @@ def runs(system: Moving, first: Target) -> Iterator[Callable[[], LockstepRun]]:
         yield lambda: LockstepRun(system, first, MovingLockstep(system, store))
 
 
-class _Host:
-    """The launcher that runs one store."""
+class _Store(NamedTuple):
+    target: Target
+    line: Line
+    """That of its launcher."""
+    host: Host
 
-    def __init__(self, number: int, store: Target) -> None:
-        self.server, self.store = ("host", number), store
-        self.line: Line = store.open()
 
-    def granting(self, fence: Fence) -> Fence | None:
-        """The fence with which the application in the store gets its permit, if it can."""
-        asked = parsed(Application, self._read(APPLICATION) or "")
-        at, listed = self._register()
-        if asked is None or asked.at != at:
-            return None
-        dead = [name for each in fence.lists for name in each if self._read(keys.heartbeat(name)) == DEAD]
-        return granted(fence, self.server, at, listed, self._members(asked.epoch), dead)
-
-    def settling(self, fence: Fence) -> Fence:
-        return settled(fence, self.server, *self._register())
-
-    def publish(self, fence: Fence) -> None:
-        self.line.perform(Set("permit", PERMIT, json.dumps(Permit(fence.at, tuple(map(digest_of, fence.lists))))))
-
-    def _register(self) -> tuple[str, Names]:
-        record = parse_record(self._read(keys.REGISTER) or "")
-        return barrier_of(record), self._members(record.epoch) if record.iteration else ()
-
-    def _members(self, epoch: str) -> Names:
-        text = self._read(keys.members(epoch))
-        return () if text is None else names_in(parse_members(epoch, text))
-
-    def _read(self, key: str) -> str | None:
-        text = self.line.perform(Read("permit", key))
-        return None if text is None else str(text)
+def _opened(number: int, store: Target) -> _Store:
+    line = store.open()
+    return _Store(store, line, Host(number, lambda key: cast("str | None", line.perform(Read("permit", key)))))
 
 
 class MovingLockstep(Lockstep):
@@ -84,26 +59,26 @@ class MovingLockstep(Lockstep):
 
     def __init__(self, system: Moving, store: Callable[[int], Target]) -> None:
         super().__init__(system, store(0))
-        self._store = store
-        self._hosts = [_Host(0, self.target)]
+        self._open = store
+        self._stores = [_opened(0, self.target)]
         self._control.close()
         self._fence = Fence()
 
     def close(self) -> None:
         super().close()
-        for host in self._hosts:
-            host.line.close()
+        for store in self._stores:
+            store.line.close()
 
     def _take(self, before: State, action: Action, after: State) -> list[Difference]:
         if action.name == "move_store":
-            (store := self._store(len(self._hosts))).clear()
-            self._hosts.append(_Host(len(self._hosts), store))
+            (store := self._open(len(self._stores))).clear()
+            self._stores.append(_opened(len(self._stores), store))
         elif action.name == "settle":
-            self._choose(self._hosts[-1].settling(self._fence))
+            self._choose(self._stores[-1].host.settling(self._fence))
         if action.rank == ENVIRONMENT or action.name == "follow":  # the rank notices at its next operation
             return []
         number, place = before.shared.following[action.rank], int("second process" in action.note)
-        self.target, self._control = self._hosts[number].store, self._hosts[number].line
+        self.target, self._control = self._stores[number].target, self._stores[number].line
         if action.name in ("permit", "await_permit", "propose_new_epoch") and "connection lost" not in action.note:
             differences = self._at_the_gate(before, action, place)
             if differences or action.op is None:
@@ -113,7 +88,9 @@ class MovingLockstep(Lockstep):
         processes, replicas = after.ranks[action.rank].processes, self.ranks[action.rank]
         if differences or action.op is None or len(processes) != len(before.ranks[action.rank].processes):
             return differences
-        if action.name != "mark_dead" and _begins_to_train(before.ranks[action.rank].processes[place], processes[place]):
+        if action.name != "mark_dead" and _begins_to_train(
+            before.ranks[action.rank].processes[place], processes[place]
+        ):
             is_open = _gate(replicas[place]).is_open()
             if is_open != (processes[place].conn == number):
                 return [Difference("whether it may take the fast path", not is_open, is_open)]
@@ -130,7 +107,7 @@ class MovingLockstep(Lockstep):
 
         def host_answers(_: float) -> None:
             replica.line.perform(Read("permit", APPLICATION))  # the application has no reply, and has arrived now
-            answers.append(self._hosts[-1].granting(self._fence) if number == len(self._hosts) - 1 else None)
+            answers.append(self._stores[-1].host.granting(self._fence) if number == len(self._stores) - 1 else None)
             if action.name == "permit" and answers[-1] is not None:
                 self._choose(answers[-1])
 
@@ -161,15 +138,15 @@ class MovingLockstep(Lockstep):
 
     def _choose(self, fence: Fence) -> None:
         self._fence = fence
-        self._hosts[-1].publish(fence)
+        self._stores[-1].line.perform(Set("permit", PERMIT, permit_of(fence)))
 
     def _contents(self) -> dict[str, str]:
         return {key: text for key, text in super()._contents().items() if key not in (APPLICATION, PERMIT)}
 
     def _compare(self, after: State) -> list[Difference]:
         stores: Stores = after.shared
-        for number, host in enumerate(self._hosts):
-            self.target = host.store
+        for number, store in enumerate(self._stores):
+            self.target = store.target
             if differences := super()._compare(State(stores.view(number), after.ranks)):
                 return differences
         server, at, lists = stores.fence
