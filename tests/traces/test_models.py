@@ -37,7 +37,7 @@ def coxless(line, code=0):
 
 
 def test_the_registry_has_every_model_and_the_manual_has_the_registry():
-    assert set(MODELS) == set(protocols()) and set(DRIVERS) == {"hardened", "naive", *JOBS}
+    assert set(MODELS) == set(protocols()) and set(DRIVERS) == {"hardened", "moving", "naive", *JOBS}
     assert {term for each in MODELS.values() for term in each.terms.values()} == set(JOB_HELP)
     page = (Path(__file__).parents[2] / "docs/reference/commands.md").read_text(encoding="utf-8")
     for name, model in MODELS.items():
@@ -83,9 +83,9 @@ def test_hypothesis_shows_its_progress_and_stops_at_its_limit(model, monkeypatch
     for module in ("coxless_model.hypothesis_machine", "coxless_model.cli.progress"):
         monkeypatch.setattr(f"{module}.time", SimpleNamespace(monotonic=count().__next__))
     output = coxless(f"hypothesis {model} --seconds 10 --max-examples 999 --seed 1")
-    examples = 2 * 999 if model == "hardened" else 999  # it has two state machines
+    examples = 2 * 999 if model in ("hardened", "moving") else 999  # each has two state machines
     assert f"5 s: 0 of {examples} examples" in output and "came to the limit of 10 s" in output
-    assert ("rejoins:" in output) == (model in ("hardened", "mirrors"))
+    assert ("rejoins:" in output) == (model in ("hardened", "moving", "mirrors"))
 
 
 @pytest.mark.parametrize("command", ["check", "hypothesis --seed 1", "fuzz --seed 1"])

@@ -17,7 +17,7 @@ class History(NamedTuple):
 
     def deciding(self, store: int, fenced: bool, iteration: int, record: Hashable) -> "History":
         """The history after `store` has ended the iteration of `record`. `fenced`: a newer store has had a permit."""
-        after = self
+        after, fenced = self, fenced and not (self.void and store > 0)
         if fenced and store in self.late:
             after = after._noting("G1", f"store {store} decides a second iteration after a newer store was permitted")
         elif fenced:
@@ -40,7 +40,8 @@ class History(NamedTuple):
 def one_group_goes_on(state: State) -> str | None:
     """Once a newer store has had a permit, an old store decides at most one more iteration.
 
-    This needs no clause and no clock. Otherwise two groups both go on, and each takes itself for the job.
+    For the job's first store this always holds, and for a later one within the move clause (see G2). Otherwise two
+    groups both go on, and each takes itself for the job.
     """
     return dict(state.shared.history.wrong).get("G1")
 
@@ -49,8 +50,8 @@ def one_line_of_updates(state: State) -> str | None:
     """Two groups never commit different updates: all stores that end an iteration end the same decision of it.
 
     So the ranks that are left behind can commit only the update that the new group has trained with them. This holds
-    within the move clause: each list of the fence has an anchor that is alive, and no rank has to give up its decision
-    for one of an older store, which takes a second move.
+    within the move clause: each list of the fence has a member that has followed, and not only a dead one; and no rank
+    has to give up its decision for one of an older store, which takes a second move.
     """
     return dict(state.shared.history.wrong).get("G2")
 

@@ -1,0 +1,53 @@
+"""The library follows a move of its store on real TCPStores, with its own gate and fence."""
+
+import pytest
+
+from coxless.launcher.failover.fences import granted
+from coxless.runtime import fence
+from coxless_model import CounterexampleError, Model, Scenario
+from coxless_traces import Library
+from coxless_traces.conformance.protocol import host
+
+pytestmark = pytest.mark.processes
+
+
+@pytest.fixture(scope="module")
+def library():
+    with Library("tcp") as opened:
+        yield opened
+
+
+def training(ranks=2):
+    return Scenario(ranks, protocol="moving").advance(to=2)
+
+
+def split():
+    return training().move_store().follow(1, voted=True).advance(2).follow(0).advance()
+
+
+def test_the_library_follows_a_move_that_leaves_a_rank_behind(library):
+    assert library.replay(split()) == len(split().states) - 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("module", "name", "wrong", "difference"),
+    [
+        (fence, "allows", lambda *_: True, "the gate|the fence"),
+        (fence.Gate, "is_open", lambda _: False, "fast path"),
+        (host, "settled", lambda old, *_: old, "the fence"),
+        (host, "granted", lambda *given: granted(*given[:3], (), *given[4:]), "the fence"),
+    ],
+    ids=["an open gate", "a closed fast path", "no settling", "no unchanged list"],
+)
+def test_the_replay_notices_a_wrong_gate_or_fence(library, monkeypatch, tmp_path, module, name, wrong, difference):
+    monkeypatch.setattr(module, name, wrong)
+    with pytest.raises(CounterexampleError, match=difference):
+        library.replay(split(), output=tmp_path)
+
+
+@pytest.mark.long
+def test_the_library_follows_random_runs_with_two_moves(library, tmp_path):
+    model = Model(3, 4, protocol="moving", moves=2, crashes=2, restarts=2, suspicions=2, failed_votes=1, lost_replies=2)
+    reach = library.run_hypothesis(model, max_examples=15, seed=1, output=tmp_path)
+    assert all(reach.taken[each] for each in ("follow", "permit", "await_permit", "settle", "restore_register"))
