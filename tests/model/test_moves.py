@@ -43,7 +43,9 @@ def broken_by(system, story):
     """The properties that fail after the actions, each of which is named by a line of the story."""
     state = system.initial()
     for line in story.strip().splitlines():
-        said = {f"{each.rank} {each.name} {each.result} {each.note}": after for each, after in successors(system, state)}
+        said = {
+            f"{each.rank} {each.name} {each.result} {each.note}": after for each, after in successors(system, state)
+        }
         state = next(after for words, after in said.items() if all(part.strip() in words for part in line.split("|")))
     return {name for name, _ in violations(system, state)}
 
@@ -180,6 +182,6 @@ def test_the_state_machine_finds_two_groups_only_without_the_gate(tmp_path, monk
     run_machine(tmp_path, 60)
     monkeypatch.setattr(moving.Server, "allows", lambda *_: True)
     forget_states()
-    with pytest.raises(CounterexampleError, match="G2|S1"):
+    with pytest.raises(CounterexampleError, match=r"G2|S1"):
         run_machine(tmp_path, 60)
     forget_states()

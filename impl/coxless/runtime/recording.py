@@ -12,8 +12,8 @@ a line that says so. Without COXLESS_TRACE nothing is written, and no clock is r
 
 n counts the lines of the file. t is the kind of the line: start, vote, op, broken (the operation may or may not have
 taken effect), fast, delete, forgot (keys that are not deleted after all, since the connection broke; the first of them
-may have been), decision, left, end (superseded), full (the limit), store (where the launchers can move it: the ID of the
-store of the following operations) or provisional (the rank may still follow another run than the one that the line
+may have been), decision, left, end (superseded), full (the limit), store (where the launchers can move it: the ID of
+the store of the following operations) or provisional (the rank may still follow another run than the one that the line
 names; it then begins a new file, as a new process does).
 
 A fast line is a whole advance on the fast path: the vote o, the barrier with `size` members that let through, the
@@ -152,6 +152,7 @@ class Recorder:
                 self._end(error.strerror or str(error))
                 return
             os.close(former)
+        self._store = object, ""
         self.start(state)
 
     def store(self, connection: Connection) -> None:

@@ -73,7 +73,7 @@ class Server(NamedTuple):
 class Job(NamedTuple):
     budgets: Budgets
     ranks: tuple[tuple[int, Decision] | None, ...]
-    """For each rank its store, and the decision that it knows. None before it has signed anywhere, and after a crash."""
+    """For each rank its store, and the decision that it knows. None before it has signed, and after a crash."""
     stores: tuple[Server, ...]
     """The last one is the present store."""
     fence: Fence = Fence()

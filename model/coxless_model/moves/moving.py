@@ -34,7 +34,7 @@ PROTOCOL = "moving"
 FAULTS = tuple(name for name in Budgets._fields if name not in ("clock_skews", *STALE, *GRAY))
 """Here `store_losses` counts the moves: a launcher's store never comes back empty in its place."""
 FOR_THE_FENCE = "for the fence"
-"""The note of a `mark_dead` that is no fault: every launcher tells a new store which members of the fence have ended."""
+"""The note of a `mark_dead` that is no fault: each launcher tells a new store which members of the fence have ended."""
 _ENDED = ("stopped", "left")
 
 

@@ -53,7 +53,7 @@ class _OnAStore(Entry):
 
 class HardenedEntry(_OnAStore):
     name = "hardened"
-    commands = (*EVERY_USE, "explore", "prove", "refinement", "cover")
+    commands: ClassVar[tuple[str, ...]] = (*EVERY_USE, "explore", "prove", "refinement", "cover")
     counted = (*Entry.counted, "rejoins")
     random_bounds: ClassVar[Mapping[str, Bounds]] = {
         "hypothesis": Bounds({"ranks": 3, "iterations": 3}, EVERY_FAULT),

@@ -100,4 +100,4 @@ def _distance(file: RecordedLines, run: list[RecordedLines], watchers: dict[str,
 
 
 def _incarnation(file: RecordedLines) -> object:
-    return next((line.get("r") for _, line in file.lines[:2] if line.get("s") == "take_incarnation"), None)
+    return next((line.get("r") for _, line in file.lines[:3] if line.get("s") == "take_incarnation"), None)

@@ -1,7 +1,7 @@
 """Lockstep replay of the model `moving`: the protocol's generators on one real store for each term.
 
-Each proposal of a new epoch passes the library's `Gate`, on the rank's own connection. `host.py` answers it. Besides what
-`lockstep.py` compares on every store, this compares the fence, and whether the gate opens.
+Each proposal of a new epoch passes the library's `Gate`, on the rank's own connection. `host.py` answers it. Besides
+what `lockstep.py` compares on every store, this compares the fence, and whether the gate opens.
 """
 
 from collections.abc import Callable, Iterator
