@@ -112,7 +112,11 @@ def _without_given_up_runs(files: list[RecordedLines]) -> list[RecordedLines]:
     def kept(file: RecordedLines) -> list[tuple[int, Line]]:
         if decided and begun.isdisjoint(named[file.name]):
             return file.lines[:1]
-        return [each for each in file.lines if each[1]["t"] != _PROVISIONAL]
+        lines: list[tuple[int, Line]] = []
+        for index, (number, line) in enumerate(file.lines):
+            if line["t"] != _PROVISIONAL:  # a gap in `n` would be taken for a lost line
+                lines.append((number, {**line, "n": line["n"] - index + len(lines)}))
+        return lines
 
     return [file._replace(lines=kept(file)) if named[file.name] else file for file in files]
 
