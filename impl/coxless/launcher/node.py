@@ -22,7 +22,9 @@ from coxless.launcher.dead_marks import present_run
 from coxless.launcher.events import Event, Kind
 from coxless.launcher.extension import USES_SAVEPOINTS
 from coxless.launcher.failover.access import StoreMovedError
+from coxless.launcher.failover.fencing import Seat
 from coxless.launcher.failover.service import Failover, Options
+from coxless.launcher.machines import Machines
 from coxless.launcher.placement import Placement, Rendezvous, nodes, spares
 from coxless.launcher.placement.addresses import address_for_peers, address_for_store, is_ip_address
 from coxless.launcher.records import IDENTITY, PUBLISH_EVERY, Announcement, decoded
@@ -57,7 +59,7 @@ _FOR_AN_ADDRESS = 10.0
 _SPARE_WATCHERS, _BEATS_PER_LOOK = 2, 3
 """How many launchers check the spares' coxless versions, and the number of heartbeats between two checks."""
 _STORE_ERRORS = (CoxlessError, ConnectionBroken, RuntimeError)
-_OTHER_MACHINE = "To join a job with savepoints that has lost that machine, name any other of its machines instead"
+_OTHER_MACHINE = "To join a job that has lost that machine, name any other of its machines instead"
 _STOPPED = (*STOPPING.values(), supervisor.KILLED)
 _LAST_WORDS = timedelta(seconds=10)
 """How long the store stays after a signal, for ranks elsewhere that were stopped at the same time."""
@@ -117,6 +119,9 @@ class Node:
             address = address_for_peers(rendezvous.endpoint, rendezvous.listen)
             job = settings.checkpoint(), self._prefix, self._line, self._auth_token
             self.failover = Failover(Options(self._me.token, rendezvous.endpoint, address, timeout, *job), say)
+            self.failover.fencing.seat = Seat(rendezvous.nodes, placement.ranks)
+        lost_after = self._silence if silence else _SILENCE_WITH_SAVEPOINTS
+        self.machines = Machines(rendezvous.nodes, placement.ranks, lost_after, self.failover)
 
     @property
     def store(self) -> str:
@@ -172,6 +177,8 @@ class Node:
             time.sleep(0.2)
         first = node * self._me.ranks
         self._say(f"this is node {node} of {self._me.nodes}, with the ranks {first} to {first + self._me.ranks - 1}")
+        if self.failover is not None:
+            self.failover.fencing.seat = Seat(self._me.nodes, self._me.ranks, node)
         self._left.clear()
         start_in_torch(lambda: self._beat(connection, node), "coxless-node")
         return node
@@ -356,6 +363,8 @@ class Node:
                 read_at, quiet = time.monotonic(), quiet + watch.pause
                 spares.check_size(self._me, sight)
                 spares.check_release(self._me, sight)
+                if self._is_host:
+                    self.machines.look(connection)
                 self._check_identity(connection)
                 shares_token = shares_token or check_token(connection, self._auth_token)
                 vacant = []
@@ -423,11 +432,14 @@ class Node:
                         self._me = self._me.flagged(
                             nodes.MET, len(of_the_next) > 1 and bool(nodes.Launcher.parse(text))
                         )
-                    own_key.write(self._farewell() if ended else self._me)
+                    admits = bool(self._supervisors) and not self._supervisors[-1]._has_trained_with_savepoints
+                    own_key.write(self._farewell() if ended else self._me.flagged(nodes.ADMITS, admits))
+                    self.machines.look(connection)
                     if node < _SPARE_WATCHERS and not ended and self._me.beat % _BEATS_PER_LOOK == 0:
                         self._name_useless_spares(connection, strangers)
                 if ended:
                     return
+                self.machines.warn_without_a_quorum()
                 ended = self._ranks_ended.wait(nodes.BEAT)
         finally:
             self._left.set()
@@ -460,9 +472,18 @@ class Node:
 
     # --- After them
 
-    def _leave(self, cancelled: Callable[[], bool] = bool) -> None:
-        if self.failover is not None and not self._ranks_ended.is_set():
+    @property
+    def _serves_ranks(self) -> bool:
+        """Whether ranks on the protocol need this launcher's permits. It then keeps the store until it is stopped."""
+        return self.failover is not None and self.failover.has_ranks_on_the_protocol and self.failover.is_host
+
+    def _hand_over(self, cancelled: Callable[[], bool]) -> None:
+        if self.failover is not None:
             self.failover.hand_over(lambda: cancelled() or any(each._stops > 1 for each in self._supervisors))
+
+    def _leave(self, cancelled: Callable[[], bool] = bool) -> None:
+        if not self._ranks_ended.is_set() and (self._code in _STOPPED or not self._serves_ranks):
+            self._hand_over(cancelled)
         self._ranks_ended.set()
         self._left.wait(5 * nodes.BEAT)
 
@@ -486,12 +507,14 @@ class Node:
             while waits():
                 with contextlib.suppress(CoxlessError, ConnectionBroken):
                     self._watch_the_others(waits)
-                    return
+                    break
                 if not serves or self._server is None or self._server.lost:  # the store has ended, so all have
-                    return
+                    break
                 back = time.monotonic() + self._silence  # the store is restarted, and the keys come back
                 while waits() and time.monotonic() < back:
                     time.sleep(0.2)
+            if stopped and self._serves_ranks:
+                self._hand_over(lambda: len(stopped) > 1)
 
     def _watch_the_others(self, waits: Callable[[], bool]) -> None:
         serves, told = self._is_host, False
@@ -502,7 +525,10 @@ class Node:
         began = needed = time.monotonic()
         while waits():
             watch.read()
-            running = sorted(set(watch.running(members).values()))
+            self.machines.look(connection)
+            running = sorted(
+                {host for node, host in watch.running(members).items() if node not in self.machines.census.lost}
+            )
             is_at_endpoint = serves and self.store == self._first_store  # a moved one has no key of a lost machine
             to_come = is_at_endpoint and self._code == 0 and time.monotonic() < self._deadline
             if running or (to_come and watch.seen() < self._rendezvous.least):

@@ -262,7 +262,7 @@ class Driver(Context):
             logger.warning("SIGTERM: this rank leaves at position %d", self.state.position)
             is_together = self.siblings.leave(error)
             if is_together and may_checkpoint(before):  # the others may leave, too; it is written while this one ends
-                self.storage.save_together(self.checkpoint, wait=False)
+                self.storage.save_at_sigterm(self.checkpoint)
             elif is_together:
                 self.rescue()
         elif before.kind is Kind.CLOSE and isinstance(error, CoxlessError):

@@ -32,7 +32,7 @@ class ShardStorage(Storage):
         # One more stays, since a sibling may fail to write the newer one.
         return Checkpoints(folder_of_shard(Path(path), self._siblings.index, self._siblings.size), keep=2)
 
-    def save_together(self, state: Callable[[], Mapping[str, Any]], *, wait: bool = True) -> None:
+    def save_together(self, state: Callable[[], Mapping[str, Any]]) -> None:
         """Write a checkpoint that may be the job's last. If a shard fails, all shards go to the rescue folder."""
         self.save(state)
         saver, position = self.saver, self._state.position
@@ -40,6 +40,15 @@ class ShardStorage(Storage):
             return
         if saver.unsaved_position is None and self._rescue is not None:
             self._write(self._rescue, state)
+
+    def save_at_sigterm(self, state: Callable[[], Mapping[str, Any]]) -> None:
+        """As in the base, but it waits for all shards, since a launcher kills the others when one has ended."""
+        if self._siblings.all("a save at SIGTERM", not self._is_cut_off()):
+            self.save_together(state)
+        elif self.saver is not None and self.rescue_for_launcher(state):
+            logger.warning(
+                "without a quorum, the state of position %d is only in the rescue folder", self._state.position
+            )
 
     def furthest(self, beyond: int, *, begins: bool = False) -> dict[str, Any] | None:
         """Load this rank's shard of the newest state after step `beyond` that all siblings have, or return None.

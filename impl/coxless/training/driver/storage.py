@@ -25,10 +25,11 @@ from coxless.protocol.text import printable
 from coxless.protocol.variables import path_variable
 from coxless.runtime.config import RESCUE, Settings, Timing
 from coxless.runtime.crew import Crew, driver_of
+from coxless.runtime.moving import lasting_address, whereabouts
 from coxless.storage.objects import Url
 from coxless.storage.ownership import Stage
 from coxless.stores.address import is_local
-from coxless.stores.torch_stores import address, base_of
+from coxless.stores.torch_stores import base_of
 from coxless.training.driver.unsaved import UnsavedMarks
 from coxless.training.group.crew_interface import CrewLike
 from coxless.training.restart.checkpoints import Checkpoints
@@ -123,9 +124,23 @@ class Storage:
         else:
             saver.write_last(position, lambda copy: self._keep(position, partial(_write_copy, copy, lambda: None)))
 
-    def save_together(self, state: Callable[[], Mapping[str, Any]], *, wait: bool = True) -> None:
+    def save_together(self, state: Callable[[], Mapping[str, Any]]) -> None:
         """As `save`, at a point that all ranks of a sharded replica have reached."""
-        self.save(state, wait=wait)
+        self.save(state)
+
+    def save_at_sigterm(self, state: Callable[[], Mapping[str, Any]]) -> None:
+        """Write a checkpoint while the process ends; on a machine without a quorum, only to the rescue folder."""
+        if self.saver is None or not self._is_cut_off():
+            self.save(state, wait=False)
+        elif folder := self.rescue_for_launcher(state):
+            message = "without a quorum, the state of position %d is saved only in %s"
+            logger.warning(message, self._state.position, printable(str(folder)))
+
+    def _is_cut_off(self) -> bool:
+        """Whether the job may have gone on elsewhere, so that its checkpoint folder is not this rank's to write."""
+        crew = self._crew()
+        gate = driver_of(crew).gate if isinstance(crew, Crew) else None
+        return bool(whereabouts().obstacle) or (gate is not None and gate.is_refused)
 
     def _await_upload(self, saver: Saver, state: Callable[[], Mapping[str, Any]]) -> None:
         """Write the state to the rescue folder while the last upload runs, since the grace period may end first."""
@@ -247,7 +262,7 @@ class Storage:
         Several ranks may call this at once. `final` marks the state after a trainer call, which goes only to the rescue
         folder: the script may have changed it before a `break`, and a later run must not find its loop ended.
         """
-        if self.saver is not None and not final:
+        if self.saver is not None and not final and not self._is_cut_off():
             self.save(state)
             if self.saver.unsaved_position is None:
                 return self.saver.checkpoints.folder
@@ -378,13 +393,13 @@ def _job_of(crew: Any) -> Job:
         job = job._replace(silence=timing.heartbeat_timeout.total_seconds())
     if not isinstance(crew, Crew):  # a crew of hosts has no generation
         return job
-    host = socket.gethostname() if is_local(address(crew.store)) else ""
+    host = socket.gethostname() if is_local(lasting_address(crew.store)) else ""
     name = hashlib.sha256(f"{_place_of(crew)} {host}".encode(errors="replace")).hexdigest()[:16]
     return job._replace(name=name, crew=driver_of(crew).state.record.generation)
 
 
 def _place_of(crew: CrewLike) -> str:
-    return f"{crew.run_id} {address(crew.store)} {getattr(base_of(crew.store), 'path', '')}"
+    return f"{crew.run_id} {lasting_address(crew.store)} {getattr(base_of(crew.store), 'path', '')}"
 
 
 def _publish(crew: Any, trouble: str) -> None:

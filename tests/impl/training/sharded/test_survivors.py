@@ -131,6 +131,18 @@ def test_ranks_of_a_replica_that_part_ways_end_with_an_error(job, fault, complai
 
 
 @pytest.mark.long
+def test_the_replicas_go_on_when_the_machine_with_the_store_is_lost(job):
+    job.machines.use_endpoint()
+    first, *others = job.start(3, 2, "--rejoin-timeout 1", steps=40, gate=2, waits=False, optimizer="SGD")
+    first.until(lambda: job.notes("applied", position=4))
+    first.kill()
+    others[0].until(lambda: job.notes("applied", replicas=2))
+    (job.folder / "hurry").touch()
+    assert [each.wait() for each in others] == [0, 0]
+    job.check(replicas=[1, 2])
+
+
+@pytest.mark.long
 def test_one_torchrun_for_each_replica_survives_a_kill_also_if_it_spans_machines(job):
     job.start_under_torchrun(faults=[kill("forward")])
     assert [each.wait() for each in job.launchers] == [0, 0, 0]
