@@ -2,8 +2,8 @@
 
 - *A step:* a job on `DataParallel` and one on plain HSDP take turns, in blocks of steps. A ratio is the median over
   pairs of blocks. The first step of a block does not count.
-- *Peak memory:* the largest resident set of any rank. For `DataParallel` it is also given after the kills, so with
-  transfers, and with the larger batches of the survivors.
+- *Peak memory:* the largest resident set of any rank in three steps, with layers of twice the width. glibc returns
+  freed memory at once there, or its fragmentation would be most of the figure.
 - *The stress:* one rank after the other is killed. Both systems restart its replica from a warm process. *The next
   update* is a survivor's first one without that replica. *Goodput* is the samples in committed updates per second, from
   the first kill to the end, over that of plain HSDP without kills. torchft's batch shrinks while a replica is out.
@@ -16,7 +16,7 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
@@ -31,8 +31,9 @@ from bench.sharded.workload import Work
 from coxless.launcher.torch_environment import MALLOC
 from coxless.stores.server import start_server
 
-PATIENCE = 180.0
+PATIENCE = 120.0
 """The longest wait, in seconds, for a job's next line."""
+RETURNS_MEMORY = {"MALLOC_MMAP_THRESHOLD_": "131072", "MALLOC_TRIM_THRESHOLD_": "131072"}
 
 
 class Job:
@@ -71,7 +72,7 @@ class Job:
 
 
 @contextmanager
-def started(system: str, work: Work, python: str = sys.executable) -> Iterator[Job]:
+def started(system: str, work: Work, python: str = sys.executable, malloc: Mapping[str, str] = MALLOC) -> Iterator[Job]:
     """Run a module of this package as a job, and kill all its processes at the end."""
     with ExitStack() as stack:
         job = Job(Path(stack.enter_context(TemporaryDirectory(prefix="coxless-bench-"))), work)
@@ -85,7 +86,7 @@ def started(system: str, work: Work, python: str = sys.executable) -> Iterator[J
             lines = [f"-m coxless run --sharded {flags} --node-rank {each}" for each in range(work.replicas)]
         variables = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "SHARDS": str(work.shards)}
         # `coxless run` sets these for its ranks, and they change both time and memory.
-        variables |= MALLOC | {"TMPDIR": str(job.folder)}
+        variables |= {**malloc, "TMPDIR": str(job.folder)}
         output = stack.enter_context((job.folder / "output").open("w"))
         for line in lines:
             command = [python, *line.split(), "-m", f"bench.sharded.{system}", str(job.folder)]
@@ -142,14 +143,19 @@ def measured(work: Work, blocks: int, kills: int, gap: float, torchft: str | Non
     state = 3 * 4 * work.layers * work.width * (work.width + 1) / 2**20
     yield (
         f"{provenance(command_line('bench.sharded'))}. {work.replicas} replicas of {work.shards} ranks train "
-        f"{state:.0f} MiB of state on Gloo, with {work.rows} rows for each rank. The load average was "
+        f"{state:.0f} MiB of state on Gloo, and {4 * state:.0f} MiB in the rows on memory, with {work.rows} rows for "
+        "each rank. The load average was "
         f"{os.getloadavg()[0]:.1f} before the run. Brackets hold the range."
     )
     with started("plain", work._replace(block=5)) as plain, started("with_coxless", work._replace(block=5)) as ours:
         plain.await_block(0)
         ours.await_block(0)
         pairs = [(block_of(plain, number), block_of(ours, number)) for number in range(blocks + 1)][1:]
-        peaks = plain.peak(), ours.peak()
+    peaks = []
+    for system in ("plain", "with_coxless"):
+        with started(system, work._replace(block=3, width=2 * work.width), malloc=RETURNS_MEMORY) as job:
+            block_of(job, 0)
+            peaks.append(job.peak())
     step = statistics.median(theirs[0] for theirs, _ in pairs)
     yield "\n| without faults | plain HSDP | `DataParallel` | ratio |\n|---|---|---|---|"
     for column, title in enumerate(("a step (s)", "processor time of all ranks in a step (s)")):
@@ -163,19 +169,14 @@ def measured(work: Work, blocks: int, kills: int, gap: float, torchft: str | Non
     for title, (system, python) in systems.items():
         with started(system, work, python) as job:
             pauses, rate = stress(job, kills, gap)
-            if system == "with_coxless":
-                peak = job.peak()[0]
             yield f"| {title} | {spread(pauses)} | {rate * step / work.batch:.0%} |"
-    yield (
-        f"\nWith the kills, a rank of `DataParallel` peaked at {peak:.0f} MiB, {peak / peaks[0][0]:.2f} times that of "
-        f"plain HSDP without any. The load average was {os.getloadavg()[0]:.1f} at the end, this run's included."
-    )
+    yield f"\nThe load average was {os.getloadavg()[0]:.1f} at the end, this run's included."
 
 
 @click.command(help=__doc__)
 @click.option("--torchft", help="The Python of torchft's environment.")
 @click.option("--replicas", default=3, show_default=True)
-@click.option("--width", default=1024, show_default=True, help="Of each of the nine layers.")
+@click.option("--width", default=512, show_default=True, help="Of each of the nine layers.")
 @click.option("--rows", default=64, show_default=True, help="Of each rank.")
 @click.option("--blocks", default=8, show_default=True, help="Pairs of five steps.")
 @click.option("--kills", default=9, show_default=True)

@@ -82,7 +82,7 @@ def train(folder: Path, replica: int, rank: int, shards: int, port: int, lightho
 
 def main(folder: Path) -> None:
     work = Work(*json.loads((folder / "work").read_text()))
-    tuned = {"join_timeout_ms": 100, "quorum_tick_ms": 10, "heartbeat_timeout_ms": 200}
+    tuned = {"join_timeout_ms": 60_000, "quorum_tick_ms": 10, "heartbeat_timeout_ms": 200}
     lighthouse = LighthouseServer(bind="127.0.0.1:0", min_replicas=work.replicas - 1, **tuned)
     address = f"http://127.0.0.1:{lighthouse.address().rpartition(':')[2]}"
     context = multiprocessing.get_context("forkserver")
