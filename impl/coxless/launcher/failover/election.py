@@ -131,7 +131,7 @@ def _moved(survey: Survey, voters: tuple[Peer, ...]) -> Term:
     )
 
 
-def _take_over(survey: Survey) -> Propose | Wait:
+def _take_over(survey: Survey) -> Propose | Wait | GiveUp:
     """A launcher that was left out succeeds voters that are replaced, and that the folder does not show to train."""
     term, answers = survey.term, survey.answers
     text = "the job has gone on without this machine, and its store cannot be reached. Check the network"

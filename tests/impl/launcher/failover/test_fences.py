@@ -46,6 +46,14 @@ def test_a_new_store_needs_a_member_of_each_list_that_has_come_or_is_dead(propos
     assert (granted(before, NEW, "g:7", ("a", "b"), proposed, dead) is not None) == is_granted
 
 
+def test_a_permit_is_for_its_lists_and_a_change_only_at_its_barrier():
+    both, one, other = ("a", "b"), ("a",), ("b",)
+    permit = fence.Permit("g:7", (fence.digest_of(both), fence.digest_of(one)))
+    assert [fence.allows(permit, "g:7", both, each) for each in (both, one, other)] == [True, True, False]
+    assert [fence.allows(permit, "g:8", both, each) for each in (both, one)] == [True, False]
+    assert not fence.allows(permit, "g:8", other, other)
+
+
 def test_a_job_that_has_not_begun_may_begin_in_any_store():
     assert granted(Fence(), NEW, "g:0", (), ("a",)).lists == (("a",),)
 

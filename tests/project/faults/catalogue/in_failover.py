@@ -9,6 +9,7 @@ OWNERSHIP = "impl/savepoints/checkpoints/test_ownership.py::"
 MODEL = "conformance/failover/test_failover.py::"
 FORCED = "conformance/failover/test_forced_terms.py::"
 SIMULATED = "traces/simulation/test_launchers.py::"
+FENCES = "impl/launcher/failover/test_fences.py::test_"
 
 # fmt: off
 FAULTS: tuple[Fault, ...] = (
@@ -117,4 +118,30 @@ FAULTS: tuple[Fault, ...] = (
         "a newcomer takes the node rank of a machine that moves with the store",
         ("impl/launcher/test_rendezvous.py::"
          "test_a_newcomer_leaves_a_machine_that_has_moved_with_the_store_its_node_rank_for_a_timeout",)),
+    # --- The fence of a job on the protocol
+    Fault("runtime.driver:Driver._compare_set",
+        "gate is not None", "False",
+        "the ranks on an old store pass the fence, and commit beside the others",
+        (f"{FENCES}the_ranks_that_follow_go_on_and_the_one_that_stays_cannot_drop_them",)),
+    Fault("runtime.fence:allows",
+        "digest_of(proposed) in permit.digests", "permit.digests",
+        "a permit for one list admits any other",
+        (f"{FENCES}a_permit_is_for_its_lists_and_a_change_only_at_its_barrier",)),
+    Fault("runtime.fence:allows",
+        "permit.at == at", "True",
+        "an old permit admits a change that the term has forgotten",
+        (f"{FENCES}a_permit_is_for_its_lists_and_a_change_only_at_its_barrier",)),
+    Fault("runtime.moving:_Follower.check",
+        "not beat.startswith", "False and beat.startswith",
+        "a rank passes the fence in the store of another job",
+        (f"{FENCES}a_rank_does_not_enter_another_store_at_the_address_of_its_own",)),
+    Fault("launcher.failover.fences:granted",
+        "any((arrived.isdisjoint(each) for each in fence.lists))",
+        "fence.lists and arrived.isdisjoint(sum(fence.lists, ()))",
+        "a new store opens while the old one goes on with another of its lists",
+        (f"{FENCES}a_new_store_needs_a_member_of_each_list_that_has_come_or_is_dead",)),
+    Fault("launcher.failover.fencing:Fencing.mark_the_dead",
+        "mark_dead(store.connection, ended)", "pass",
+        "the fence never opens for a job whose old ranks are all dead",
+        (f"{FENCES}new_ranks_begin_in_a_new_store_only_when_a_member_of_the_old_crew_is_known_to_be_dead",)),
 )
