@@ -21,7 +21,7 @@ class Work:
         torch.manual_seed(0)
         self.model = torch.nn.Linear(8, 1)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.01)
-        print("imported")
+        print("imported in", os.getpid())
         while not Path("go").exists():
             time.sleep(0.05)
 

@@ -5,8 +5,10 @@ import json
 import os
 import shutil
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from coxless.runtime.moving import Whereabouts
+if TYPE_CHECKING:  # a rank loads this module before its script, and so before torch
+    from coxless.runtime.moving import Whereabouts
 
 RESCUE_FOLDER = "rescue"
 LEDGER_FILE = "ledger"
@@ -14,7 +16,7 @@ STANDBY_FOLDER = "standby"
 WHEREABOUTS_FILE = "store.json"
 
 
-def write_whereabouts(folder: Path, whereabouts: Whereabouts) -> bool:
+def write_whereabouts(folder: Path, whereabouts: "Whereabouts") -> bool:
     """Replace the file through which the ranks follow the store. Returns whether that has worked."""
     with contextlib.suppress(OSError):
         partial = folder / f"{WHEREABOUTS_FILE}.partial"
