@@ -6,22 +6,19 @@ i. All lanes share one vote, so an update is applied to all shards or to none.
 
 from collections.abc import Callable, Iterable
 from datetime import timedelta
-from typing import TYPE_CHECKING
+from typing import Any
 
 from coxless.hosts.membership import Membership
 from coxless.protocol.values import Member
 from coxless.runtime.crew import Crew
 from coxless.runtime.iteration import Iteration
 
-if TYPE_CHECKING:
-    from coxless.hosts.crew import CrewOfHosts
-
 
 class Lane:
     """A crew for `DataParallel` whose ranks are the replicas. Only a replica's leader publishes."""
 
-    def __init__(self, crew: "CrewOfHosts", membership: Membership, meeting: str, relay: Callable[[str], None]) -> None:
-        """`meeting` is a name that only this host's present processes share. `relay` tells them of a fault."""
+    def __init__(self, crew: Any, membership: Membership, meeting: str, relay: Callable[[str], None]) -> None:
+        """Wrap a `CrewOfHosts`. Only this host's present processes share `meeting`; `relay` tells them of a fault."""
         self._crew, self._membership, self.meeting, self.relay = crew, membership, meeting, relay
         self.local, self.store, self.run_id, self.timing = crew.local, crew.store, crew.run_id, crew.local.timing
         self.world, self.rank = membership.hosts, membership.hosts.rank
