@@ -21,9 +21,9 @@ from coxless.launcher.contacts import check_token
 from coxless.launcher.dead_marks import present_run
 from coxless.launcher.events import Event, Kind
 from coxless.launcher.extension import USES_SAVEPOINTS
-from coxless.launcher.failover.access import StoreMovedError
 from coxless.launcher.failover.fencing import Seat
 from coxless.launcher.failover.service import Failover, Options
+from coxless.launcher.failover.terms import StoreMovedError
 from coxless.launcher.machines import Machines
 from coxless.launcher.placement import Placement, Rendezvous, nodes, spares
 from coxless.launcher.placement.addresses import address_for_peers, address_for_store, is_ip_address

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from torch.distributed import Store
 
+from coxless._internal.codec import parsed
 from coxless.errors import OtherRunError, StoreUnreachableError
-from coxless.launcher.failover.board import parsed
 from coxless.launcher.identity import Identity, Line, refusal
 from coxless.protocol import keys
 from coxless.stores.connect import connect

@@ -34,10 +34,6 @@ def is_store_of(term: Term | None, beat: Beat | None) -> bool:
     return term is not None and (beat.job, beat.member) == (term.job, term.host)
 
 
-class StoreMovedError(Exception):
-    """The launcher has to join a new crew, in another store."""
-
-
 class Access:
     """Any thread may use it."""
 

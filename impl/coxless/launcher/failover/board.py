@@ -10,7 +10,7 @@ from torch.distributed import Store
 
 from coxless._internal.codec import parsed as parsed
 from coxless.errors import CoxlessError
-from coxless.launcher.failover.terms import Peer, Roster
+from coxless.launcher.failover.terms import PEER_KEY, Peer, Roster
 from coxless.launcher.identity import Line
 from coxless.protocol.operations import ConnectionBroken
 from coxless.runtime.moving import HOST_KEY
@@ -23,8 +23,7 @@ TERM = "coxless_failover:term"
 """The latest `Term` that the launcher of this store knows. It may name another store."""
 BEAT = HOST_KEY
 CREW = "coxless_failover:crew"
-PEER = "coxless_failover:peer:{}"
-"""The `Peer` of each member of the crew, by the nonce in its name."""
+PEER = PEER_KEY
 SPARE = "coxless_failover:spare"
 LEAVER = "coxless_failover:leaver"
 """In a job on the protocol: the `Peer` of a voter that is about to end."""

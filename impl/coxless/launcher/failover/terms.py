@@ -10,6 +10,12 @@ from coxless.launcher.identity import Identity
 
 WITNESS = "the checkpoint folder"
 """Its name among the acceptors. A launcher's name is its token."""
+PEER_KEY = "coxless_failover:peer:{}"
+"""The store's key for the `Peer` of each member of the crew, by the nonce in its name."""
+
+
+class StoreMovedError(Exception):
+    """The launcher has to join a new crew, in another store."""
 
 
 class Replacement(StrEnum):

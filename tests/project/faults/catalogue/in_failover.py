@@ -132,7 +132,7 @@ FAULTS: tuple[Fault, ...] = (
         "an old permit admits a change that the term has forgotten",
         (f"{FENCES}a_permit_is_for_its_lists_and_a_change_only_at_its_barrier",)),
     Fault("runtime.moving:_Follower.check",
-        "not beat.startswith", "False and beat.startswith",
+        "raise ConnectionError(\"another launcher than this job's runs the store there\")", "pass",
         "a rank passes the fence in the store of another job",
         (f"{FENCES}a_rank_does_not_enter_another_store_at_the_address_of_its_own",)),
     Fault("launcher.failover.fences:granted",

@@ -15,8 +15,7 @@ from coxless.errors import (
     SupersededError,
 )
 from coxless.launcher.failover import voter
-from coxless.launcher.failover.access import StoreMovedError
-from coxless.launcher.failover.terms import Peer, Roster
+from coxless.launcher.failover.terms import Peer, Roster, StoreMovedError
 from coxless.launcher.failover.voter import Voter
 from coxless.launcher.records import IDENTITY
 from coxless.protocol.values import Member

@@ -9,9 +9,7 @@ from typing import TYPE_CHECKING
 import xxhash
 
 from coxless.errors import CoxlessError, SupersededError
-from coxless.launcher.failover import board
-from coxless.launcher.failover.access import StoreMovedError
-from coxless.launcher.failover.terms import JobView, Roster, Term
+from coxless.launcher.failover.terms import PEER_KEY, JobView, Roster, StoreMovedError, Term
 from coxless.runtime.iteration import Iteration
 from coxless.savepoints.launcher.drivers.driver import Driver
 from coxless.savepoints.launcher.lifecycle.events import QuorumLost
@@ -57,7 +55,7 @@ class Mandate:
         """Leave this launcher's address for the host, before the crew can list it."""
         me = self._failover.voter.me = self._failover.voter.me._replace(nonce=nonce)
         with connection.within(""):
-            connection.set(board.PEER.format(nonce), json.dumps(me))
+            connection.set(PEER_KEY.format(nonce), json.dumps(me))
         connection.ping()
 
     def enter(self, iteration: Iteration, generation: str) -> None:

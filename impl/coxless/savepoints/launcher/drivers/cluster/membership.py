@@ -11,7 +11,7 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from coxless.errors import CoxlessError, IterationTimeoutError, StoreUnreachableError
-from coxless.launcher.failover.access import StoreMovedError
+from coxless.launcher.failover.terms import StoreMovedError
 from coxless.launcher.records import PUBLISH_EVERY, SCRIPT, Machine, decoded
 from coxless.launcher.tenancy import Tenant
 from coxless.metrics.counts import COUNTS
