@@ -143,7 +143,7 @@ def check(context: click.Context, /, what: str, **options: Any) -> None:
     each MIN of `--nnodes`, with and without a checkpoint folder. If no fault is given, one cut may happen: of a link,
     or any partition.
 
-    `hosts` models how the ranks of one host act as one member of a job (`coxless.hosts`), with the properties H1 to H4.
+    `hosts` models how the ranks of one host act as one member of a job (`coxless.hosts`), with the properties H1 to H5.
 
     `fencing` models how 3 ranks change their members while the store moves, with the properties G1 to G4. If no fault
     is given, one move and one such change may happen. `moving` is `hardened` with one move, and has S1 to S8 too.

@@ -49,6 +49,7 @@ _OF_OTHER_MODELS = {
     "H2": "host-commit",
     "H3": "host-state",
     "H4": "host-rejoin",
+    "H5": "host-shards",
     "G1": "one-group",
     "G2": "same-update",
     "G3": "one-anchor",
