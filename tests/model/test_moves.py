@@ -11,6 +11,7 @@ from coxless_model.checker.system import successors, violations
 from coxless_model.moves import moving
 from coxless_model.moves.fencing import GUARDS, Budgets, Fencing
 from coxless_model.moves.history import History
+from coxless_model.registry.entry import Bounds
 from coxless_model.registry.lookup import MODELS
 from coxless_model.runs.mutant_runs import check_mutant
 from coxless_model.runs.opening import open_trace
@@ -24,9 +25,9 @@ QUICK = ("anchor", "present_only", "settle", "dead_anchor")
     ("ranks", "budgets", "states"),
     [
         (2, Budgets(store_losses=1), 1279),
-        pytest.param(2, Budgets(store_losses=1, suspicions=1, crashes=1, stale_reads=1), 0, marks=long),
-        pytest.param(2, Budgets(store_losses=2), 0, marks=long),
-        pytest.param(3, Budgets(store_losses=1, suspicions=1), 0, marks=long),
+        pytest.param(2, Budgets(store_losses=1, suspicions=1, crashes=1, stale_reads=1), 70_334, marks=long),
+        pytest.param(2, Budgets(store_losses=2), 40_743, marks=long),
+        pytest.param(3, Budgets(store_losses=1, suspicions=1), 225_582, marks=long),
     ],
 )
 def test_the_fence_holds_in_every_state(ranks, budgets, states):
@@ -128,12 +129,16 @@ def training(ranks=2):
     return Scenario(ranks, protocol="moving").advance(to=2)
 
 
-def test_the_ranks_that_stay_behind_decide_once_more_and_then_take_the_state_of_the_others(tmp_path):
+def test_the_ranks_that_stay_behind_decide_once_more_and_then_take_the_state_of_the_others():
     scenario = training(3).move_store().follow(2, voted=True).advance(3)
     assert (scenario.state.participants, scenario.state.taking_part) == ((2,), {0: 3, 1: 3, 2: 5})
     state = scenario.follow(0).follow(1).advance().state
     assert (state.participants, state.holders, state.faults["moves"]) == ((0, 1, 2), (2,), 1)
-    assert len(open_trace(str(scenario.save(tmp_path / "move.itf.json"))).run.states) == len(scenario.states)
+
+
+def test_a_saved_move_opens_again(tmp_path):
+    scenario = Scenario(1, protocol="moving").advance().move_store().follow(0).advance()
+    assert open_trace(str(scenario.save(tmp_path / "move.itf.json"))).run == scenario._finished()[1]
 
 
 def test_a_move_that_all_follow_drops_nobody():
@@ -175,6 +180,13 @@ def run_machine(folder, examples):
 
     once = settings(max_examples=examples, stateful_step_count=20, phases=[Phase.generate], database=None)
     run_state_machine_as_test(seed(1)(Moves), settings=once)
+
+
+@long
+@pytest.mark.timeout(600)
+def test_the_guarantees_hold_in_every_state_of_two_ranks_with_a_move():
+    result = explore(MODELS["moving"].system("", Bounds()), symmetry=True)
+    assert (result.verdict, result.states) == (Verdict.HOLDS, 340_954) and all(result.reached.values())
 
 
 @long

@@ -146,7 +146,8 @@ def check(context: click.Context, /, what: str, **options: Any) -> None:
     `hosts` models how the ranks of one host act as one member of a job (`coxless.hosts`), with the properties H1 to H4.
 
     `fencing` models how 3 ranks change their members while the store moves, with the properties G1 to G4. If no fault
-    is given, one move and one such change may happen. `moving` is `hardened` with one move, and has S1 to S8 too.
+    is given, one move and one such change may happen. `moving` is `hardened` with one move, and has S1 to S8 too. Its
+    search takes minutes.
 
     `MODEL:GUARD` names a mutant of any of these: the model without the safety measure GUARD.
 

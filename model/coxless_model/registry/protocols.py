@@ -151,6 +151,7 @@ class MovingEntry(HardenedEntry):
     def system(self, guard: str, given: Bounds) -> System:
         sizes, faults = given.over(Bounds(_SMALL | {"lag": 0}, {"store_losses": 1}))
         founders = sizes["ranks"] * (1 + faults.get("store_losses", 0)) + faults.get("restarts", 0)
+        founders *= bool(faults.get("crashes") or faults.get("leaves"))  # else all ranks come in the end
         return configured({"protocol": self.name, **sizes, "budgets": {"join_timeouts": founders, **faults}})
 
     def mutants(self) -> Mapping[str, Mutant]:

@@ -17,13 +17,11 @@ from tests.impl.launcher.cluster.hosts import Cluster
 from tests.impl.network.job import Job
 
 long = pytest.mark.long
-SEED = 6
-"""The old store decides once more in the run of this seed."""
 
 
-def split(seed=SEED, loop="numbers"):
-    """Ranks 0 and 1 stay on the old store for several heartbeat timeouts."""
-    return Task(seed, Setup(3, "moving", loop), 20.0, (Fault(5.0, "move store", 0, 45.0, message=1),))
+def split(seed=6, loop="numbers", rank=0, message=1, lasts=15.0):
+    """The rank's host stays on the old store for several heartbeat timeouts. The move comes after a vote."""
+    return Task(seed, Setup(3, "moving", loop), 8.0, (Fault(5.0, "move store", rank, lasts, message),))
 
 
 def decided_twice(folder):
@@ -36,13 +34,17 @@ def decided_twice(folder):
     return [number for number, each in records.items() if len(each) > 1]
 
 
-@pytest.mark.parametrize("loop", ["numbers", pytest.param("training", marks=long)])
-def test_a_move_is_admitted_in_which_the_old_store_decides_once_more(tmp_path, loop):
-    outcome = split(loop=loop).run(tmp_path)
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "task", [split(), pytest.param(split(5, "training", 2, 7, 45.0), marks=long)], ids=["bare", "training"]
+)
+def test_a_move_is_admitted_in_which_the_old_store_decides_once_more(tmp_path, task):
+    outcome = task.run(tmp_path)
     assert (outcome.wrong, outcome.faults, outcome.rejoined > 0) == ([], {"move store": 1}, True)
     assert len(decided_twice(tmp_path)) == 1 and validate(tmp_path).holds
 
 
+@pytest.mark.slow
 def test_without_the_gate_two_groups_go_on_and_their_recording_is_rejected(tmp_path, monkeypatch):
     monkeypatch.setattr(fence, "allows", lambda *_: True)
     assert split().run().wrong
