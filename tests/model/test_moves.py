@@ -16,6 +16,7 @@ from coxless_model.registry.lookup import MODELS
 from coxless_model.runs.mutant_runs import check_mutant
 from coxless_model.runs.opening import open_trace
 from coxless_model.testing.run import forget_states
+from tests.model.testing.test_protocol_machine import KILLS
 
 long = pytest.mark.long
 QUICK = ("anchor", "present_only", "settle", "dead_anchor")
@@ -173,10 +174,13 @@ def test_a_mistake_names_the_way_out(mistake, way_out):
         mistake()
 
 
-def run_machine(folder, examples):
+def run_machine(folder, examples, without=()):
     class Moves(ProtocolMachine):
         model = Model(3, 5, protocol="moving", moves=2, crashes=1, restarts=1, suspicions=1, failed_votes=1)
         output = folder
+
+    for name in without:
+        setattr(Moves, name, None)
 
     once = settings(max_examples=examples, stateful_step_count=20, phases=[Phase.generate], database=None)
     run_state_machine_as_test(seed(1)(Moves), settings=once)
@@ -194,6 +198,6 @@ def test_the_state_machine_finds_two_groups_only_without_the_gate(tmp_path, monk
     run_machine(tmp_path, 60)
     monkeypatch.setattr(moving.Server, "allows", lambda *_: True)
     forget_states()
-    with pytest.raises(CounterexampleError, match=r"G2|S1"):
-        run_machine(tmp_path, 60)
+    with pytest.raises(CounterexampleError, match="G2"):
+        run_machine(tmp_path, 300, without=KILLS)
     forget_states()

@@ -65,7 +65,8 @@ KILLS = {
 
 def test_each_invariant_has_a_mutant():
     invariants = {name for name, each in vars(ProtocolMachine).items() if hasattr(each, INVARIANT_MARKER)}
-    assert invariants - KILLS.keys() == {"your_properties_hold", "the_library_does_what_the_model_does"}  # see below
+    others = {"your_properties_hold", "the_library_does_what_the_model_does"}  # see below
+    assert invariants - KILLS.keys() == {*others, "two_groups_never_both_go_on"}  # see tests/model/test_moves.py
 
 
 @pytest.mark.slow
@@ -234,7 +235,7 @@ def test_a_store_that_forgets_a_signature_differs_from_the_model(monkeypatch):
             {},
             ("_assert_holds", "S10"),
             ValueError,
-            "no property 'S10', so it could never fail: name one of L1",
+            "no property 'S10', so it could never fail: name one of G1",
         ),
         ({}, ("rare_event", 0, "hnag"), ValueError, "hang"),
         ({"model": Model(protocol="naive")}, ("lose_store",), ValueError, "naive has no such fault"),

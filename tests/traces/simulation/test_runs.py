@@ -181,6 +181,7 @@ def test_a_schedule_is_a_function_of_the_seed_and_can_be_kept_in_a_file(tmp_path
     schedule, whole_job = plan(7, Setup(), 3600.0), EVERYTHING._replace(loop="job")
     assert schedule == plan(7, Setup(), 3600.0) != plan(8, Setup(), 3600.0)
     setups = (whole_job, whole_job._replace(hosts=0), Setup(loop="savepoints"), Setup(loop="launchers"))
+    setups += (Setup(store="moving"),)
     assert {fault.kind for seed in range(60) for setup in setups for fault in plan(seed, setup, 3600.0)} == set(KINDS)
     write(tmp_path / "faults.json", schedule)
     assert read(tmp_path / "faults.json", Setup()) == schedule
