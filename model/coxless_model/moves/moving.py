@@ -23,12 +23,12 @@ from coxless_model.moves.fence import At, Fence, Group, Permit, granted, settled
 from coxless_model.moves.history import History
 from coxless_model.spec.environment import GRAY, STALE, Budgets, Hardened, Rank, Shared, pulse, spend, with_pulse
 from coxless_model.spec.ghost import Ghost
-from coxless_model.spec.process import BROKEN, RUN_OVER, Process
+from coxless_model.spec.process import BROKEN, Process
 from coxless_model.spec.properties import INVARIANTS
 from coxless_model.spec.recovery import reconnected
 from coxless_model.spec.sickness import HEALTHY, Sickness
 from coxless_model.spec.store import REGISTER, Store
-from coxless_model.spec.values import Member, Perm, Record, names, rename
+from coxless_model.spec.values import Perm, Record, names, rename
 
 PROTOCOL = "moving"
 FAULTS = tuple(name for name in Budgets._fields if name not in ("clock_skews", *STALE, *GRAY))
@@ -172,7 +172,7 @@ class Moving(Hardened):
             assert p.record is not None and p.proposal is not None
             second = ("second process",) * place
             wanted = Permit(_at(p.record), _listed(p.proposal))
-            dead = [member for member, status in server.shared.pulse if status == "dead"]
+            dead = [member for member, status in server.shared.pulse if status in ("dead", "left")]
             fence = granted(stores.fence, number, wanted, _listed(p.record), dead)
             if fence is not None and number == len(stores.servers) - 1:
                 after = stores.with_fence(fence)
@@ -312,11 +312,8 @@ def _without_overruled(stores: Stores, local: Rank) -> Rank:
 
 
 def _is_excused(goal: Goal, state: State) -> bool:
-    """A new store also waits, rightly, if no member of some list can come to it or be marked dead in it."""
+    """A process that has reached the model's last iteration signs no more, so a new store may wait for it."""
     stores: Stores = state.shared
-    present = len(stores.servers) - 1
-    left: set[Member] = {member for member, status in stores.servers[present].shared.pulse if status == "left"}
-    # A process that has reached the model's last iteration signs no more.
-    over = {p.me for local in state.ranks for p in local.processes if p.at in RUN_OVER and p.at not in _ENDED}
-    blocked = stores.fence.server != present and any({*each} <= left | over for each in stores.fence.lists)
+    over = {p.me for local in state.ranks for p in local.processes if p.at == "done"}
+    blocked = stores.fence.server != len(stores.servers) - 1 and any({*each} <= over for each in stores.fence.lists)
     return blocked or goal.excused(state)

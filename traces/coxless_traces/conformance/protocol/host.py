@@ -7,7 +7,7 @@ from typing import NamedTuple
 from coxless._internal.codec import parsed
 from coxless.launcher.failover.fences import Fence, Names, granted, settled
 from coxless.protocol import keys
-from coxless.protocol.values import DEAD, parse_members, parse_record
+from coxless.protocol.values import DEAD, LEFT, parse_members, parse_record
 from coxless.runtime.fence import APPLICATION, Application, Permit, barrier_of, digest_of, names_in
 
 
@@ -28,7 +28,8 @@ class Host(NamedTuple):
             return None
         if (proposed := self._members(asked.prefix, asked.epoch)) is None:
             return None
-        dead = [name for name in sum(fence.lists, ()) if self.read(asked.prefix + keys.heartbeat(name)) == DEAD]
+        members = sum(fence.lists, ())
+        dead = [name for name in members if self.read(asked.prefix + keys.heartbeat(name)) in (DEAD, LEFT)]
         return granted(fence._replace(prefix=asked.prefix), self.server, *register, proposed, dead)
 
     def settling(self, fence: Fence) -> Fence:

@@ -83,6 +83,8 @@ class MovingLockstep(Lockstep):
             differences = self._at_the_gate(before, action, place)
             if differences or action.op is None:
                 return differences
+        if action.name == "leave":  # a rank says so over a second connection, which has followed by itself
+            self._control.perform(translation.issued(action))
         then, now = (State(each.shared.view(number), each.ranks) for each in (before, after))
         differences = super()._take(then, action, now)
         processes, replicas = after.ranks[action.rank].processes, self.ranks[action.rank]
