@@ -193,11 +193,11 @@ def headline(results: Mapping[str, Any], page: str) -> str:
     if missing := [key for key in keys if key not in cells]:
         wanted = " ".join(f"--system {key}" for key in missing)
         raise ValueError(f"a system is missing, or has failed: run python -m bench.goodput --setting stress {wanted}")
-    shown = [cells[key] for key in (DEFAULT, "data_parallel", "torchft_standby", *PEERS) if key in cells]
+    shown = [cells[key] for key in ("data_parallel", DEFAULT, "torchft_standby", *PEERS) if key in cells]
     if (kills := min(cell["kills"] for cell in shown)) < FEWEST_KILLS:
         raise ValueError(f"the stress has {kills} kills, and its intervals need {FEWEST_KILLS}")
     first, ranks = shown[0], shown[0]["work"]["ranks"]
-    command = f" coxless runs as `coxless run --ranks {ranks} {SYSTEMS[DEFAULT].flags}`."
+    command = f" Savepoints run as `coxless run --ranks {ranks} {SYSTEMS[DEFAULT].flags}`."
     cores = " and ".join(sorted({cell["machine"].partition(" (")[0] for cell in shown}))
     text = (
         f"[Goodput]({page}) is the training that a job gets done, as a share of the undisturbed script's. Here one of "

@@ -2,7 +2,7 @@
 
 - Each logs the mean loss over the ranks in each step: with `step.report` on `DataParallel`, with `Manager.allreduce` on
   torchft, and otherwise with an all-reduce on the job's process group, as the plain script does.
-- coxless with default flags: the kills begin once its standby is ready.
+- Savepoints with default flags: the kills begin once its standby is ready.
 - torchrun polls every 10 ms. Its checkpoints go to the page cache, at Young's interval for their measured cost and the
   row's kills. `async_save` writes from a thread, with kept buffers and plans, and under DDP each rank stages only its
   share. `torch.save` is called by rank 0.
@@ -54,7 +54,7 @@ _NO_LIMIT = "--restarts 1000"
 _AT_ONCE = f"{_NO_LIMIT} --backoff 0"
 _WARM, _COLD = f"--standby {_AT_ONCE}", f"--no-standby {_AT_ONCE}"
 _TRACK = System(
-    "coxless, default flags",
+    "savepoints, default flags",
     "coxless",
     "coxless",
     "with_track",

@@ -61,15 +61,22 @@ def is_on_a_lost_machine(member: Member, *, of_hosts: bool) -> bool:
 
 
 def await_unless_lost(
-    await_return: Callable[[frozenset[int], timedelta], frozenset[int]], ranks: frozenset[int], timeout: timedelta
+    await_return: Callable[[frozenset[int], timedelta], frozenset[int]],
+    ranks: frozenset[int],
+    timeout: timedelta,
+    *,
+    of_hosts: bool = False,
 ) -> frozenset[int]:
-    """Call a crew's `await_return`, but stop waiting for a rank as soon as its machine is known to be lost."""
+    """Call a crew's `await_return`, but stop waiting for a rank as soon as its machine is known to be lost.
+
+    Returns the ranks that have not come back. With `of_hosts`, each of the crew's ranks is a whole machine.
+    """
     if not path_variable(STORE_FILE, os.environ):
         return await_return(ranks, timeout)
     deadline = time.monotonic() + timeout.total_seconds()
     while True:
         now, began = whereabouts(), time.monotonic()
-        lost = {rank for rank in ranks if rank // now.ranks in now.lost}
+        lost = {rank for rank in ranks if rank // (1 if of_hosts else now.ranks) in now.lost}
         part = min(max(deadline - began, 0.0), _LOOK_EVERY)
         away = await_return(ranks - lost, timedelta(seconds=part))
         if not away or part < _LOOK_EVERY or time.monotonic() - began < part:  # an early return: none will come

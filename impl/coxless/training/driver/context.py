@@ -310,7 +310,7 @@ class Context(ABC):
         began = recording.now()
         with self.termination:
             if now.kind is Kind.CLOSE:  # the work is done, so no machine is worth waiting for
-                away = await_unless_lost(crew.await_return, ranks, self.rejoin_timeout)
+                away = await_unless_lost(crew.await_return, ranks, self.rejoin_timeout, of_hosts=hasattr(crew, "lane"))
             else:
                 away = crew.await_return(ranks, self.rejoin_timeout)
         self.recorded_steps.awaited(self.machine.number, ranks, began)

@@ -183,7 +183,7 @@ def test_the_headline_shows_the_default_flags_beside_each_peer_and_needs_enough_
     with pytest.raises(ValueError, match="has 2 kills"):
         headline(run, "")
     text = headline({"cells": [cell | {"kills": 20} for cell in run["cells"]]}, "")
-    assert "| coxless, default flags | 75 (75 to 75) | 10.0 (10.0 to 10.0) |" in text  # 30 steps in 40 s
+    assert "| savepoints, default flags | 75 (75 to 75) | 10.0 (10.0 to 10.0) |" in text  # 30 steps in 40 s
     assert text.count("| 94 (94 to 94) |") == 3 and "--standby" not in text
     late = headline({"cells": [cell | {"kills": 20, "overdue": 11, "back_seconds": 13} for cell in run["cells"]]}, "")
     assert "| DLRover | not back between two kills | a restart takes 13.0 |" in late
@@ -201,7 +201,9 @@ def test_the_headline_has_a_column_for_the_systems_that_ran_with_a_large_state()
 def test_the_loss_per_failure_is_compared_with_the_peer_that_loses_least():
     peers = {"torchft_defaults": stalled(10, 10), "torchft": stalled(4, 4), "torchft_standby": stalled(2, 2)}
     text = " ".join(markdown(results(default=stalled(1, 1), **peers)).split())
-    assert "| coxless, default flags | 96.8 (96.8 to 96.8) | 1.00 (1.00 to 1.00) | 1.000 |" in text  # 30 steps in 31 s
+    assert (
+        "| savepoints, default flags | 96.8 (96.8 to 96.8) | 1.00 (1.00 to 1.00) | 1.000 |" in text
+    )  # 30 steps in 31 s
     assert '0.25 (0.25 to 0.25) times as much as the best peer, "torchft, tuned".' in text
 
 
