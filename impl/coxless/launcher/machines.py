@@ -19,7 +19,14 @@ class Machines:
     """The supervisor's thread calls `whereabouts`, and one thread at a time the other methods."""
 
     def __init__(self, nodes: int, ranks: int, timeout: float, failover: Failover | None) -> None:
-        """ranks: those of each machine. timeout: the seconds of silence after which a launcher counts as lost."""
+        """Prepare to watch the launchers of a job, without reading the store yet.
+
+        Args:
+            nodes: The number of machines.
+            ranks: The number of ranks on each.
+            timeout: The seconds of silence after which a launcher counts as lost.
+            failover: This launcher's part in moving the store; None if the store cannot move.
+        """
         self.census = Census(nodes, timeout)
         self._nodes, self._ranks, self._failover = nodes, ranks, failover
         self._addresses: dict[str, None] = {}

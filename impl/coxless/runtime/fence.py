@@ -77,7 +77,10 @@ class Gate:
         """A weak reference to the client that has last read a permit, and that permit."""
 
     def is_open(self) -> bool:
-        """Whether this store has permitted the present members. Their list may come from another store."""
+        """Whether the launchers have permitted the crew's present members to go on in this store.
+
+        It is False after a move, until the new store has a permit for them, and if the store does not answer.
+        """
         (client, permit), digest = self._seen, digest_of(names_in(self._state.listed))
         if client() is self._connection.store and digest in permit.digests:
             return True
@@ -122,11 +125,14 @@ def _apply(connection: Connection, application: Application) -> None:
 
 
 def announce(connection: Connection) -> None:
-    """Tell the launchers that the ranks run the protocol. From then on they can move the store."""
+    """Tell the launchers that a rank has called `coxless.join`, which turns on the failover of the store."""
     _apply(connection, Application())
 
 
 def has_permits(connection: Connection) -> bool:
-    """Whether launchers fence this store. That binds ranks too which none of them has started."""
+    """Whether a membership change in this store needs a permit from the job's launchers.
+
+    A rank that was started without such a launcher asks this, since it needs permits too.
+    """
     with connection.within(""):
         return connection.read(PERMIT) is not None

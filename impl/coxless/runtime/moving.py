@@ -55,7 +55,10 @@ def whereabouts() -> Whereabouts:
 
 
 def is_on_a_lost_machine(member: Member, *, of_hosts: bool) -> bool:
-    """Whether this rank's launcher has lost the launcher of that member. In a crew of hosts a member is a machine."""
+    """Whether the member runs on a machine that this rank's launcher reports as lost.
+
+    With `of_hosts`, the member stands for a whole machine, so its rank is that machine's node rank.
+    """
     now = whereabouts()
     return member.rank // (1 if of_hosts else now.ranks) in now.lost
 

@@ -27,15 +27,18 @@ class Fence(NamedTuple):
 def granted(
     fence: Fence, server: tuple[str, int], at: str, listed: Names, proposed: Names, dead: Collection[str] = ()
 ) -> Fence | None:
-    """Return the fence under which a list may be proposed, or None while an earlier store may still be in use.
+    """Decide on a rank's request to change the crew's members.
 
     Args:
-        fence: That of the present term.
-        server: The store of that term.
-        at: The barrier of the register in that store.
-        listed: The register's members. They may go on without a permit.
-        proposed: The new list. Its members have signed in that store.
+        fence: The member lists that are permitted so far.
+        server: The job's present store.
+        at: The iteration that the crew is at in that store, as `runtime.fence.barrier_of` names it.
+        listed: The members of that iteration. They may go on without a further permit.
+        proposed: The members that the rank asks for. All have arrived in that store.
         dead: The members that have left, or whose launchers have seen them end.
+
+    Returns:
+        The lists that are permitted with the request. None refuses it: the crew may still go on in an earlier store.
     """
     arrived = {*proposed, *dead}
     if fence.server != server and any(arrived.isdisjoint(each) for each in fence.lists):
@@ -45,6 +48,9 @@ def granted(
 
 
 def settled(fence: Fence, server: tuple[str, int], at: str, listed: Names) -> Fence:
-    """Return the fence with only the list that was decided, once the register is not at the barrier of its permits."""
+    """Forget the permitted member lists that were not chosen, once the crew has gone on to another iteration.
+
+    The arguments are those of `granted`. Until then, or for another store, it returns `fence` unchanged.
+    """
     is_decided = fence.server == server and fence.at != at and listed
     return fence._replace(at="", lists=(listed,)) if is_decided else fence

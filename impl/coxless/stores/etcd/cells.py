@@ -40,7 +40,7 @@ class Cell(NamedTuple):
         return self.base + b"#"
 
     def appended(self, token: bytes) -> bytes:
-        """Return the key for the value of one append."""
+        """Return the etcd key that holds the bytes of one `append` call. `token` is unique to that call."""
         return self.base + b"+" + token
 
     # --- operations of a transaction

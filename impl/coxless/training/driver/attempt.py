@@ -75,7 +75,10 @@ class Host(Protocol):
         """The outcome of the last rendezvous."""
 
     def suspend(self, error: CollectiveError, need: Need, reach: int) -> None:
-        """Block after the failure of the loop body's collective number `reach`, until it is retried or given up."""
+        """Block after a collective in the loop body has failed, until it is retried or given up.
+
+        `need` says which ranks the retry needs, and `reach` is the collective's index among those of the body.
+        """
 
     def can_suspend(self) -> bool:
         """Return whether this rank can send the state from before the loop body to a restarted rank."""

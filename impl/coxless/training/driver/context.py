@@ -407,7 +407,10 @@ class Context(ABC):
         return self.siblings.is_sharded or variable("LOCAL_RANK", os.environ) == "0"
 
     def _is_deputy(self, error: BaseException) -> bool:
-        """Return whether this rank saves instead of the first participant: that may be gone, and this is the lowest."""
+        """Return whether this rank has to save the state, since the rank that usually does may be gone.
+
+        That duty falls to the lowest of the remaining ranks that hold the state.
+        """
         iteration, now = self.crew.iteration, self.machine
         if not now.holds or now.plan is None:
             return False
@@ -423,4 +426,7 @@ class Context(ABC):
 
     @abstractmethod
     def suspend(self, error: CollectiveError, need: Need, reach: int) -> None:
-        """Block after the failure of the loop body's collective number `reach`, until it is retried or given up."""
+        """Block after a collective in the loop body has failed, until it is retried or given up.
+
+        `need` says which ranks the retry needs, and `reach` is the collective's index among those of the body.
+        """

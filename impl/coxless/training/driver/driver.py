@@ -156,7 +156,10 @@ class Driver(Context):
         return self.result
 
     def suspend(self, error: CollectiveError, need: Need, reach: int) -> None:
-        """Block after the failure of the loop body's collective number `reach`, until it is retried or given up."""
+        """Block after a collective in the loop body has failed, until it is retried or given up.
+
+        `need` says which ranks the retry needs, and `reach` is the collective's index among those of the body.
+        """
         self._note_failure(error)
         self._run(machine.Suspended(need, reach))
 

@@ -46,7 +46,7 @@ class Alone:
         return nullcontext(bool)
 
     def add_up(self, tensor: Tensor) -> None:
-        """Replace a tensor by its sum over the parts of the batch."""
+        """All-reduce a tensor in place within this replica. Ranks that have the same rows count once."""
 
     def leave(self, error: BaseException | None) -> bool:
         """Tell the siblings that this rank ends, and return whether all of them do."""

@@ -82,7 +82,10 @@ class ShardSaver(Saver):
         self._seconds = 0.0
 
     def join(self, job: Job, *, begins: bool) -> None:
-        """As `Saver.join`. A job that begins may fall back, so no checkpoint is known to be whole."""
+        """Record which job this rank is in, as `Saver.join` does.
+
+        If the job `begins`, forget which checkpoints have all their shards, since it may resume from an older one.
+        """
         if begins:
             self._open, self.checkpoints.whole, self.checkpoints.incomplete = None, None, []
         super().join(job, begins=begins)
@@ -107,7 +110,10 @@ class ShardSaver(Saver):
         return self._open is not None
 
     def is_whole(self, position: int) -> bool:
-        """Return whether all siblings have written this position. It is a collective, for after `finish`."""
+        """Return whether all ranks of this replica have written their shard of the checkpoint at this global step.
+
+        All of them have to call it, after `finish`.
+        """
         said = self._siblings.gather("the last checkpoint", [self._written == position, self._has(position)])
         if self.checkpoints.whole != position:
             self._settle(position, [has for _, has in said])

@@ -87,7 +87,12 @@ class Siblings(Alone):
         self.counts = self.index in self.speakers
 
     def gather(self, place: str, value: Any = None, *, patient: bool = False) -> list[Any]:
-        """Return the value of each sibling. If one has got SIGTERM, all have from now on.
+        """All-gather a JSON value among the ranks of this replica. A SIGTERM of any of them then counts for all.
+
+        Args:
+            place: A name for this call, which has to be the same on all of them.
+            value: This rank's value.
+            patient: Wait without a time limit.
 
         Raises:
             Terminated: A sibling ends for SIGTERM.
@@ -161,7 +166,7 @@ class Siblings(Alone):
             agree(True)
 
     def add_up(self, tensor: Tensor) -> None:
-        """Replace a tensor by its sum over the parts of the batch."""
+        """All-reduce a tensor in place within this replica. Ranks that have the same rows count once."""
         self.gather(f"a sum of {tensor.dtype} {tuple(tensor.shape)}")  # Gloo aborts the process if sizes differ
         total = tensor.cpu() if self.counts else torch.zeros_like(tensor, device="cpu")
         with self._or_end():
@@ -169,7 +174,7 @@ class Siblings(Alone):
         tensor.copy_(total)
 
     def of_first(self, tree: object) -> Any:
-        """Return the first sibling's `tree`, which may have tensors. Call it right after a `gather`."""
+        """Broadcast nested values and tensors from this replica's lowest rank. Call it right after a `gather`."""
         with self._or_end():
             return broadcast_state(self._group, tree, 0)
 
@@ -179,9 +184,9 @@ class Siblings(Alone):
             return {source: broadcast_state(self._group, tree, source) for source in self._sources}[self._source]
 
     def leave(self, error: BaseException | None) -> bool:
-        """Tell the siblings that this rank ends, wait briefly for them, and return whether all of them end too.
+        """Tell this replica's other ranks that this one ends, wait briefly, and return whether all of them end too.
 
-        From then on none ends for the exit of another, so each can write its shard.
+        After this call the exit of one of them no longer kills this process, so it can write its shard.
         """
         if not self._leaving.is_set():
             self._leaving.set()

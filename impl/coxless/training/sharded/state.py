@@ -65,7 +65,13 @@ class ShardedState(TrainingState):
     contents: _ShardedContents
 
     def __init__(self, layout: Layout, siblings: Siblings, *arguments: Any) -> None:
-        """The other arguments are those of `TrainingState`."""
+        """Wrap the state of a sharded model, so that this rank saves and transfers only its own shard.
+
+        Args:
+            layout: How the model is sharded.
+            siblings: The other ranks of this replica.
+            arguments: Those of `TrainingState`.
+        """
         super().__init__(*arguments)
         self.layout, self.siblings, self.contents = layout, siblings, _ShardedContents(self.model)
         self.scale = GradientScale(layout)
@@ -151,7 +157,10 @@ class ShardedState(TrainingState):
         return {"index": self.siblings.index, "size": self.siblings.size, "cuts": cuts}
 
     def _optimizer_entries(self, state: dict[str, Any]) -> Iterator[tuple[str, Tensor, dict[str, Any]]]:
-        """Yields a name, the parameter and the optimizer's state of it. That is a copy, which `state` gets."""
+        """Yield a label, the parameter and its optimizer state, for each parameter that has some in `state`.
+
+        It first replaces those dictionaries in `state` by copies, so the caller may edit them.
+        """
         several = isinstance(self.optimizer, Optimizers)
         saved = state["optimizer"] if several else {"0": state["optimizer"]}
         copies = {

@@ -86,11 +86,14 @@ class ReplicaStep:
         return self._step.weight if self._agreed is None else self._agreed[0]
 
     def whole(self) -> float:
-        """Return the sum of all replicas' weights; 0 if unknown."""
+        """Return the sum of `Step.weight` (samples or tokens) over all replicas; 0 if unknown."""
         return self._step.whole() if self._agreed is None else self._agreed[1]
 
     def factor(self) -> float:
-        """Return the factor for this rank's gradients. The first call is a collective of the siblings."""
+        """Return what this rank's gradients are multiplied by, so that FSDP's plain mean is weighted by samples.
+
+        The first call in a step is a collective of the replica's ranks.
+        """
         if self._used is None:
             self._used, _ = self._gather("a backward pass", None)
         total = math.fsum(self._used)

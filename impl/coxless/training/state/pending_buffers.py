@@ -50,7 +50,7 @@ class PendingBuffers:
             _shown.pop(module, None)
 
     def take(self) -> None:
-        """Writes the values that still apply into the model."""
+        """Writes the pending values into the model's buffers, except those that this rank has changed since."""
         self.hide()
         held = self._contents.buffers()
         values = {name: each for name, each in self.values.items() if self.applies(name, held.get(name))}
