@@ -88,7 +88,7 @@ def simulated_site() -> Iterator[Site]:
         *((module, OnThisThread(module, standin(module, site.clock))) for module, standin in modules.items()),
         *Gloo(site.network).standins(),
         *site.probes.standins(),
-        (meet_launcher, lambda: None),
+        (meet_launcher, lambda **_: None),
         (blocking_calls._threads, WeakKeyDictionary()),
         (COUNTS, Counts()),
     ]

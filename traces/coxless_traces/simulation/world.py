@@ -168,7 +168,7 @@ class World:
             (connect, self._connect),
             (state_of, self._state_of),
             (pid_namespace, lambda: ""),  # each process has a host of its own
-            (meet_launcher, lambda: None),  # it would register handlers in the real process
+            (meet_launcher, lambda **_: None),  # it would register handlers in the real process
             *self.gloo.standins(),
             *self.probes.standins(),
             (Listing, lambda *_: None),  # this world has no tokens; that of `loops/launchers` runs their check

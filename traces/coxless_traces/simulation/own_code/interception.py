@@ -315,7 +315,7 @@ def intercepted(owns: Callable[[str], bool], folder: Folder) -> Iterator[None]:
     }
     of_coxless = [
         (watchdog, SimpleNamespace(watch=id, forget=id)),  # this store always answers
-        (meet_launcher, bool),
+        (meet_launcher, lambda **_: None),
         (COUNTS, OfEachProcess(PRESENT, Counts)),
         (blocking_calls._threads, WeakKeyDictionary()),
     ]
