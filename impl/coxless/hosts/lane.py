@@ -37,9 +37,14 @@ class Lane:
         """The latest iteration, with one participant for each replica."""
         whole = self._crew.iteration
         if whole is not None and whole is not self._last[0]:
-            members = {name: self._replicas(getattr(whole, name)) for name in ("participants", "joined", "left")}
-            index, holders = whole.index // self._lanes, whole.holders[:: self._lanes]
-            self._last = whole, whole._replace(index=index, holders=holders, **members)  # type: ignore[arg-type]
+            of_lane = whole._replace(
+                index=whole.index // self._lanes,
+                holders=whole.holders[:: self._lanes],
+                participants=self._replicas(whole.participants),
+                joined=self._replicas(whole.joined),
+                left=self._replicas(whole.left),
+            )
+            self._last = whole, of_lane
         return self._last[1]
 
     def _replicas(self, ranks: tuple[Member, ...]) -> tuple[Member, ...]:
