@@ -42,6 +42,8 @@ def checkpoints(folder: str, quick: bool) -> None:
         click.echo(printable(line))
     if any(name.startswith("position-") for name in names):
         click.echo("The files position-* are checkpoints of DataParallel or of an earlier release, and are not listed.")
+    if any(name.startswith("shard-") for name in names):
+        click.echo("The folders shard-* hold the checkpoints of a sharded model on DataParallel, and are not listed.")
 
 
 def _size(size: int) -> str:
