@@ -17,6 +17,7 @@ from coxless.protocol.values import DEAD, Member
 from coxless.runtime.abandoned_ranks import still_away
 from coxless.runtime.config import Timing, World
 from coxless.runtime.crew import Crew, driver_of, limit_loop
+from coxless.runtime.iteration import Iteration
 from coxless.runtime.peers.evictions import WARN_AFTER, EvictionPolicy
 from coxless.runtime.run_identity import prefix_of, wanted_run
 from coxless.stores.connection import Connection
@@ -53,7 +54,10 @@ class Membership:
         try:
             crew = self.crew or self._join(deadline)
             previous = crew.iteration
-            return encode(crew.advance(ok, holds=holds, timeout=left_until(deadline)), previous)
+            iteration = crew.advance(ok, holds=holds, timeout=left_until(deadline))
+            if previous is not None and iteration.epoch != previous.epoch and not iteration.rejoined:
+                _log_changes(iteration)
+            return encode(iteration, previous)
         except (IterationTimeoutError, StoreUnreachableError):
             raise
         except CoxlessError as error:
@@ -147,6 +151,17 @@ class Membership:
             raise StoreUnreachableError(f"the store at {address(self.store)} does not answer") from None
         finally:
             connection.close()
+
+
+def _log_changes(iteration: Iteration) -> None:
+    """Log which hosts were dropped or have joined. The lowest host that stayed does it for all."""
+    if next((each for each in iteration.participants if each not in iteration.joined), None) != iteration.me:
+        return
+    joined = {each.rank for each in iteration.joined}
+    changes = [f"host {each.rank} is dropped" for each in iteration.left if each.rank not in joined]
+    if changes := changes + [f"host {host} has joined" for host in sorted(joined)]:
+        message = "%s. Iteration %d has %d of the hosts"
+        logger.warning(message, ", ".join(changes[:8]), iteration.number, len(iteration.participants))
 
 
 def evict_after(crew: Crew, seconds: float) -> None:

@@ -85,4 +85,5 @@ class Job:
         sizes, full = self.replicas_by_update(survivor), self.shape[0]
         assert made == list(range(self.options["steps"]))
         assert (sizes[at - 1], min(sizes[at], sizes[at + 1]), sizes[made[-1]]) == (full, full - 1, full)
+        assert " is dropped. Iteration " in self.output and " has joined. Iteration " in self.output
         self.check()
