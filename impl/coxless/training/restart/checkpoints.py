@@ -178,7 +178,7 @@ class Checkpoints:
 
         Starting from scratch beside them would hide the user's mistake.
         """
-        names = self._names()
+        names = self.names()
         if not any(map(_NAME.fullmatch, names)) and (other := max(filter(STEP.fullmatch, names), default=None)):
             raise CheckpointError(
                 f"{self.folder} holds checkpoints of a job with savepoints, such as {other}, and DataParallel cannot "
@@ -355,7 +355,7 @@ class Checkpoints:
 
     def shard_counts(self) -> set[int]:
         """Return into how many shards the checkpoints of sharded models in this folder are cut."""
-        shards = filter(None, map(_SHARD.fullmatch, self._names()))
+        shards = filter(None, map(_SHARD.fullmatch, self.names()))
         return {int(found[1]) for found in shards if Checkpoints(self.folder / found[0]).positions()}
 
     def refuse_other_layouts(self) -> None:
@@ -396,7 +396,7 @@ class Checkpoints:
         """
         self.refuse_other_layouts()
         failed, diverged = "", None
-        for position in self._positions_in(self._names(fresh_names_in)):
+        for position in self._positions_in(self.names(fresh_names_in)):
             if position <= beyond and diverged is None:
                 return None
             if position >= below:
@@ -446,9 +446,10 @@ class Checkpoints:
         Raises:
             CheckpointError: The folder cannot be read.
         """
-        return self._positions_in(self._names())
+        return self._positions_in(self.names())
 
-    def _names(self, listing: Callable[[Path | Url], list[str]] = names_in) -> list[str]:
+    def names(self, listing: Callable[[Path | Url], list[str]] = names_in) -> list[str]:
+        """Return the names of all entries in the folder; none if it is missing. Raises CheckpointError."""
         try:
             return listing(self.folder)
         except FileNotFoundError:
@@ -504,7 +505,7 @@ class Checkpoints:
 
         Later ones stay: they are damaged, diverged, or from an earlier run.
         """
-        names = self._names()
+        names = self.names()
         positions = [each for each in self._positions_in(names) if each <= saved]
         best, least = saved, own
         for position in positions:

@@ -53,7 +53,7 @@ class ShardCheckpoints(Checkpoints):
                 f"the checkpoints in {folder} have {min(sizes)} shards, and a replica has {self._size} ranks: start "
                 f"{min(sizes)} for each, or load coxless.training.whole_weights() of that folder and give another one"
             )
-        if self._all.positions() or any(map(STEP.fullmatch, self._all._names())):
+        if self._all.positions() or any(map(STEP.fullmatch, self._all.names())):
             raise StateMismatchError(
                 f"{folder} holds checkpoints of an unsharded model or of savepoints: load their weights before the "
                 "model is sharded, and give another folder"

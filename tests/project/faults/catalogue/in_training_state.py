@@ -378,7 +378,7 @@ FAULTS: tuple[Fault, ...] = (
         "the training continues from NaN although a finite checkpoint is there",
         (f"{DIVERGED}test_the_training_continues_before_the_nan_if_it_can",)),
     Fault("training.restart.checkpoints:Checkpoints.furthest",
-        "self._names(fresh_names_in)", "self._names()",
+        "self.names(fresh_names_in)", "self.names()",
         "a stale listing hides the newest checkpoint from a resume",
         (f"{CHECKPOINTS}test_a_stale_listing_hides_no_checkpoint_from_a_resume",)),
     Fault("training.restart.checkpoints:_read",
