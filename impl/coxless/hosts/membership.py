@@ -45,7 +45,14 @@ class Membership:
         self._hung_after: float | None = None
 
     def decide(self, ok: bool, holds: bool, deadline: float) -> str:
-        """Vote in the crew of hosts, joining it if need be. Return the encoded decision, or the encoded final error.
+        """Agree on the next iteration with the other hosts' leaders, and return it as text for this host's ranks.
+
+        It joins the job first if necessary. An error that ends the job is returned as text too.
+
+        Args:
+            ok: Whether the step worked on all ranks of this host.
+            holds: Whether all of them have the model state.
+            deadline: When to give up, on time.monotonic().
 
         Raises:
             IterationTimeoutError: The call may be repeated.

@@ -57,7 +57,11 @@ def advance(ok: bool, holds: bool) -> Steps:
 
 
 def _decide(*, ok: bool, holds: bool) -> Generator[Request, Any, str | None]:
-    """Get the leader's decision, and return it once every local rank has it; None if a rank has come or gone."""
+    """Have the leader agree on the next iteration with the other hosts, and share that among this host's ranks.
+
+    `ok` says whether the step worked on all of them, and `holds` whether all have the model state. Returns the encoded
+    iteration once each rank has it, or None if a rank of this host has come or gone meanwhile.
+    """
     decision: str | None = yield Decide(ok, holds)
     while True:
         decision = yield Share(decision)

@@ -65,7 +65,7 @@ class Loading(Dataset[Any]):  # type: ignore[misc]  # torch's types are not foll
         self._series = RawValue("q", 0)  # shared with the workers
 
     def begin(self, series: int) -> None:
-        """Begin a series. Tasks of earlier ones are skipped from now on."""
+        """Make the workers skip all batches that were requested under an earlier `series` number than this one."""
         self._series.value = series
 
     def __getitem__(self, task: Task) -> Loaded:

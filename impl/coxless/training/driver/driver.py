@@ -248,7 +248,10 @@ class Driver(Context):
         return self.machine.phase
 
     def _tear_if_uneven(self, before: machine.State) -> None:
-        """After a failed transfer, mark the state as torn if only some shards of this replica have received it."""
+        """Mark this replica's state as unusable if a failed transfer has reached only some of its shards.
+
+        `before` is this rank's state machine as it was when the transfer began.
+        """
         if before.phase in (Phase.SYNC, Phase.CATCH_UP):
             now = self.machine
             said = self.siblings.gather("a failed transfer", [now.replica, now.position, now.call, self.state.stamp])

@@ -91,7 +91,7 @@ class ShardStorage(Storage):
 
 
 def _mark(state: Mapping[str, Any] | None) -> list[Any]:
-    """What the shards of one checkpoint have in common, in the order of preference."""
+    """Return a key that is equal for all shards of one checkpoint, and larger for a newer one. None sorts first."""
     if state is None:
         return [-1]
     return [state["position"], len(state.get("calls", ())), "final" in state, state[SHARD]["stamp"]]

@@ -110,7 +110,7 @@ def _confirm(context: Context) -> None:
 
 
 def apply(context: Context) -> Event:
-    """Step the optimizer and the scheduler, now that the update is committed."""
+    """Step the optimizer and the scheduler for a committed update, and return `Applied` for the state machine."""
     assert context.attempt is not None and context.attempt.update is not None
     state, update = context.state, context.attempt.update
     context.seed_update()

@@ -241,10 +241,10 @@ class EpochGroup:
             self._schedule.note(seconds)
 
     def confirm(self) -> None:
-        """Verifies that no abort has corrupted the results so far. All participants must call it. A no-op with Gloo.
+        """Raises CollectiveError if a rank has aborted an earlier collective, whose result may then be wrong.
 
-        They sum a number that is new to the group. Each sends it only after its own work has completed without an
-        abort, and no stale buffer holds the sum. So the right sum shows that nobody has aborted the work before it.
+        All participants must call it. It does nothing with Gloo. With NCCL it all-reduces a fresh random number, which
+        each rank sends only after its own collectives have completed. A wrong sum reveals an abort.
         """
         if not self._unconfirmed:
             return
@@ -273,7 +273,8 @@ class EpochGroup:
     def close(self, *, last: bool = False) -> None:
         """Closes the group and aborts pending collectives; with Gloo the abort happens in the background.
 
-        Set `last` if the process may exit next. No thread may be inside torch then, so an idle group is freed at once.
+        Set `last` if the process may exit next. An idle group is then freed at once, since a background thread that is
+        inside torch at the exit would crash the process.
         """
         self._closed, abort = True, not all(each.work.is_completed() for each in self._pending)
         self._park()

@@ -175,7 +175,10 @@ class Saver:
         self._saved = self._written = position
 
     def takes_over(self, position: int, *, first: bool) -> bool:
-        """Whether `due` is about to ask for a checkpoint because this rank has just become the writer (`first`)."""
+        """Whether this rank has just become the one that writes checkpoints, and has to write one at once.
+
+        `position` is the global step, and `first` says whether this rank is the writer now.
+        """
         return first and not self._first and position not in (0, self._saved)
 
     def due(self, position: int, *, first: bool) -> bool:

@@ -91,7 +91,7 @@ class ShardSaver(Saver):
         super().join(job, begins=begins)
 
     def loaded(self, position: int) -> None:
-        """Record that all siblings have loaded the checkpoint of this global step."""
+        """Record that each rank of this replica has loaded its shard of the checkpoint at this global step."""
         super().loaded(position)
         self.checkpoints.whole = position
 

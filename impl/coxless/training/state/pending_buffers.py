@@ -25,7 +25,13 @@ class PendingBuffers:
     """The lowest rank's buffers at `step.average()`. Each is valid until the loop body changes this rank's own."""
 
     def __init__(self, contents: Contents, values: Mapping[str, Tensor], own: Snapshot | None = None) -> None:
-        """Keeps the lowest rank's `values`. `own` is a snapshot of this rank's buffers, if there is one already."""
+        """Keeps the module buffers that the lowest rank has broadcast, without writing them into the model yet.
+
+        Args:
+            contents: Gives access to this rank's model and its buffers.
+            values: The broadcast buffers, by name.
+            own: A snapshot of this rank's buffers, if there is one already.
+        """
         self._contents, self._own = contents, (own or Snapshot(contents, values)).values() if values else {}
         self.values = {name: values[name] for name in self._own}
         self._hooks: dict[nn.Module, RemovableHandle] = {}

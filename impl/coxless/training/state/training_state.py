@@ -319,9 +319,10 @@ class TrainingState:
         return sampled_digest(self.weights(), by_torch=self.schedule.by_torch)
 
     def due_digest(self, every: int, *, whole: bool = False) -> int:
-        """Returns the checksum of the weight slices that are due for comparison, or 0 if none is.
+        """Returns a checksum of the weights that the ranks compare in this step, or 0 if they compare none.
 
-        `every` is `compare_every`. `whole` asks for all slices of a large model.
+        `every` is the number of steps between two comparisons. A large model is compared one slice at a time, unless
+        `whole` is set.
         """
         if not (whole or self.schedule.slices(every)):
             return 0

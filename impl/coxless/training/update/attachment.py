@@ -28,8 +28,8 @@ class Attachment:
             room: The tail of the bucket, with as many elements as `length` returns.
             index: This rank's index in the group.
             size: The number of participants.
-            width: The number of floats in a row.
-            flags: The number of flags.
+            width: The number of floats that each rank sends to all others.
+            flags: The number of yes-or-no values, each of which is counted over all ranks.
         """
         self._room = room
         self._row = struct.Struct(f"={width}d")
