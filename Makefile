@@ -146,6 +146,7 @@ bench-goodput: $(STAMP)
 
 bench-network: $(STAMP)
 	$(BIN)/python -m bench.network --torchft $(TORCHFT)
+	$(BIN)/python -m bench.network.lost_store
 
 bench-sharded: $(STAMP)
 	$(BIN)/python -m bench.sharded --torchft $(TORCHFT)

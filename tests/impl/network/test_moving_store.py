@@ -223,10 +223,12 @@ def test_without_a_quorum_the_ranks_wait_and_go_on_when_the_network_heals(cluste
     cluster.cut(first, second, third)
     cluster.cut(second, third)
     job.until(lambda: all(NO_QUORUM in each.output for each in job.processes.values()), "each says why it waits")
-    cluster.heal()
+    time.sleep(3)  # each has had the time to drop the others
+    assert not any(map(has_trained_alone, cluster.hosts))
+    cluster.heal()  # with the quorum back, the store's rank may go on before the others have reconnected
     job.trains_on(0, 1, 2)
     job.ends_as_one_process()
-    assert kept_their_processes(cluster, 0, 1, 2) and not any(map(has_trained_alone, cluster.hosts))
+    assert kept_their_processes(cluster, 0, 1, 2)
 
 
 @long
