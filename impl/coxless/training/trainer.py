@@ -346,7 +346,7 @@ class DataParallel:
             refuse_shards(arguments, named)
 
         def work() -> bool:
-            if driver.machine.first and self._state.siblings.index == 0 and not done:
+            if driver.machine.first and driver.siblings.index == 0 and not done:
                 done.append(function(*arguments, **named))
             return driver.in_body() is None or barrier(driver.participants)  # outside of a loop the vote tells it
 
