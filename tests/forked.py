@@ -132,7 +132,8 @@ def _run(command: Sequence[str], others: bool) -> None:
     tempfile.tempdir = None
     for stream in (sys.stdout, sys.stderr):
         at_once = "PYTHONUNBUFFERED" in os.environ  # the server itself may have been started with a buffer
-        stream.reconfigure(write_through=at_once, line_buffering=at_once or stream.line_buffering)
+        options = {"write_through": at_once, "line_buffering": at_once or stream.line_buffering}
+        stream.reconfigure(**options)  # type: ignore[union-attr]
     torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "").strip() or os.cpu_count() or 1))
     take_seed()
     if "triton" in sys.modules:  # it comes with CUDA builds, and would print the frozen objects as leaks
