@@ -1,14 +1,16 @@
 """EtcdStore: a `torch.distributed.Store` on etcd v3.
 
+A *run* is one job's key namespace in etcd. The store's address names it: `etcd://host:2379/run`.
+
     store.py     the store: torch's operations, each as one transaction
-    cells.py     how a key of the store is laid out in etcd's keys
+    cells.py     how one store key maps to several etcd keys
     session.py   this process's session in one run: the lease, and writes that happen exactly once
-    waiting.py   waits for a key, with watch.py
+    waiting.py   waits for a key, with an etcd watch from watch.py
     barrier.py   learns when barriers open, through one watch for all of them
     cluster.py   calls to the members of etcd, with a deadline each
-    space.py     how full etcd is, and what to do about it; space_watch.py warns in time
-    view.py      reads the keys of a run without taking part in it
-    kind.py      the `StoreKind` of an EtcdStore, with address.py
+    space.py     etcd's database size and quota; space_watch.py warns before the quota is reached
+    view.py      reads the keys of a run without writing, and without renewing the run's lease
+    kind.py      the `StoreKind` of an EtcdStore; address.py parses its addresses
 
 Start with `store.py`. gRPC is imported only when an EtcdStore is used.
 """

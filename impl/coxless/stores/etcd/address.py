@@ -1,4 +1,4 @@
-"""The address of a run in etcd: `etcd://[user:password@]host[:2379],…/run[?name=value&…]`."""
+"""The address of a run (one job's keys) in etcd: `etcd://[user:password@]host[:2379],…/run[?name=value&…]`."""
 
 import re
 from dataclasses import dataclass, field
@@ -16,11 +16,15 @@ _RUN = re.compile(r"[A-Za-z0-9._-]{1,200}")
 
 @dataclass(frozen=True, slots=True)
 class EtcdAddress:
-    """The members of an etcd cluster, and the run whose keys are meant. `str()` and `repr()` contain no secret."""
+    """A parsed etcd:// address: the cluster's members, the run's name, and the login and TLS options.
+
+    `str()` and `repr()` contain no secret.
+    """
 
     endpoints: tuple[str, ...]
-    """host:port of each member that is known."""
+    """host:port of each etcd member that the address lists."""
     run: str
+    """The name of the job's key namespace. All processes that give the same name share their keys."""
     user: str = ""
     password: str = field(default="", repr=False)
     ca: str = ""
@@ -37,7 +41,7 @@ class EtcdAddress:
 
     @property
     def is_local(self) -> bool:
-        """Whether all members are on this machine's loopback interface."""
+        """Whether all etcd endpoints in the address are on this machine's loopback interface."""
         return all(is_loopback(endpoint.rpartition(":")[0].strip("[]")) for endpoint in self.endpoints)
 
     def __str__(self) -> str:

@@ -1,8 +1,8 @@
 """Learns when barriers open, through one etcd watch for all barriers of a session, which is started in advance.
 
 A watch for a single barrier would often be late. If something else is written to etcd while a watch is being set up,
-etcd serves the watch from a queue that it handles only every 100 ms, and some rank always writes while a crew meets.
-Such a watch would also cost both sides more than the barrier itself.
+etcd serves the watch from a queue that it handles only every 100 ms, and some rank always writes while others are at a
+barrier. Such a watch would also cost the client and etcd more than the barrier itself.
 
 The watch may fail, or its member may stop answering. So only a reported opening counts, and silence proves nothing.
 """
@@ -27,22 +27,22 @@ class Expectation:
         """The watch sees every opening after this revision. 0: it may miss some. Set by `Openings`."""
 
     def opened(self, revision: int) -> None:
-        """Tell the caller that the barrier was opened at this revision."""
+        """Record that the barrier was opened at this etcd revision, and wake the thread that waits for it."""
         with self._changed:
             self._opened_at = max(self._opened_at, revision)
             self._changed.notify()
 
     def broken(self) -> None:
-        """Tell the caller that the watch has ended."""
+        """Record that the etcd watch on the barrier has ended, and wake the thread that waits for the barrier."""
         with self._changed:
             self.covered_since = 0
             self._changed.notify()
 
     def wait(self, revision: int, seconds: float) -> bool:
-        """Wait until the barrier is opened after `revision`, for at most `seconds`.
+        """Wait at most `seconds` for the etcd watch to report that the barrier was opened after the etcd `revision`.
 
         Returns:
-            Whether it was opened. False at once if the watch might miss the opening.
+            Whether it reported that. False at once if the watch has ended or began too late, and so might miss it.
         """
         until = time.monotonic() + seconds
         with self._changed:
@@ -68,7 +68,10 @@ class Openings:
 
     @contextmanager
     def expected(self, key: bytes, deadline: Deadline) -> Iterator[Expectation]:
-        """Listen for the opening of the barrier `key` during the block. Entering it blocks only for a login."""
+        """Yield an object with which to wait until a barrier opens, which is when the etcd key `key` is written.
+
+        The shared etcd watch is started if needed. Entering the block waits only for a login, at most until `deadline`.
+        """
         expectation = Expectation()
         with self._lock:
             if self._watch is None or self._watch.member != self._cluster.current:
@@ -85,12 +88,12 @@ class Openings:
                     del self._expected[key]
 
     def distrust(self) -> None:
-        """End the watch, because it has missed an opening. The next barrier starts a new one."""
+        """End the shared etcd watch, because it missed the opening of a barrier. The next barrier restarts it."""
         with self._lock:
             self._end()
 
     def close(self) -> None:
-        """End the watch."""
+        """End the etcd watch that all barriers share."""
         self.distrust()
 
     # --- with the lock held

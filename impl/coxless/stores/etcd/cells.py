@@ -1,5 +1,7 @@
 """How a key of the store is laid out in etcd: as a *cell*, all etcd keys that begin with its name and a bar.
 
+These etcd keys are the cell's *parts*. The store key's value is their concatenation, in the order of creation.
+
     /coxless/{run}/key/{name}|          the value that was set
     /coxless/{run}/key/{name}|+{token}  the value of one append; etcd's order of creation is their order
     /coxless/{run}/key/{name}|#         its version, which etcd counts, is the number of callers at this barrier
@@ -7,7 +9,7 @@
 
 So `append` and `barrier` need not read what they change: each is one transaction, however many clients do it at once.
 `set` writes the first key of a cell and deletes the others in one transaction, so the first key is always the oldest.
-Names are %-escaped, so none contains a bar or a character that sorts after it.
+Names are %-escaped, so none contains a bar.
 """
 
 from collections.abc import Iterable, Sequence
@@ -19,24 +21,24 @@ from aetcd import rpc
 OPS = 100
 """How many operations go into one transaction. By default etcd allows 128."""
 _SAFE = ":/@+,;=?!()[]<> "
-_ENTRY = b"\x01"  # sorts before every ending, and after the name alone
+_ENTRY = b"\x01"  # as a suffix, it sorts after a cell's first key, and before all its other keys
 _END = b"}"  # the next character after the bar
 
 
 class Cell(NamedTuple):
-    """The etcd keys of one key of the store."""
+    """The etcd keys that represent one store key: `base` and the keys with that prefix, and the barrier's `opened`."""
 
     base: bytes
     opened: bytes
 
     @property
     def end(self) -> bytes:
-        """The key after the last one of the cell."""
+        """The exclusive end of the range of etcd keys that hold this store key's value."""
         return self.base[:-1] + _END
 
     @property
     def counter(self) -> bytes:
-        """The key whose version counts the callers of the barrier."""
+        """The etcd key whose version (its number of writes) counts the callers of `barrier` on this store key."""
         return self.base + b"#"
 
     def appended(self, token: bytes) -> bytes:
@@ -46,40 +48,44 @@ class Cell(NamedTuple):
     # --- operations of a transaction
 
     def read(self) -> Any:
-        """Return the operation that reads the whole cell, in the order of creation."""
+        """Return the transaction operation that reads all etcd keys of this store key's value, oldest first."""
         ascending, created = rpc.RangeRequest.ASCEND, rpc.RangeRequest.CREATE
         request = rpc.RangeRequest(key=self.base, range_end=self.end, sort_order=ascending, sort_target=created)
         return rpc.RequestOp(request_range=request)
 
     def count_parts(self) -> Any:
-        """Return the operation that counts the etcd keys of the cell."""
+        """Return the transaction operation that counts the etcd keys of this store key's value; 0: it is missing."""
         return rpc.RequestOp(request_range=rpc.RangeRequest(key=self.base, range_end=self.end, count_only=True))
 
     def delete(self) -> list[Any]:
-        """Return the operations that delete the cell. The response to the first tells whether there was anything."""
+        """Return the transaction operations that delete this store key's value, and the flag that its barrier is open.
+
+        The response to the first operation tells whether the store key existed.
+        """
         opened = rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=self.opened))
         return [rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=self.base, range_end=self.end)), opened]
 
     def overwrite(self, value: bytes, lease: int) -> list[Any]:
-        """Return the operations that replace the cell by this value."""
+        """Return the transaction operations that replace this store key's whole value, under the lease ID `lease`."""
         rest = rpc.DeleteRangeRequest(key=self.base + _ENTRY, range_end=self.end)
         return [put(self.base, value, lease), rpc.RequestOp(request_delete_range=rest)]
 
     # --- conditions of a transaction
 
     def is_missing(self) -> list[Any]:
-        """Return the condition that the cell does not exist."""
+        """Return the transaction conditions that this store key does not exist."""
         return [_nothing_in(self.base, self.end)]
 
     def holds(self, value: bytes) -> list[Any]:
-        """Return the conditions that the cell was set to this value, and nothing was appended."""
+        """Return the transaction conditions that this store key was set to `value`, and nothing was appended since."""
         same = rpc.Compare(key=self.base, target=rpc.Compare.VALUE, result=rpc.Compare.EQUAL, value=value)
         return [same, _nothing_in(self.base + _ENTRY, self.end)]
 
     def unchanged(self, parts: Sequence[Any]) -> list[Any]:
-        """Return the conditions that the cell is as it was when `parts` were read.
+        """Return the transaction conditions that this store key has not changed since `parts` were read.
 
-        Parts are never deleted one by one. So it is enough that the newest is still there and that none is newer.
+        `parts` are all the etcd key-values that made up its value; none if it was missing. Parts are never deleted one
+        by one, so it is enough that the newest is still there and that none is newer.
         """
         if not parts:
             return self.is_missing()
@@ -98,7 +104,10 @@ class Cell(NamedTuple):
     # --- reading
 
     def value(self, parts: Iterable[Any]) -> bytes | None:
-        """Return the value that these parts make up, or None if there are none."""
+        """Return this store key's value, concatenated from its etcd key-values `parts`; None if there are none.
+
+        `parts` must be in the order of creation. A barrier's counter contributes its count, in decimal digits.
+        """
         value: bytes | None = None
         for part in parts:
             value = (value or b"") + (str(part.version).encode() if part.key == self.counter else part.value)
@@ -106,7 +115,7 @@ class Cell(NamedTuple):
 
 
 class Layout:
-    """The names of one run's keys in etcd."""
+    """The names of the etcd keys of one run: a job's namespace, below `/coxless/{run}/`."""
 
     def __init__(self, run: str) -> None:
         self.root = f"/coxless/{run}/".encode()
@@ -117,7 +126,7 @@ class Layout:
         self._keys = self.root + b"key/"
 
     def cell(self, key: str | bytes) -> Cell:
-        """Return the cell of a key of the store. Raises TypeError if the key is neither str nor bytes."""
+        """Return the etcd keys that represent the store key `key`. Raises TypeError if it is neither str nor bytes."""
         if not isinstance(key, str | bytes):
             raise TypeError(f"a key is str or bytes, not {type(key).__name__}")
         name = key.encode() if isinstance(key, str) else key
@@ -125,27 +134,30 @@ class Layout:
         return Cell(self._keys + escaped + b"|", self.openings + escaped)
 
     def slot(self, name: str) -> bytes:
-        """Return the key for the receipts of one writer; see `session.py`."""
+        """Return the etcd key in which the writer `name` records its last write, so that no retry applies twice."""
         return self.root + b"slot/" + name.encode()
 
     def delete_nothing(self) -> Any:
-        """Return a write operation without effect, which forces a transaction through etcd's log."""
+        """Return a write operation without effect, which forces a transaction through etcd's Raft log."""
         return rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=self.root + b"nothing"))
 
     def list_parts(self) -> Any:
-        """Return the operation that reads the names of the parts of all cells."""
+        """Return the transaction operation that lists the etcd keys of all of a job's store keys, without values."""
         return rpc.RequestOp(
             request_range=rpc.RangeRequest(key=self._keys, range_end=self._keys[:-1] + b"0", keys_only=True)
         )
 
     def names(self, parts: Iterable[Any]) -> list[str]:
-        """Return the store's keys that the parts belong to, each once. Raises UnicodeDecodeError."""
+        """Return the store keys that the etcd key-values `parts` belong to, each once.
+
+        Raises UnicodeDecodeError if a store key is not UTF-8.
+        """
         bare = dict.fromkeys(part.key[len(self._keys) :].partition(b"|")[0] for part in parts)
         return [unquote_to_bytes(name).decode() for name in bare]
 
 
 def put(key: bytes, value: bytes, lease: int) -> Any:
-    """Return the operation that puts the value under the lease."""
+    """Return the transaction operation that sets an etcd key to `value`, attached to the lease with the ID `lease`."""
     return rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease))
 
 
@@ -155,7 +167,7 @@ def read(key: bytes) -> Any:
 
 
 def revision_is(key: bytes, revision: int) -> Any:
-    """Return the condition that the key was last changed at this revision; 0: that it is missing."""
+    """Return the transaction condition that the key was last changed at `revision`, or, for 0, that it is missing."""
     return rpc.Compare(key=key, target=rpc.Compare.MOD, result=rpc.Compare.EQUAL, mod_revision=revision)
 
 
@@ -165,12 +177,12 @@ def created_at(key: bytes, revision: int) -> Any:
 
 
 def came_at_least(key: bytes, times: int) -> Any:
-    """Return the condition that the key has been written at least so many times since it was created."""
+    """Return the transaction condition that the key has been written at least `times` times since it was created."""
     return rpc.Compare(key=key, target=rpc.Compare.VERSION, result=rpc.Compare.GREATER, version=times - 1)
 
 
 def nested(conditions: list[Any], success: list[Any], failure: list[Any]) -> Any:
-    """Return a transaction as one operation of another transaction."""
+    """Return an operation that nests a transaction in another: `success` if all conditions hold, else `failure`."""
     return rpc.RequestOp(request_txn=rpc.TxnRequest(compare=conditions, success=success, failure=failure))
 
 

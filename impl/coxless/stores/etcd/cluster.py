@@ -5,11 +5,11 @@ answer that etcd calls linearizable can be from the past: after a member was sto
 leader (etcd-io/etcd#20418 and #21386, fixed in 3.4.42, 3.5.28 and 3.6.9). This client rejects such an answer. There are
 two cases:
 
-- One member is behind. Then the client asks another one.
-- The cluster has gone back, for example to a backup. Then what this client has seen is lost, and so is the session.
+- One member lags. Then the client asks another one.
+- The cluster was rolled back, for example to a backup. Then data that this client saw is lost, and so is the session.
 
 A transaction that may write tells the two apart. It goes through etcd's log, so it happens after everything that was
-committed before it was sent. If its revision is lower than one that was seen before, that one was lost.
+committed before it was sent. If its revision is lower than one seen before, the cluster was rolled back.
 """
 
 import itertools
@@ -44,7 +44,7 @@ _QUOTA_LASTS = 600.0
 """For how long (s) a member's quota is remembered. It changes only when the member is restarted."""
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.02, 0.2
 
-# Answers that would be the same if the call were repeated.
+# Error codes that would be the same if the call were repeated.
 _FINAL = {
     grpc.StatusCode.INVALID_ARGUMENT,
     grpc.StatusCode.NOT_FOUND,
@@ -54,7 +54,7 @@ _FINAL = {
     grpc.StatusCode.OUT_OF_RANGE,
     grpc.StatusCode.UNIMPLEMENTED,
 }
-# Among those, the answers of one member that another one would not give.
+# Errors with such a code that are specific to one member, so that another member may succeed.
 _OF_THE_MEMBER = ("required revision is a future revision", "not supported for learner")
 _STALE_LOGIN = ("invalid auth token", "revision of auth store is old")
 _DENIED = "permission denied"
@@ -76,7 +76,7 @@ _CHANNEL_OPTIONS = [
     ("grpc.http2.ping_timeout_ms", 10_000),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.max_receive_message_length", -1),
-    ("grpc.max_send_message_length", -1),  # etcd has the better message for what is too large
+    ("grpc.max_send_message_length", -1),  # etcd's own error for an oversized request is clearer
     # The thread that waits reads the watch itself, without another thread between.
     (ChannelOptions.SingleThreadedUnaryStream, 1),
 ]
@@ -97,7 +97,7 @@ REVOKE = Method("/etcdserverpb.Lease/LeaseRevoke", rpc.LeaseRevokeRequest, rpc.L
 AUTHENTICATE = Method("/etcdserverpb.Auth/Authenticate", rpc.AuthenticateRequest, rpc.AuthenticateResponse)
 STATUS = Method("/etcdserverpb.Maintenance/Status", rpc.StatusRequest, rpc.StatusResponse)
 ALARM = Method("/etcdserverpb.Maintenance/Alarm", rpc.AlarmRequest, rpc.AlarmResponse)
-# These are streams in both directions. Each is used for one request; the server sees a client that says no more.
+# These are streams in both directions. Each is used for one request; the client then half-closes the stream.
 KEEP_ALIVE = Method("/etcdserverpb.Lease/LeaseKeepAlive", rpc.LeaseKeepAliveRequest, rpc.LeaseKeepAliveResponse)
 WATCH = Method("/etcdserverpb.Watch/Watch", rpc.WatchRequest, rpc.WatchResponse)
 
@@ -115,7 +115,7 @@ class Behind(Unanswered):
 
 
 class Replaced(DistNetworkError):  # type: ignore[misc]
-    """Another cluster answers, or this one has lost data that this client has seen. The message says which."""
+    """Another etcd cluster answers, or this one has lost data that this client has seen. The message says which."""
 
 
 class Refused(DistError):  # type: ignore[misc]  # torch's types are not followed
@@ -139,16 +139,16 @@ class Deadline:
         self._at, self._wait_at = now + self.total, now + seconds
 
     def left(self) -> float:
-        """Return the time left (s) for round trips."""
+        """Return the seconds left for round trips to etcd. The countdown starts at `GRACE` or more."""
         return max(0.0, self._at - time.monotonic())
 
     def left_to_wait(self) -> float:
-        """Return the time left (s) to wait for an event: of the limit as it was given."""
+        """Return the seconds left to wait for a key or a barrier: the rest of the caller's timeout, never extended."""
         return max(0.0, self._wait_at - time.monotonic())
 
     @property
     def attempt(self) -> float:
-        """The time limit (s) of the next attempt. It leaves time to ask another member afterwards."""
+        """The timeout (s) of the next request to one etcd member. It leaves time to ask another member afterwards."""
         return min(self.left(), LONGEST_ATTEMPT, max(0.2, self.total / 3))
 
 
@@ -165,7 +165,7 @@ class Cluster:
             for endpoint in address.endpoints
         ]
         self._stubs: dict[tuple[int, Method], Any] = {}
-        # The member that is asked. Processes start with different members, to spread the load.
+        # The index of the member that calls go to. Processes start with different members, to spread the load.
         self.current = random.Random(os.getpid()).randrange(len(self._channels))
         self._login = threading.Lock()
         self._token = ""
@@ -177,12 +177,12 @@ class Cluster:
         self._id = 0
         self._quotas: dict[int, tuple[int | None, float]] = {}
         self._astray: set[int] = set()
-        """The members that have failed, or shown other data than this client's, since the last good answer."""
+        """The members that have failed, lost data or answered for another cluster since the last good answer."""
 
     # --- calls
 
     def call(self, method: Method, request: Any, deadline: Deadline) -> Any:
-        """Call a method, retrying on other members until the deadline. Use it only for idempotent requests.
+        """Send an idempotent request to etcd and return the response, retrying on other members until the deadline.
 
         Raises DistNetworkError or Refused.
         """
@@ -194,12 +194,12 @@ class Cluster:
         raise self.unreachable(deadline)
 
     def once(self, method: Method, request: Any, deadline: Deadline) -> Any:
-        """Call a method once, on the member that answered last, and return its answer.
+        """Send the request to the currently selected etcd member, without a retry, and return the response.
 
         Raises:
-            Unanswered: The next attempt will ask another member.
-            Refused: etcd will not do it.
-            Replaced: The data that this client has seen is gone.
+            Unanswered: No reliable response came. If the member is to blame, the next attempt asks another one.
+            Refused: etcd refuses the request, and would refuse it again.
+            Replaced: The cluster has lost data that this client has seen, or a different cluster answers.
         """
         member = self.current
         metadata = self._metadata(deadline)
@@ -215,10 +215,13 @@ class Cluster:
         return answer
 
     def stream(self, method: Method, request: Any, limit: float | None, deadline: Deadline) -> tuple[Any, int, Any]:
-        """Start a stream of answers to one request, which ends after `limit` seconds.
+        """Start a streaming call to the selected etcd member, which ends after `limit` seconds (None: no limit).
+
+        `deadline` applies only to the login, if one is needed.
 
         Returns:
-            The stream, the member and the metadata: `judged` needs the last two for an error of the stream.
+            The iterator of responses, the member's index, and the call's gRPC metadata. Pass the last two to `judged`
+            if the stream fails.
         """
         member = self.current
         metadata = self._metadata(deadline)
@@ -228,9 +231,9 @@ class Cluster:
             raise Unanswered(str(error)) from None
 
     def space(self, deadline: Deadline, *, everywhere: bool = True) -> Space | None:
-        """Return the database size of the fullest member that answers, or None. Other calls keep their member.
+        """Return the database size and quota of the fullest etcd member that answers; None if none answers.
 
-        Without `everywhere`, only the member that answered last is asked.
+        Without `everywhere`, only the currently selected member is asked. A failure does not change that selection.
         """
         found, members = [], range(len(self._channels)) if everywhere else [self.current]
         for asked, member in enumerate(members):
@@ -265,9 +268,9 @@ class Cluster:
         return quota
 
     def saw(self, header: Any) -> bool:
-        """Record the revision in an answer's header, and return whether the answer is from the expected cluster.
+        """Record the revision in an etcd response header, and return whether it comes from the expected cluster.
 
-        Answers with an older revision are rejected from now on.
+        The expected cluster is the first that answered. Answers with an older revision are rejected from now on.
         """
         if header.cluster_id != self._id:
             if not header.cluster_id:
@@ -281,7 +284,16 @@ class Cluster:
         return True
 
     def _compare(self, member: int, method: Method, request: Any, header: Any, seen: int) -> None:
-        """Check that the answer is not older than what was seen. Raises Unanswered, Behind, Replaced."""
+        """Check that the response with this `header` is from the expected cluster, and is not stale.
+
+        `member` is the index of the etcd member that answered. `seen` is the highest revision that this client had seen
+        when it sent `request`.
+
+        Raises:
+            Behind: A read was answered from a revision before `seen`.
+            Unanswered: The member has lost data or belongs to another cluster, and other members remain to be asked.
+            Replaced: The same, but all other members have failed, too.
+        """
         ours = self.saw(header)
         if ours and header.revision >= seen:
             if self._astray:
@@ -291,7 +303,7 @@ class Cluster:
         if not ours:
             reason = f"another cluster answers at {where}"
         elif method is not TXN and (method is not RANGE or request.revision):
-            return  # the leader answers about leases, whatever this member knows; and the past does not change
+            return  # neither can be stale: the leader answers lease calls, and a read at a fixed revision is immutable
         elif _may_write(request):
             reason = gone_back(seen)
         else:
@@ -299,8 +311,8 @@ class Cluster:
             self.trouble = f"{past}: update etcd to 3.4.42, 3.5.28, 3.6.9 or later"
             self.move_on(member)
             raise Behind(self.trouble)
-        # Somebody may have set up this one member anew by mistake, so ask the others. If none of them answers, this one
-        # counts: it may be all that could be saved.
+        # This member alone may have been reinitialized by mistake, so ask the other members. If none of them answers
+        # well, believe this member: its data may be all that could be recovered.
         self._astray.add(member)
         if len(self._astray) == len(self._channels):
             raise Replaced(reason)
@@ -309,7 +321,10 @@ class Cluster:
         raise Unanswered(reason)
 
     def attempts(self, deadline: Deadline) -> Iterator[int]:
-        """Yield the number of each attempt until the deadline, with a pause after each round of the members."""
+        """Yield 0, 1, 2, ... for a retry loop: at least once, and then until the deadline.
+
+        After each round of as many attempts as etcd has endpoints, it sleeps, with exponential backoff.
+        """
         pause = _FIRST_PAUSE
         for number in itertools.count():
             yield number
@@ -320,10 +335,15 @@ class Cluster:
                 pause = min(2 * pause, _LONGEST_PAUSE)
 
     def judged(self, error: Any, member: int, metadata: Any, limit: float) -> Exception:
-        """Return the exception for a gRPC error from `member`, in a call with a timeout of `limit` seconds.
+        """Classify a gRPC error, and return the exception to raise: Refused if a retry is futile, else Unanswered.
 
-        Returns:
-            Refused, or Unanswered; after the latter the next attempt asks another member.
+        If the etcd member is to blame, select the next member. If the login token is stale, discard it.
+
+        Args:
+            error: The error of the failed call.
+            member: The index of the member that was called.
+            metadata: The call's gRPC metadata, with the login token.
+            limit: The call's timeout in seconds.
         """
         code, details = error.code(), error.details() or ""
         if any(words in details for words in _STALE_LOGIN):
@@ -340,7 +360,7 @@ class Cluster:
         return (TurnedAway if code is grpc.StatusCode.RESOURCE_EXHAUSTED else Unanswered)(self.trouble)
 
     def move_on(self, member: int) -> None:
-        """Switch from the failed `member` to the next one, unless another thread has done so already."""
+        """Select the etcd member after the failed one, whose index is `member`, unless another thread has switched."""
         if self.current == member:
             self.current = (member + 1) % len(self._channels)
 
@@ -358,7 +378,7 @@ class Cluster:
         for channel in self._channels:
             channel.close()
 
-    # --- what calls need
+    # --- stubs and login
 
     def _stub(self, member: int, method: Method, streamed: bool) -> Any:
         stub = self._stubs.get((member, method))
@@ -373,9 +393,9 @@ class Cluster:
         return stub
 
     def _metadata(self, deadline: Deadline) -> tuple[tuple[str, str], ...]:
-        """Return the metadata of a call: the login, and `hasleader`.
+        """Return the gRPC metadata for a call: `hasleader`, and the login token if there is a user. Log in if needed.
 
-        With `hasleader`, a member that is cut off from the others says so at once, and ends its watches.
+        With `hasleader`, an etcd member that is cut off from its leader fails calls at once, and ends its watches.
         """
         base = (("hasleader", "true"),)
         if not self.address.user:
@@ -400,7 +420,10 @@ class Cluster:
             raise self.judged(error, member, (), limit) from None
 
     def _forget(self, metadata: Any) -> None:
-        """Forget the token: it has expired, or its member was restarted. Keep one that another thread got since."""
+        """Discard the login token that a failed call sent in `metadata`, so that the next call logs in again.
+
+        The token has expired, or its etcd member was restarted. A newer token from another thread is kept.
+        """
         if ("token", self._token) in metadata:
             self._token = ""
 

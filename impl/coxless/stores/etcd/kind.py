@@ -14,22 +14,28 @@ if TYPE_CHECKING:
 
 
 class EtcdStoreKind(StoreKind):
-    """The kind of an EtcdStore. Its calls keep their own time limits, so it needs no watchdog."""
+    """The library's adapter for EtcdStore. The store's calls enforce their own timeouts, so it needs no watchdog."""
 
     address_form = "etcd://host:2379,host:2379/run"
     native_barrier = True
 
     def owns(self, store_class: type) -> bool:
-        """Whether the class is EtcdStore or a subclass. If that module was never imported, it cannot be."""
+        """Whether the class is EtcdStore or a subclass. The check imports neither EtcdStore nor gRPC."""
         module = sys.modules.get("coxless.stores.etcd.store")
         return module is not None and issubclass(store_class, module.EtcdStore)
 
     def parse(self, address: str) -> EtcdAddress:
-        """Parse the address; see `parse_etcd`."""
+        """Parse an etcd:// address. Raises ValueError if it is malformed."""
         return parse_etcd(address)
 
     def connect(self, address: str, timeout: timedelta) -> "EtcdStore":
-        """Join the run. Raises CoxlessError without the extra `coxless[etcd]`, StoreUnreachableError, ValueError."""
+        """Return an EtcdStore that is connected to the address, with `timeout` for connecting and for each operation.
+
+        Raises:
+            CoxlessError: The extra `coxless[etcd]` is not installed.
+            StoreUnreachableError: etcd does not answer in time, or refuses, for example the login.
+            ValueError: The address is malformed, or a file that it names cannot be read.
+        """
         parsed = parse_etcd(address)
         try:
             from coxless.stores.etcd.store import EtcdStore
@@ -43,7 +49,10 @@ class EtcdStoreKind(StoreKind):
             raise StoreUnreachableError(str(error)) from None
 
     def connect_to_read(self, address: str, timeout: timedelta) -> "EtcdView":
-        """Return a view of the run, which needs no lease. Raises CoxlessError without the extra, ValueError."""
+        """Return a read-only view of the store at the address, which neither creates nor renews the keys' lease.
+
+        Raises CoxlessError if the extra `coxless[etcd]` is not installed, and ValueError for a bad address.
+        """
         parsed = parse_etcd(address)
         try:
             from coxless.stores.etcd.view import EtcdView
@@ -52,7 +61,7 @@ class EtcdStoreKind(StoreKind):
         return EtcdView(parsed, timeout)
 
     def address_of(self, store: "EtcdStore") -> str:
-        """Return the store's address, with the endpoints and the run, but without a login."""
+        """Return the store's address as `etcd://endpoints/run`, without the login and the options."""
         return str(store.etcd)
 
     def lack_of_space(self, store: "EtcdStore | EtcdView", timeout: timedelta) -> str | None:

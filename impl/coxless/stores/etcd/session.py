@@ -1,11 +1,11 @@
 """This process's session in one run on etcd: the lease of the run's keys, and reads and writes that check it.
 
-All keys of a run are under one lease. The first process creates it and writes its number into a key, which is under the
-lease, too. The others find it there. Every process renews the lease. When none has done so for the lease's time, etcd
-deletes all keys of the run at once.
+All keys of a run are under one lease. The first process creates it and writes its ID into a key, which is under the
+lease, too. Later processes find it there. Every process renews the lease. When none has done so for the lease's time to
+live, etcd deletes all keys of the run at once.
 
 Every read and write has the condition that the lease's key is still the one found at the start. So the next call of a
-process that was away for too long says that the store has lost its data. Keys of before and after are never mixed.
+process that was away for too long says that the store has lost its data. Keys of two leases are never mixed.
 """
 
 import logging
@@ -61,21 +61,21 @@ class Outcome(NamedTuple):
 
 @dataclass(slots=True)
 class _Slot:
-    """A key in which a writer leaves a receipt of each write, in the same transaction. One writer uses it at a time.
+    """An etcd key that makes retried writes take effect at most once. One writer uses it at a time.
 
-    A write has the condition that the slot has not changed since the writer's last write. So of several attempts at one
-    write at most one takes effect, however late an earlier attempt arrives. And a writer that lost the reply finds its
-    receipt.
+    Each write puts a *receipt*, its sequence number, into the slot, in the same transaction. And it has the condition
+    that the slot has not changed since the writer's last write. So at most one attempt at a write takes effect, however
+    late an earlier attempt arrives. A writer that lost the reply learns the result from the receipt.
     """
 
     key: bytes
     revision: int = 0
     writes: int = 0
     in_flight: bool = False
-    """Whether an attempt that was given up may still take effect."""
+    """Whether an unanswered attempt at a write may still take effect."""
 
     def token(self) -> bytes:
-        """Return the receipt for the next write."""
+        """Return a new sequence number, which a write stores in this etcd key to show that it has taken effect."""
         self.writes += 1
         return b"%d" % self.writes
 
@@ -84,21 +84,21 @@ class Session:
     """The lease and the connections that all EtcdStores of this process with one address share. Made by `join`."""
 
     def __init__(self, cluster: Cluster, deadline: Deadline, *, after: int = 0) -> None:
-        """Find or create the run's lease, and start to renew it.
+        """Find or create the etcd lease of the job's keys. Start the threads that renew it and poll the database size.
 
         Args:
             cluster: The etcd cluster.
             deadline: The caller's deadline.
-            after: The lease that this process had before; 0: none.
+            after: The ID of the lease of this process's previous, lost session; 0: none. A new lease records it.
 
         Raises:
             DistNetworkError: No member of etcd answered in time.
-            Refused: etcd refuses, for example because of its rights.
+            Refused: etcd refuses, for example because the user lacks a permission.
         """
         self.cluster = cluster
         self.layout = Layout(cluster.address.run)
         self.lost = ""
-        """Why the keys are gone; empty as long as they are there."""
+        """Why the session is unusable: the run's keys are gone, or it was closed. Empty while it is usable."""
         self.full = False
         """Whether the last write was refused because etcd is full."""
         self._trial_at = 0.0
@@ -116,7 +116,7 @@ class Session:
         threading.Thread(target=watch_space, args=watched, name="coxless-etcd-space", daemon=True).start()
 
     def token(self) -> bytes:
-        """Return a name that no process has used before."""
+        """Return a new identifier that is unique across processes, for use in the name of an etcd key."""
         with self._making:
             self._made += 1
             return f"{self._name}.{self._made}".encode()
@@ -124,10 +124,11 @@ class Session:
     # --- reads and writes
 
     def read(self, operations: Sequence[Any], deadline: Deadline) -> tuple[Sequence[Any], int]:
-        """Read in one transaction. Raises DistNetworkError, Refused.
+        """Run etcd read operations in one transaction, and return their responses and etcd's revision at that moment.
 
-        Returns:
-            The responses to the operations, and the revision of the store at that moment.
+        Raises:
+            DistNetworkError: No member of etcd answered in time, or the job's keys are lost.
+            Refused: etcd refuses the request.
         """
         self._check()
         request = rpc.TxnRequest(compare=[created_at(self.layout.lease, self.created)], success=operations)
@@ -136,7 +137,7 @@ class Session:
             try:
                 response = self.cluster.once(TXN, request, deadline)
             except Behind as error:
-                if not behind:  # with a write in it, any member has to answer from the present
+                if not behind:  # a transaction with a write goes through the Raft log, so it cannot be stale
                     request.failure.append(self.layout.delete_nothing())
                 behind = str(error)
                 continue
@@ -150,12 +151,18 @@ class Session:
         raise self.cluster.unreachable(deadline, behind)
 
     def check_keys(self, deadline: Deadline) -> None:
-        """Check that the run's keys are still there. Raises DistNetworkError if not, Refused."""
-        # It has to read something: else the member would not ask the others.
+        """Check that the job's keys still exist in etcd, under this session's lease.
+
+        Raises DistNetworkError if they are lost or etcd does not answer, and Refused if etcd refuses the read.
+        """
+        # The transaction has to read something, or the member would answer without consulting the quorum.
         self.read([read(self.layout.lease)], deadline)
 
     def check_room(self, deadline: Deadline) -> None:
-        """Raise DistNetworkError at once if etcd has refused a write because it is full, and still does."""
+        """Raise DistNetworkError at once if etcd has refused a write because its database is full, and still does.
+
+        To find out whether it still does, send a trial write, at most every `_TRIAL_PAUSE` seconds.
+        """
         if self.full and time.monotonic() >= self._trial_at:
             self._trial_at = time.monotonic() + _TRIAL_PAUSE
             trial = rpc.TxnRequest(success=[put(self.layout.slot("trial"), b"", self.lease)])
@@ -169,7 +176,7 @@ class Session:
             raise DistNetworkError(FULL)
 
     def write(self, conditions: list[Any], success: list[Any], failure: list[Any], deadline: Deadline) -> Outcome:
-        """Do `success` if the conditions hold, else `failure`, exactly once.
+        """Run an etcd transaction exactly once, despite retries: `success` if the conditions hold, else `failure`.
 
         Args:
             conditions: The comparisons of the transaction.
@@ -177,9 +184,14 @@ class Session:
             failure: The operations if not; these only read.
             deadline: The caller's deadline.
 
+        Returns:
+            Whether the conditions held, the transaction's revision, and the responses to the operations that ran. The
+            responses are None if `success` took effect but its reply was lost.
+
         Raises:
-            DistNetworkError: Nobody answered in time. The write may take effect late or never.
-            Refused: etcd will not do it.
+            DistNetworkError: The job's keys are lost, or no member of etcd answered in time. In the latter case the
+                write may take effect late or never.
+            Refused: etcd refuses the request.
         """
         self.settle(deadline)
         guard = [created_at(self.layout.lease, self.created)]
@@ -189,8 +201,8 @@ class Session:
                 done = put(slot.key, token + b"+", self.lease)
                 unmoved = [*guard, revision_is(slot.key, slot.revision)]
                 if doubt:
-                    # The slot changes whether or not the conditions hold. So no earlier attempt can take effect after
-                    # this.
+                    # An earlier attempt got no answer. Change the slot whether or not the conditions hold, so that the
+                    # earlier attempt cannot take effect afterwards.
                     void = put(slot.key, token + b"-", self.lease)
                     either = nested(conditions, [*success, done], [*failure, void])
                     request = rpc.TxnRequest(compare=unmoved, success=[either], failure=found)
@@ -203,7 +215,7 @@ class Session:
                     response = self.cluster.once(TXN, request, deadline)
                 except TurnedAway as refusal:
                     slot.in_flight, self.full = doubt, str(refusal) == FULL
-                    continue  # send the same again: etcd does not count nested operations against its quota
+                    continue  # resend it without nesting: etcd does not count nested operations against its quota
                 except Unanswered:
                     doubt = True
                     continue
@@ -211,7 +223,7 @@ class Session:
                     raise self._disown(error, deadline) from None
                 except Refused as refusal:
                     slot.in_flight = doubt
-                    if refusal.code is grpc.StatusCode.NOT_FOUND:  # the lease
+                    if refusal.code is grpc.StatusCode.NOT_FOUND:  # the lease has ended
                         raise self._lose() from None
                     raise
                 slot.in_flight = False
@@ -226,16 +238,16 @@ class Session:
                 slot.revision = moved
                 if receipt == token + b"+":
                     return Outcome(True, moved, None)
-                # An earlier attempt changed the slot without effect, or an attempt at an earlier write did, long given
-                # up.
+                # The slot was changed by an earlier attempt whose conditions did not hold, or by a late attempt at an
+                # earlier, abandoned write. This write has not taken effect, so start it again.
                 token, doubt = slot.token(), False
         raise self.cluster.unreachable(deadline)
 
     def settle(self, deadline: Deadline) -> None:
-        """Make sure that no write that this process gave up can still take effect. Raises DistNetworkError, Refused.
+        """Fence off this process's timed-out writes, so that none of them can take effect later.
 
         After that, a write or a read after a reconnection sees the final result of all writes before it, as it would on
-        a new connection to a TCPStore.
+        a new connection to a TCPStore. Raises DistNetworkError or Refused.
         """
         self._check()
         while True:
@@ -263,18 +275,22 @@ class Session:
                 (self._doubtful if slot.in_flight else self._slots).append(slot)
 
     def _moved(self, slot: _Slot, found: Sequence[Any], deadline: Deadline) -> tuple[int, bytes]:
-        """Return the slot's revision and receipt, from the responses about the lease's key and the slot."""
+        """Return the revision and the value of `slot`, the etcd key that records a writer's last write.
+
+        `found` starts with the responses to reads of the lease's key and of `slot`. A missing slot gives (0, b"").
+        Raises DistNetworkError if the lease has ended, or if etcd was rolled back to before the slot's known revision.
+        """
         lease, kvs = (each.response_range.kvs for each in found[:2])
         if not lease or lease[0].create_revision != self.created:
             raise self._lose()
         revision, value = (kvs[0].mod_revision, kvs[0].value) if kvs else (0, b"")
         if revision < slot.revision:
-            # The revision of the answer need not show this: others may have written much since.
+            # etcd was rolled back. The response's revision need not show it: other clients may have written much since.
             raise self._disown(gone_back(slot.revision), deadline)
         return revision, value
 
     def at_revision(self, request: Any, deadline: Deadline) -> Any:
-        """Return the response to a range request about the past. Raises Refused if etcd has deleted that revision."""
+        """Return the response to an etcd RangeRequest for a past revision. Raises Refused if that was compacted."""
         return self.cluster.call(RANGE, request, deadline)
 
     @contextmanager
@@ -291,7 +307,13 @@ class Session:
     # --- the lease
 
     def _take_lease(self, deadline: Deadline, after: int) -> tuple[int, int, int]:
-        """Return the number of the run's lease, the revision at which its key was created, and its time to live (s)."""
+        """Find or create the etcd lease that all of the job's keys are attached to, and renew it.
+
+        `after` is the ID of this process's previous lease (0: none), which a new lease records in its key.
+
+        Returns:
+            The lease's ID, the revision at which its key was created, and its time to live in seconds.
+        """
         cluster, key = self.cluster, self.layout.lease
         granted = 0
         for _ in cluster.attempts(deadline):
@@ -310,13 +332,13 @@ class Session:
                 compare=[revision_is(key, 0)], success=[put(key, f"{granted} {after}".encode(), granted)]
             )
             try:
-                cluster.once(TXN, first, deadline)  # the next look says which process was first
+                cluster.once(TXN, first, deadline)  # the next read says which process was first
             except Unanswered:
                 continue
             except Refused as refusal:
                 if refusal.code is not grpc.StatusCode.NOT_FOUND:
                     raise
-                granted = 0  # it ran out before it was used
+                granted = 0  # the lease expired before it was used
         raise cluster.unreachable(deadline)
 
     def _renew(self, lease: int, deadline: Deadline) -> int:
@@ -324,7 +346,7 @@ class Session:
         return ttl
 
     def _revoke(self, lease: int) -> None:
-        """End a lease that no key uses. If that fails, it runs out by itself."""
+        """Try once to revoke an etcd lease that no key uses. If that fails, it expires by itself."""
         try:
             self.cluster.once(REVOKE, rpc.LeaseRevokeRequest(ID=lease), Deadline(timedelta(seconds=1)))
         except (Unanswered, Refused) as error:
@@ -339,7 +361,7 @@ class Session:
             except (DistNetworkError, Refused) as error:
                 if self.lost:
                     return
-                # Without a leader no lease runs out, and a new leader gives each lease its whole time again.
+                # Without a leader no lease runs out, and a new leader resets each lease's time to live.
                 logger.debug("the lease of %s was not renewed: %s", self.cluster.address, error)
 
     def _check(self) -> None:
@@ -347,21 +369,21 @@ class Session:
             raise DistNetworkError(self.lost)
 
     def _disown(self, reason: object, deadline: Deadline) -> DistNetworkError:
-        """Revoke the run's lease, because etcd has gone back to older data, or is another cluster. Returns the error.
+        """Revoke the job's lease and mark this session as lost, after etcd was rolled back or replaced.
 
-        Nobody may continue from the old keys: neither a process that comes now, nor one that has not noticed. When the
-        lease ends, the keys are gone for all of them.
+        Return the error for the caller to raise, with `reason` in its message. Revoking deletes all keys of the job, so
+        no process continues from the old data: neither one that starts now, nor one that has not noticed the rollback.
 
-        A lease may say that it came after this process's own lease. Then another process was quicker, and that lease is
-        new and stays. The lease of a newcomer does not say so, and is ended like an old one. That costs the crew
-        another recovery, but no process does it twice.
+        A lease that names this session's lease as its predecessor is kept: another process was quicker, and has made it
+        since. A newly started process names no predecessor, so its lease is revoked like an old one. That costs the
+        crew another recovery, but no process does it twice.
 
-        If it cannot be done now, the session is not lost, and the next call tries again. Raises DistNetworkError,
-        Refused.
+        Raises DistNetworkError or Refused if the lease cannot be revoked now. Then the session is not marked as lost,
+        and the next call tries again.
         """
         address = self.cluster.address
-        # Use a client that has seen nothing yet, and only the member that showed the past: the others may come back
-        # with the newer data.
+        # Use a client that has seen no revision yet, and only the member that returned the old data: the other members
+        # may come back with the newer data.
         afresh = Cluster(replace(address, endpoints=(address.endpoints[self.cluster.current],)))
         try:
             for each in afresh.call(RANGE, rpc.RangeRequest(key=self.layout.lease), deadline).kvs:
@@ -385,7 +407,7 @@ class Session:
         return DistNetworkError(self.lost)
 
     def close(self) -> None:
-        """Stop renewing the lease and close the connections. The run's keys stay as long as others renew it."""
+        """Stop renewing the lease and close the connections. The job's keys stay while another process renews it."""
         self.lost = self.lost or f"this client of {self.cluster.address} was closed"
         self._stop.set()
         self.openings.close()
@@ -393,7 +415,10 @@ class Session:
 
 
 def _parse_lease(value: bytes) -> tuple[int, int]:
-    """Return the number of a lease, and that of the lease which its maker had before (0: none)."""
+    """Parse the value of the etcd key that names a job's lease.
+
+    Return the lease's ID, and the ID of the lease that its creator had before (0: none).
+    """
     lease, after = value.split()
     return int(lease), int(after)
 
@@ -405,7 +430,7 @@ _lock = threading.Lock()
 
 
 def _forget_the_parents() -> None:
-    """Run in the child of a fork, which must not touch its parent's connections."""
+    """Drop the inherited sessions in the child of a fork, which must not touch its parent's connections."""
     global _lock
     _lock = threading.Lock()
     _sessions.clear()
@@ -415,10 +440,12 @@ os.register_at_fork(after_in_child=_forget_the_parents)
 
 
 def join(address: EtcdAddress, deadline: Deadline) -> Session:
-    """Return this process's session for the address, or make one. Give it back with `leave`.
+    """Return this process's shared session (etcd connections and lease) for the address. Release it with `leave`.
+
+    A new session is made if there is none, or if the existing one has lost its keys.
 
     Raises:
-        DistNetworkError: No member of etcd answered in time.
+        DistNetworkError: No member of etcd answered in time, or etcd is still full.
         Refused: etcd refuses, for example the login.
         ValueError: A file that the address names cannot be read.
     """
@@ -456,13 +483,13 @@ def join(address: EtcdAddress, deadline: Deadline) -> Session:
         if current is None or current.lost:
             _sessions[address] = current = made
         current.users += 1
-    if current is not made:  # Another thread was quicker. Two sessions would not know what the other has seen.
+    if current is not made:  # Another thread was quicker. Two sessions would not know each other's revisions.
         made.close()
     return current
 
 
 def leave(session: Session) -> None:
-    """Give the session back. The last user closes it."""
+    """Release one reference to a session that `join` returned, and close the session if that was the last."""
     with _lock:
         session.users -= 1
         if session.users > 0:

@@ -40,10 +40,11 @@ class Space(NamedTuple):
     size: int
     """The size of the file, to which the quota applies."""
     in_use: int
-    """Without the pages that a compaction has freed, which etcd uses again before the file grows."""
+    """The size without the pages that a compaction has freed, which etcd uses again before the file grows."""
     quota: int | None
     """None if the member does not report it."""
     alarm: bool
+    """Whether the alarm NOSPACE is raised, so that etcd refuses writes."""
 
     @classmethod
     def of(cls, status: Any) -> "Space":
@@ -55,17 +56,21 @@ class Space(NamedTuple):
 
     @property
     def share(self) -> float:
-        """How much of the quota is taken. Free pages count only where the file itself is about to reach the quota."""
+        """The used fraction of etcd's quota; 0 if the quota is unknown and evidently larger than the default.
+
+        Free pages in the database file count as used only if the file itself exceeds 95 % of the quota.
+        """
         quota = self.quota or DEFAULT_QUOTA
         if self.quota is None and self.size > quota and not self.alarm:
-            return 0.0  # its quota is a larger one, and not known
+            return 0.0  # the member's quota must be larger than the default, and is not known
         return (self.size if self.size > 0.95 * quota else self.in_use) / quota
 
 
 def space_in_metrics(address: EtcdAddress, endpoint: str, limit: float) -> Space | None:
-    """Return the database size and quota from a member's metrics page, or None. That page lacks the alarm.
+    """Return the database size and quota from the /metrics page of the etcd member at `endpoint`; None on failure.
 
-    Before 3.6, etcd reports its quota nowhere else. And 3.5.30 reports its status only to root.
+    `address` supplies the TLS settings, and `limit` is the timeout in seconds. The result's `alarm` is always False,
+    since the page lacks it. Before 3.6, etcd reports its quota nowhere else. And 3.5.30 shows its status only to root.
     """
     try:
         if address.tls:
@@ -85,9 +90,10 @@ def space_in_metrics(address: EtcdAddress, endpoint: str, limit: float) -> Space
 
 
 def next_pause(pause: float, before: float, share: float) -> float:
-    """Return the seconds until the next size check, given that the used share grew from `before` in `pause`.
+    """Return the seconds until the next check of etcd's database size.
 
-    The pauses double, but are shorter if the database would otherwise be full before the check after the next.
+    In the last `pause` seconds, the used fraction of the quota went from `before` to `share`. The pause doubles, but is
+    at most a quarter of the time until the database is full at that rate, and stays within fixed limits.
     """
     growth = (share - before) / pause
     until_full = (1 - share) / growth if growth > 0 else LONGEST_PAUSE * 4

@@ -17,11 +17,15 @@ logger = logging.getLogger(__name__)
 
 _LIMIT = timedelta(seconds=5)
 _ROOMY = NEARLY_FULL - 0.1
-"""Below this share of the quota, somebody has made room, and another warning may be due later."""
+"""Below this share of the quota, somebody has freed space, and another warning may be due later."""
 
 
 def watch_space(cluster: Cluster, layout: Layout, lease: int, stop: threading.Event) -> None:
-    """Poll the size of etcd's database until `stop` is set, and warn once for the run if it is nearly full."""
+    """Poll the size of etcd's database until `stop` is set, and log a warning if it is nearly full.
+
+    Of a job's processes, only the one that creates the key `layout.warned`, under the lease with the ID `lease`, warns.
+    That key is deleted when space has been freed, so that the warning can come again.
+    """
     pause, share, told = SHORTEST_PAUSE, 0.0, False
     while not stop.wait(pause):
         space = cluster.space(Deadline(_LIMIT), everywhere=False)
@@ -29,7 +33,7 @@ def watch_space(cluster: Cluster, layout: Layout, lease: int, stop: threading.Ev
         pause, share = next_pause(pause, share, now), now
         if space is None or space.alarm:  # the next write reports the alarm
             continue
-        with contextlib.suppress(Unanswered, DistError):  # the next look tries again
+        with contextlib.suppress(Unanswered, DistError):  # the next poll tries again
             if not told and share >= NEARLY_FULL:
                 first = rpc.TxnRequest(
                     compare=[revision_is(layout.warned, 0)], success=[put(layout.warned, b"", lease)]
@@ -50,5 +54,5 @@ def _applied(cluster: Cluster, transaction: object) -> bool:
 def _is_first(cluster: Cluster, transaction: object) -> bool:
     try:
         return _applied(cluster, transaction)
-    except Unanswered:  # it may have been applied, and two warnings are better than none
+    except Unanswered:  # the transaction may have been applied, and two warnings are better than none
         return True

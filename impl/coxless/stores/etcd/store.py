@@ -1,11 +1,11 @@
 """A `torch.distributed.Store` on etcd v3: for a crew, process group or rendezvous without a single point of failure.
 
-Each operation promises what it does in a TCPStore. One thing is different: `set`, `append` and `multi_set` return only
-when etcd's members have agreed on them. docs/clusters.md has the settings that etcd needs.
+Each operation has the same guarantees as in a TCPStore, with one difference: `set`, `append` and `multi_set` return
+only when etcd's members have agreed on them. docs/clusters.md has the settings that etcd needs.
 
 An unanswered call moves to the next member after a third of its timeout, at most 5 s. Without a quorum, calls fail
-after their timeout, and a write may or may not have taken effect. While etcd is full, the ranks suspect nobody and
-wait, until the crew's `timeout` raises StoreUnreachableError.
+after their timeout, and a write may or may not have taken effect. While etcd is full, the ranks take no rank for
+dead, and wait until the crew's `timeout` raises StoreUnreachableError.
 
 The client is grpcio's blocking channel with the protocol messages of aetcd. It was by far the fastest candidate: a
 compare-and-set transaction took 0.26 ms, against 0.71 ms with the JSON gateway of etcd3gw. Both packages are maintained
@@ -37,7 +37,7 @@ DEFAULT_TIMEOUT = timedelta(seconds=300)  # as in TCPStore
 _REQUEST_BYTES = 1 << 20
 """Size of the values in one transaction. By default etcd takes 1.5 MiB in all."""
 _INT64 = 1 << 63
-_random = random.SystemRandom()  # the global generator is the training's
+_random = random.SystemRandom()  # drawing from the global generator would change the training's random numbers
 
 # torch keeps the C++ half of a store alive, but not its Python half: PrefixStore("p", EtcdStore(…)) would call methods
 # that are gone. So every store stays in this table until it is closed. That costs little: the connections belong to the
@@ -46,7 +46,7 @@ _alive: dict[int, "EtcdStore"] = {}
 
 
 class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
-    """A store with the keys of one run in etcd, shared by all processes that name the same run.
+    """A store with the keys of one run (a job's namespace) in etcd, shared by all processes that name the same run.
 
     Several threads can use it at once, and their calls do not wait for each other. It cannot be used across a fork:
     make it in the process that uses it. Every operation raises DistNetworkError if no member of etcd answered in time,
@@ -59,14 +59,14 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
     native_barrier = Constant(True, "an EtcdStore always has `barrier`")
 
     def __init__(self, address: str, timeout: timedelta = DEFAULT_TIMEOUT) -> None:
-        """Join the run.
+        """Connect to etcd, and find or create the lease of the run: the key namespace that the address names.
 
         Args:
             address: "etcd://host:2379,host:2379/run"; see `EtcdAddress` for its options.
             timeout: The time limit of every operation that is not given its own.
 
         Raises:
-            ValueError: The text is not such an address.
+            ValueError: `address` is malformed.
             DistNetworkError: No member of etcd answered in time.
             DistError: etcd refuses, for example the login.
         """
@@ -88,14 +88,17 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
         _alive[id(self)] = self
 
     def clone(self) -> "EtcdStore":
-        """Return another store of the same run. If this one has lost its keys, the new one starts afresh."""
+        """Return another store for the same address, which shares this store's keys.
+
+        If the keys were lost, for example because their lease expired, the clone works again, but without the old keys.
+        """
         twin = EtcdStore.__new__(EtcdStore)
         Store.__init__(twin)
         twin._begin(self.etcd, join(self.etcd, Deadline(self.timeout)), self.timeout)
         return twin
 
     def close(self) -> None:
-        """Close the store. With the last store of a run, this process leaves the run."""
+        """Close the store. The process's last store for an address also disconnects, and stops renewing the lease."""
         if not self._closed:
             self._closed = True
             _alive.pop(id(self), None)
@@ -103,7 +106,7 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
                 leave(self._session)
 
     def interrupt_waits(self) -> None:
-        """Make every `get` and `wait` of this store that has to wait raise DistStoreError, from now on."""
+        """Make this store's blocked `get`, `multi_get` and `wait` calls raise DistStoreError, now and in future."""
         self._interrupt.fire()
 
     def __repr__(self) -> str:
@@ -129,7 +132,10 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
                 raise _timed_out("get", deadline, [key])
 
     def add(self, key: str, amount: int) -> int:
-        """Add to a count and return the sum. Raises ValueError for a value that is no number, or a sum over 64 bits."""
+        """Atomically add `amount` to the key's integer value (0 if missing), and return the sum.
+
+        Raises ValueError if the value is not a number, or if the sum needs more than 64 bits.
+        """
         cell, deadline, parts = self._cell(key), self._deadline(), ()
         for _ in _contended(deadline):
             held = cell.value(parts)
@@ -146,7 +152,7 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
         raise _outrun("add", key, deadline)
 
     def append(self, key: str, value: str | bytes) -> None:
-        """Append to the value, which is created if it is missing."""
+        """Atomically append `value` to the key's value. A missing key is created."""
         cell, session = self._cell(key), self._session
         fragment = put(cell.appended(session.token()), _bytes(value), session.lease)
         self._write(key, [], [fragment], [], self._deadline())
@@ -160,7 +166,14 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
         return self._compare_set(key, expected, desired, [])
 
     def compare_set_and_wake(self, key: str, expected: str | bytes, desired: str | bytes, wake: str) -> bytes:
-        """Do a `compare_set`. If it sets the key, also set `wake` to "1", in the same transaction."""
+        """Compare-and-swap `key` from `expected` to `desired`. On success, atomically also set the key `wake` to "1".
+
+        That wakes the clients that wait for `wake`. An empty `expected` matches a missing key. If `expected` and
+        `desired` are equal and not empty, nothing is written.
+
+        Returns:
+            `desired` if `key` was set, else its current value, or `expected` if it is missing.
+        """
         return self._compare_set(key, expected, desired, self._cell(wake).overwrite(b"1", self._session.lease))
 
     def _compare_set(self, key: str, expected: str | bytes, desired: str | bytes, also: list[Any]) -> bytes:
@@ -184,7 +197,7 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
                 return value
             conditions = cell.unchanged(
                 parts
-            )  # it holds `old` in several parts, or it is empty, which counts as missing
+            )  # the value is `old` but spans several etcd keys, or is empty, which counts as missing
         raise _outrun("compare_set", key, deadline)
 
     def delete_key(self, key: str) -> bool:
@@ -193,7 +206,7 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
         outcome = self._write(key, [], cell.delete(), [], deadline)
         if outcome.responses is not None:
             return bool(outcome.responses[0].response_delete_range.deleted)
-        # The reply was lost. What was there just before the deletion tells the same.
+        # The reply was lost, so check whether the key existed at the revision before the deletion.
         before = rpc.RangeRequest(key=cell.base, range_end=cell.end, count_only=True, revision=outcome.revision - 1)
         try:
             return bool(self._session.at_revision(before, deadline).count)
@@ -241,11 +254,11 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
         self._wait("wait", keys, self._deadline(timeout))
 
     def num_keys(self) -> int:
-        """Return the number of keys of this run."""
+        """Return the number of keys in this store, not counting those of other jobs in the same etcd."""
         return len(self.list_keys())
 
     def list_keys(self) -> list[str]:
-        """Return the keys of this run. Raises UnicodeDecodeError if one is not UTF-8."""
+        """Return all keys in this store. Raises UnicodeDecodeError if one is not UTF-8."""
         self._here()
         layout = self._session.layout
         (response,), _ = self._session.read([layout.list_parts()], self._deadline())
@@ -267,24 +280,24 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
         self._here()
         return self._session.cluster.space(Deadline(timeout))
 
-    # --- meeting
+    # --- barrier
 
     def barrier(self, key: str, world_size: int, timeout: timedelta | None = None) -> None:
         """Count this caller at `key`, and wait until `world_size` callers have been counted.
 
         Each key is for one barrier only, and used for nothing else. When it is read, it holds the number of callers.
         One transaction counts the caller and tells it whether it is the last one; if so, the same transaction opens the
-        barrier for all. The others wait for that.
+        barrier for all. The earlier callers wait for that.
 
         Raises:
-            DistStoreError: The others did not come in time. The caller stays counted.
+            DistStoreError: Too few callers arrived in time. This caller stays counted.
         """
         cell, deadline, session = self._cell(key), self._deadline(timeout), self._session
         with session.openings.expected(cell.opened, deadline) as opening:
             count, opened = put(cell.counter, b"", session.lease), put(cell.opened, b"", session.lease)
             arrive = nested([came_at_least(cell.counter, world_size - 1)], [count, opened], [count])
             outcome = self._write(key, [], [arrive], [], deadline)
-            closed_at = 0  # unknown, if the reply was lost
+            closed_at = 0  # a revision at which the barrier was still closed; 0: unknown, as after a lost reply
             if outcome.responses is not None:
                 if outcome.responses[0].response_txn.succeeded:
                     return
@@ -292,7 +305,7 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
                 if opening.wait(closed_at, min(deadline.left_to_wait(), SLICE)):
                     return
             if opening.covered_since:
-                closed_at = 0  # the watch told of no opening, which proves nothing
+                closed_at = 0  # the watch reported no opening, but may have missed it, so read the key
             began = deadline.left_to_wait()
             if not wait_until_there(session, cell.opened, b"", deadline, missing_at=closed_at):
                 raise _timed_out("barrier", deadline, [key])
@@ -363,9 +376,9 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
 
 
 def _contended(deadline: Deadline) -> Iterator[None]:
-    """Yield for each attempt to change a key that others change, too, until the deadline.
+    """Yield once for each attempt of a compare-and-swap retry loop, until the deadline.
 
-    The second attempt comes at once. Before each further one there is a random pause, which grows.
+    The second attempt comes at once. Before each further one it sleeps, with random exponential backoff.
     """
     for number in itertools.count():
         yield
@@ -391,7 +404,7 @@ def _number(key: str, held: bytes) -> int:
 
 
 def _parts(outcome: Outcome) -> Any:
-    """Return the parts of the cell, which was read because the conditions did not hold."""
+    """Return the etcd key-values that make up a store key, as read by the failure branch of a conditional write."""
     assert outcome.responses is not None
     return outcome.responses[0].response_range.kvs
 

@@ -1,7 +1,7 @@
 """A read-only view of a run's keys in etcd. It takes no lease, and never writes.
 
-An EtcdStore takes part in its run. It makes the lease of the keys if there is none, and renews it. So it would keep the
-keys of a job alive that has ended.
+An EtcdStore is unfit for inspecting a job: it creates the keys' lease if there is none, and renews it. So it would keep
+the keys of a job alive that has ended.
 """
 
 from collections.abc import Sequence
@@ -17,13 +17,13 @@ from coxless.stores.etcd.space import Space
 
 
 class EtcdView:
-    """Reads the keys of one run.
+    """Reads the store keys of one run (a job's namespace in etcd).
 
     Raises DistNetworkError when no member of etcd answers in time, and DistError when etcd refuses.
     """
 
     def __init__(self, address: EtcdAddress, timeout: timedelta) -> None:
-        """Prepare the channels. Nothing is asked yet. `timeout` is for each operation."""
+        """Create the gRPC channels, without sending a request. `timeout` is the time limit of each later operation."""
         self._cluster = Cluster(address)
         self._layout = Layout(address.run)
         self._timeout = timeout
@@ -40,7 +40,7 @@ class EtcdView:
         return values
 
     def list_keys(self) -> list[str]:
-        """Return all keys of the run. Raises UnicodeDecodeError if one is not UTF-8."""
+        """Return all store keys of the job that the address names. Raises UnicodeDecodeError if one is not UTF-8."""
         request = rpc.TxnRequest(success=[self._layout.list_parts()])
         (response,) = self._cluster.call(TXN, request, Deadline(self._timeout)).responses
         return self._layout.names(response.response_range.kvs)

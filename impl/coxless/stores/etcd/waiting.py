@@ -35,7 +35,10 @@ class Interrupt:
 
     @contextmanager
     def ending(self, watch: Watch) -> Iterator[Watch]:
-        """Close the watch after the block, or at `fire`. Raises DistStoreError if `fire` was already called."""
+        """Yield `watch`, and close it after the block, or earlier if another thread interrupts it with `fire`.
+
+        Raises DistStoreError if `fire` was already called.
+        """
         self._watches.append(watch)
         try:
             if self._fired:
@@ -55,19 +58,20 @@ def wait_until_there(
     missing_at: int = 0,
     interrupt: Interrupt | None = None,
 ) -> bool:
-    """Wait until there is a key in the range, and return whether there was one before the deadline.
+    """Wait until a key exists in a range of etcd keys, and return whether one did before the deadline.
 
     Args:
-        session: The run.
+        session: This process's connection to etcd, with the lease of the job's keys.
         first: The first key of the range.
-        end: The key after the last one, or empty for `first` alone.
+        end: The exclusive end of the range, or empty for `first` alone.
         deadline: Until when to wait.
-        missing_at: A revision at which there was no such key; 0: none is known.
-        interrupt: Ends the wait with DistStoreError.
+        missing_at: An etcd revision at which the range was empty, which saves the first read; 0: none is known.
+        interrupt: Lets another thread end the wait with DistStoreError.
 
     Raises:
-        DistNetworkError: At the deadline, if etcd has not answered for long.
-        Refused: etcd does not allow it.
+        DistNetworkError: The job's keys are lost. Or, at the deadline, etcd has never answered, or not in the last
+            `2 * SLICE` seconds.
+        Refused: etcd does not allow the read or the watch.
     """
     look = rpc.RequestOp(request_range=rpc.RangeRequest(key=first, range_end=end, count_only=True))
     answered = deadline.left() if missing_at else None
@@ -100,8 +104,8 @@ def wait_until_there(
                         return True
                     answered = deadline.left()
                     try:
-                        # A member that is behind tells of puts from before the look. Those keys may have been deleted
-                        # since.
+                        # A lagging member reports puts from before the last read. Ignore them: those keys may have been
+                        # deleted since.
                         while all(revision <= missing_at for _, revision in opened.puts()):
                             pass
                         return True
@@ -110,10 +114,10 @@ def wait_until_there(
                 if deadline.left_to_wait() <= 0.01:
                     return False
         except TimeoutError:
-            return False  # too little was left for a watch
+            return False  # too little time was left for a watch
         except Unanswered:
             pass
-        except DistNetworkError as error:  # of the look, which used up all the time
+        except DistNetworkError as error:  # from the read, which used up all the time
             if session.lost:
                 raise
             unanswered = error

@@ -19,13 +19,13 @@ class Watch:
     def __init__(
         self, cluster: Cluster, lease: int, first: bytes, end: bytes, *, limit: float | None, deadline: Deadline
     ) -> None:
-        """Request the watch, without waiting for an answer. Errors are raised by `revision` and `puts`.
+        """Start an etcd watch on a range of keys, without waiting for an answer. Most errors come at a later read.
 
         Args:
-            cluster: Where the keys are.
-            lease: The lease of the run: puts under another lease are ignored.
-            first: The first key.
-            end: The key after the last one, or empty.
+            cluster: The etcd cluster.
+            lease: The ID of the job's lease: puts under another lease are ignored.
+            first: The first key of the range.
+            end: The exclusive end of the range, or empty for `first` alone.
             limit: After how many seconds the watch ends; None: when it is closed.
             deadline: The caller's deadline.
         """
@@ -55,7 +55,10 @@ class Watch:
         return revision
 
     def puts(self) -> list[tuple[bytes, int]]:
-        """Wait for the next puts, and return their keys and revisions. Raises the same errors as `revision`."""
+        """Wait for the next writes to the watched keys, and return the key and the revision of each.
+
+        Raises TimeoutError at the watch's time limit, Unanswered if it fails or is closed, Refused if it is forbidden.
+        """
         while True:
             # A key under another lease belongs to a later run, which began after ours had lost its lease.
             events = self._next().events
@@ -64,7 +67,7 @@ class Watch:
                 return found
 
     def close(self) -> None:
-        """End the watch, also for a thread that waits for its answers."""
+        """Cancel the watch. A thread that is blocked in `revision` or `puts` gets Unanswered."""
         self._closed = True
         self._call.cancel()
 
@@ -74,7 +77,7 @@ class Watch:
         except grpc.RpcError as error:
             if self._closed:
                 raise Unanswered("the watch was closed") from None  # not the fault of the member
-            # The error has one name if gRPC's timer ends the call, and another if the server's does.
+            # Detect the time limit by the clock: the error code depends on whether gRPC's or the server's timer fired.
             over = self._began - self._deadline.left() >= self._limit - 0.01
             if over and (self._confirmed or self._limit < PROMPT):
                 raise TimeoutError from None
