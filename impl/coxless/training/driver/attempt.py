@@ -64,7 +64,7 @@ class Host(Protocol):
 
     @property
     def average_needs(self) -> Need | None:
-        """The ranks that `step.average()` waits for after a failure; None if it fails without waiting."""
+        """Which ranks `step.average()` waits for after its all-reduce has failed; None if it fails without waiting."""
 
     @property
     def is_in_call(self) -> bool:
@@ -72,19 +72,19 @@ class Host(Protocol):
 
     @property
     def plan(self) -> Plan:
-        """The outcome of the last rendezvous."""
+        """What the ranks derived from their last rendezvous, such as whose state counts, and who writes logs."""
 
     def suspend(self, error: CollectiveError, need: Need, reach: int) -> None:
-        """Block after a collective in the loop body has failed, until it is retried or given up.
+        """Block after a collective in the loop body has failed with `error`, until it can be retried or is given up.
 
-        `need` says which ranks the retry needs, and `reach` is the collective's index among those of the body.
+        `need` says which ranks the retry needs, and `reach` is the collective's 1-based number in the loop body.
         """
 
     def can_suspend(self) -> bool:
         """Return whether this rank can send the state from before the loop body to a restarted rank."""
 
     def seed(self, *place: int | str) -> None:
-        """Seed the global RNGs from the script's own seeds, the global step, and labels for a point within it."""
+        """Seed the global RNGs from the script's own seeds, the global step, and `place`: labels for a point in it."""
 
     def averaged(self, seconds: float) -> None:
         """Report that the gradient all-reduce has finished, after `seconds`."""
@@ -103,13 +103,14 @@ class Attempt:
     def __init__(
         self, host: Host, digest: int | None, on_error: OnError, parcel: dict[str, Any] | None, *, own_buffers: bool
     ) -> None:
-        """Creates the `Step` for one run of the loop body, and arms the hooks that all-reduce its gradients.
+        """Create the `Step` for one run of the loop body, and arm the hooks that all-reduce its gradients.
 
         Args:
-            host: The driver.
+            host: The driver, which has the crew, the training state and the process group.
             digest: A checksum of the weights, if the ranks compare them in this step.
-            on_error: See `DataParallel`.
-            parcel: The result of `parcel` on a rank that is suspended in this attempt, to replay from.
+            on_error: Whether an exception in `with step:` retries the step, or is raised on this rank ("leave").
+            parcel: The logged collectives of a rank that is blocked in this attempt after a failure, to replay them;
+                None for a new attempt. The method `parcel` returns them.
             own_buffers: If true, the model's buffers are broadcast after the loop body; otherwise with each average.
         """
         self._host, self._digest, self._on_error, self._own_buffers = host, digest, on_error, own_buffers
@@ -129,12 +130,12 @@ class Attempt:
         """The error that has failed this attempt, if any."""
         self.update: Update | None = None
         self.reported: Mapping[str, Any] = {}
-        """The totals of the ranks' reports, once the gradients are averaged."""
+        """The totals of the ranks' `step.report()` numbers, once the gradients are averaged."""
         self._buffers_from: int | None = None
         """The rank that broadcasts its buffers after the loop body; None if they were sent with the gradients."""
         self.pending_buffers = PendingBuffers(host.state.contents, {})
         self._said: tuple[float, float | None, int] | None = None
-        """The weight, the metric and the number of reports at the time of the gradient average; None before it."""
+        """`step.weight`, `step.metric` and the number of `step.report()` calls at the gradient average; else None."""
         self._report = OwnReport()
         self._pieces: MicroBatches | None = None
         self._rows: list[float] = []
@@ -153,7 +154,7 @@ class Attempt:
             self.resume(parcel)
 
     def _averaged_step(self) -> Step:
-        """Return the step whose weight and metric go into the gradient average."""
+        """Return the `Step` whose `weight` and `metric` this rank gives to the gradient average."""
         return self.step
 
     @property
@@ -168,7 +169,11 @@ class Attempt:
 
     @property
     def reach(self) -> int:
-        """How far the loop body got: the number of its first failed collective, or else of the one at its end."""
+        """How far the loop body got: the number of its first failed collective, counted from 1.
+
+        If none has failed, it is the number of finished collectives, plus 1 for the loop body's end unless an exception
+        has exited `with step:`.
+        """
         failed = [number for number, (_, result) in enumerate(self._log, start=1) if result is None]
         return failed[0] if failed else len(self._log) + (not self.unwound)
 
@@ -180,13 +185,21 @@ class Attempt:
     # -- suspension
 
     def parcel(self) -> dict[str, Any]:
-        """Return what a restarted rank needs to replay this attempt up to the failed collective."""
+        """Return what a restarted rank needs to replay this attempt up to the failed collective.
+
+        That is the results of the collectives so far, the mean gradients, the model's buffers, the ranks that share the
+        batch, and the rank that writes logs.
+        """
         buffers = self.pending_buffers.values if self._own_buffers else self._host.state.contents.buffers()
         buffers = {} if self._pending == AVERAGE else buffers
         return {"log": self._log, "means": self._means, "buffers": buffers, "roster": self.roster, "first": self.first}
 
     def resume(self, parcel: dict[str, Any]) -> None:
-        """Continue this attempt in a new process group. `parcel` has the collectives of the rank that got furthest."""
+        """Continue this attempt in a new process group, after a collective in its loop body has failed.
+
+        `parcel` has the logged collectives of the rank that got furthest, to be replayed here. If a rank that shares
+        the batch is still missing, the attempt is marked as failed.
+        """
         self._parcel, self._connected, self.step.iteration = parcel, True, self._host.crew.iteration
         self._waited_before = self._host.participants.waited
         if missing := self._missing():
@@ -196,12 +209,15 @@ class Attempt:
         return sorted({*self.roster} - {row.rank for row in self._host.participants.rows})
 
     def collective(self, name: str, perform: Callable[[], Any], need: Need | None) -> Any:
-        """Run a collective of the loop body, or replay its logged result. Return None if it fails for good.
+        """Run a collective of the loop body, or replay its logged result, and return that result.
+
+        If the collective fails and no retry succeeds, return None. Inside `with step:`, exit that block instead,
+        unless `need` is ANYBODY and the loop body's changes cannot be rolled back.
 
         Args:
-            name: Identifies it in the log and in errors.
-            perform: Runs it. It is called again for each retry.
-            need: The ranks to wait for after a failure; None to fail at once.
+            name: Identifies the collective in the log and in errors.
+            perform: Runs the collective, and returns its result. It is called again for each retry.
+            need: Which ranks to wait for after a failure; None to fail at once.
         """
         self._host.state.reshard()
         while len(self._log) >= len(self._parcel["log"]):
@@ -218,7 +234,7 @@ class Attempt:
                 self._fail(error)
                 result = None
             else:
-                self.first = self._host.plan.first  # during the replay, a restarted rank has kept its old role
+                self.first = self._host.plan.first  # during the replay, a restarted rank has kept the logged value
                 self._show_buffers()
             self._log.append((name, result))
             # A body whose changes cannot be rolled back has to go on, and undo them itself.
@@ -240,7 +256,7 @@ class Attempt:
         self._log.append((name, result))
         if name == AVERAGE:  # the others have compared their weights there
             self._digest = self._begun = None
-            if result is not None and Update(*result[0]).total == 0:  # the others have done so for a skipped batch
+            if result is not None and Update(*result[0]).total == 0:  # a skipped batch: the others rolled back too
                 self._host.snapshot.buffers.roll_back()
         if result is None:
             self.failure = CollectiveError(Elsewhere(f"{name} has failed on another rank"))
@@ -270,7 +286,11 @@ class Attempt:
     # -- the collectives
 
     def average(self, *, again: bool = False, early: bool = True) -> None:
-        """All-reduces the gradients, unless that was done. `early` is false after the loop body. See `Step.average`."""
+        """All-reduce the gradients to their weighted mean, and store the outcome in `self.update` (None on failure).
+
+        A second call does nothing, unless `again` is true. `early` is true for `step.average()` in the loop body, and
+        false after the loop body.
+        """
         if self._said is not None and not again:
             return
         if self.rank not in self.roster:
@@ -285,7 +305,7 @@ class Attempt:
         self.update = None if fields is None else Update(*fields)
         self._show_buffers()
         if early and self._own_buffers:
-            self._host.seed("averaged", self.collectives)  # the ranks have drawn different amounts of random numbers
+            self._host.seed("averaged", self.collectives)  # reseed: the ranks have drawn unequally many random numbers
 
     def _saying(self) -> tuple[float, float | None, int]:
         return self.step.weight, self.step.metric, self._report.calls
@@ -331,11 +351,15 @@ class Attempt:
         return update, averager.reported, averager.buffers_from
 
     def _before_average(self) -> list[float]:
-        """Return the numbers of `Step.report` that are sent with the gradients."""
+        """Return this rank's `step.report()` numbers, to send with the gradients; empty if it has no batch share."""
         return self._report.row() if self.rank in self.roster else []
 
     def all_reduce(self, tensor: Tensor, need: Need | None) -> Tensor | None:
-        """Sum a tensor over the ranks that share the batch; None on failure. `need` is as for `collective`."""
+        """Return the sum of `tensor` over the ranks that share the batch, as a new tensor; None on failure.
+
+        `need` says which ranks to wait for after a failure; with None it fails at once. Raises RuntimeError before
+        `step.average()`.
+        """
         if self._said is None:
             raise RuntimeError("call step.average() first: until then the gradients are on their way")
         participants = self._host.participants
@@ -349,7 +373,10 @@ class Attempt:
         return None if total is None else total.to(tensor.device, copy=True)
 
     def sum(self, tensor: Tensor) -> Tensor:
-        """Sum a tensor over the ranks that share the batch, and wait for dead ones. Raises IncompleteSumError."""
+        """Return the sum of `tensor` over the ranks that share the batch. If one has died, wait for its restart.
+
+        Raises IncompleteSumError if that rank does not come back, or if the others have gone on without this one.
+        """
         self._host.cadence = self._host.cadence.after(self.step.position)
         total = self.all_reduce(tensor, Need.ROSTER)
         if total is None and (self._host.crew.iteration.rejoined or self._host.plan.verdict is Verdict.CATCH_UP):
@@ -362,9 +389,10 @@ class Attempt:
         return total
 
     def between_passes(self, name: str, perform: Callable[[], Any]) -> Any:
-        """Run `perform` for an `evaluate` or `once` in the loop body, and retry it on the survivors of a failure.
+        """Call `perform` for an `evaluate` or `once` in the loop body, and retry it on the survivors of a failure.
 
-        Return its result, or None if it fails for good. Raises RuntimeError between `backward` and `step.average()`.
+        Return its result, or None if the retry is given up. `name` identifies the call in errors. Raises RuntimeError
+        between `backward` and `step.average()`.
         """
         if self._said is None and self._has_gradients():
             raise RuntimeError(
@@ -375,7 +403,7 @@ class Attempt:
         return self.collective(name, partial(self._on_shared_buffers, perform) if is_late else perform, Need.ANYBODY)
 
     def _on_shared_buffers(self, perform: Callable[[], Any]) -> Any:
-        """Call `perform` with the source rank's model buffers on all ranks, and restore this rank's afterwards."""
+        """Broadcast the model's buffers, call `perform`, restore this rank's own buffers, and return the result."""
         own, replaced = Snapshot(self._host.state.contents), set[str]()
         try:
             self._sync_buffers()
@@ -385,7 +413,10 @@ class Attempt:
             put_buffers(self._host.state.model, {name: each for name, each in own.values().items() if name in replaced})
 
     def _sync_buffers(self) -> bool:
-        """Broadcast the model's buffers. Return whether all ranks have equal hyperparameters and kept values."""
+        """Broadcast the model's changed buffers from the lowest rank with samples, or another if that one is gone.
+
+        Return whether all ranks have equal hyperparameters and values of `DataParallel.keep`.
+        """
         participants, snapshot, source = self._host.participants, self._host.snapshot, self._buffers_from
         ranks = [row.rank for row in participants.rows]
         index = next((ranks.index(rank) for rank in (source, *self.roster) if rank in ranks), 0)
@@ -415,7 +446,10 @@ class Attempt:
         return self._gathers.gather(tensor)
 
     def _or_unwind(self, name: str, perform: Callable[[], Any]) -> Any:
-        """Returns the result of a collective that the loop body cannot do without, or exits `with step:`."""
+        """Run the collective `perform` under `name`, and return its result. If it fails, exit the `with step:` block.
+
+        It is for collectives whose result the loop body cannot do without. Raises RuntimeError outside `with step:`.
+        """
         if not self.unwinds:
             raise RuntimeError(
                 f"{name} has no result when a rank dies: put the loop body into `with step:`, which is then exited and "
@@ -434,10 +468,11 @@ class Attempt:
         return self.collective(BARRIER, lambda: barrier(self._host.participants), Need.ANYBODY) is not None
 
     def agree(self, need: Need | None) -> None:
-        """Compare the hyperparameters and kept values of all ranks, and broadcast the first rank's if they differ.
+        """Compare the ranks' hyperparameters and `DataParallel.keep` values. If they differ, warn and make them equal.
 
-        It is a collective, and warns of a difference. It runs at most once in an attempt, and only if the gradients'
-        all-reduce has succeeded without showing that they are equal.
+        All ranks then take those of the longest-serving rank. This collective runs at most once in an attempt, and only
+        if the gradients' all-reduce has succeeded without showing that they are equal. `need` says which ranks to wait
+        for after a failure; with None it fails at once.
         """
         host, update, done, self._agreed = self._host, self.update, self._agreed, True
         # Values that are set after the average were not compared. They differ most often on a restarted rank.
@@ -466,7 +501,11 @@ class Attempt:
     # -- the other methods of `Step`
 
     def micro_batches(self, batch: Any, max_samples: int, weight: Callable[[Any], Any] | None) -> Iterator[Any]:
-        """Split this rank's batch for gradient accumulation. See `Step.micro_batches`."""
+        """Split this rank's batch into micro-batches of at most `max_samples` samples, for gradient accumulation.
+
+        `weight` returns the number of terms in a micro-batch's mean loss, such as its tokens; with None its rows count.
+        See `Step.micro_batches`.
+        """
         self._pieces = pieces = MicroBatches(batch, max_samples, weight)
         if weight is None:
             self._rows.append(pieces.weight)
@@ -478,7 +517,7 @@ class Attempt:
         """Record named numbers, to be sent with the gradients. See `Step.report`."""
         share = None if self._pieces is None else self._pieces.share
         self._host.report_names.reported.update(numbers)
-        self._report.add({} if share == 0 else numbers, 1.0 if share is None else share)  # 0: a repeated piece
+        self._report.add({} if share == 0 else numbers, 1.0 if share is None else share)  # 0: a padding micro-batch
 
     def failed(self, error: BaseException) -> bool:
         """Handles an exception that exits `with step:`. Returns True to suppress it and retry the step."""
@@ -499,11 +538,13 @@ class Attempt:
         return True
 
     def finish(self) -> Update:
-        """Ends the attempt after the loop body, and returns the update. Its gradients are in the parameters.
+        """End the attempt after the loop body: average the gradients unless that was done, and return the outcome.
+
+        The mean gradients are then in the parameters' `grad`.
 
         Raises:
             CollectiveError: The attempt has failed.
-            RuntimeError: The weight or the metric were set too late, or a report came too late.
+            RuntimeError: `step.weight` or `step.metric` was set, or `step.report()` called, after `step.average()`.
         """
         self.unwinds, self.has_ended = False, not self.unwound
         if self.failure is None and self._said is not None and self._said[2] != self._report.calls:
@@ -524,7 +565,10 @@ class Attempt:
         return self.update
 
     def conclude(self, is_finite: bool) -> bool:
-        """Returns whether the gradients of the whole replica are finite, after `finish`, given this rank's."""
+        """Return whether the gradients of the whole replica are finite, given `is_finite` for this rank's.
+
+        Call it after `finish`. Without sharding this rank is the whole replica; `ShardAttempt` overrides it.
+        """
         return is_finite
 
 

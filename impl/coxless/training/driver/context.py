@@ -1,4 +1,4 @@
-"""The objects and the helper methods that the driver's effects share on one rank."""
+"""`Context`: the objects and helper methods that the actions (effects) of one rank's training state machine share."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ logger = logging.getLogger(__name__)
 REJOIN_PATIENCE = timedelta(minutes=1)
 """How long a sum waits for a dead rank, unless the launcher sets `--rejoin-timeout`."""
 FLUSH = 1.0
-"""The longest wait, in seconds, at the end of a call for the process group's store keys to be deleted."""
+"""The longest wait, in seconds, at the end of a trainer call for the process group's store keys to be deleted."""
 _ENDS_ONE = (StateMismatchError, StateTransferError, SupersededError)
 """The errors of coxless that end only this rank, while the others continue."""
 _HIDES_OTHERS = (CorruptStoreError, DivergedError, OtherRunError, ReleaseMismatchError, StoreUnreachableError)
@@ -92,7 +92,7 @@ class Policy(NamedTuple):
     max_attempts: int
     compare_every: int
     start_over_until: float
-    """A job that has lost its state and has no checkpoint restarts from scratch, unless it had passed this step."""
+    """A job that has lost its state and has no checkpoint restarts from scratch, unless past this global step."""
     on_error: OnError
     check_finite: bool
     seeds: bool
@@ -102,7 +102,7 @@ class Policy(NamedTuple):
 
 
 class Context(ABC):
-    """One rank's state machine, training state, process group and storage, with the operations that effects share."""
+    """One rank's training state machine, training state, process group and storage, and the operations on them."""
 
     def __init__(
         self,
@@ -119,7 +119,7 @@ class Context(ABC):
         self.storage, self.body_guard, self.observer = storage, body_guard, observer
         self.termination = storage.termination
         self.health: Monitor | None = None
-        """None in a crew of hosts, except on the leader of a sharded replica."""
+        """Evicts hung or unreachable ranks. None in a crew of hosts, except on the leader of a sharded replica."""
         self.siblings = state.siblings
         self.replica_health: ReplicaHealth | None = None
         gloo, seconds = transport.backend == "gloo", transport.timeout.total_seconds()
@@ -153,17 +153,17 @@ class Context(ABC):
         self.budget = RetryBudget(policy.max_attempts, transport.timeout)
         self.progress = Progress(crew, self.siblings)
         self.generators: Generators | None = None
-        self.iteration: IterationLike | None = None  # the last one that the machine was told of
+        self.iteration: IterationLike | None = None  # the last one that the state machine was told of
         self.broke = False  # whether a `break` has left the loop, whose iterator is still alive
-        self.parcel: dict[str, Any] | None = None  # the replay data of an attempt that others have suspended
+        self.parcel: dict[str, Any] | None = None  # the logged collectives of other ranks, for the next attempt
         self.work: Callable[[], Any] = type(None)
         self.result: Any = None
         self.optimizer_states: list[object] = []  # each optimizer's `state` when the attempt began
-        self.at_break: dict[int, FinalState] = {}  # by position: the checkpoint that another rank is writing
-        self.unmet: frozenset[int] = frozenset()  # ranks to wait for if no rank holds the state
+        self.at_break: dict[int, FinalState] = {}  # by global step: a copy of the checkpoint after a `break`
+        self.unmet: frozenset[int] = frozenset()  # ranks to wait for if no rank has the training state
         self.trained = False  # whether this process has applied an update
         self.undone: tuple[tuple[int, int] | None, set[str]] = None, set()
-        """The trainer call and global step of a rollback, and the changes that it undid.
+        """The index of the trainer call and the global step of a rollback, and the changes that it undid.
 
         The global step alone is ambiguous: after a `break`, the next loop begins at the same one.
         """
@@ -171,16 +171,23 @@ class Context(ABC):
         if storage.saver is not None:
             weak = weakref.ref(self)
             storage.saver.checkpoints.lease.is_idle = lambda: (own := weak()) is None or not own.is_in_call
-        self.since = 0.0  # when the last effect or the loop body began
+        self.since = 0.0  # the `time.monotonic()` at which the last effect or the loop body began
 
     def serve(self, values: Values, *, start_over_until: float) -> None:
-        """Set this up for `coxless.distributed`, which needs a fixed set of ranks. `values` become the kept values."""
+        """Configure the driver for the deprecated `coxless.distributed`, whose ranks always wait for a restarting rank.
+
+        `values` replace those of `DataParallel.keep` in the training state. A job that has lost its state may restart
+        from scratch up to global step `start_over_until`, or the present limit if that is higher.
+        """
         until = max(start_over_until, self.policy.start_over_until)
         self.state.values, self.policy = values, self.policy._replace(start_over_until=until, keeps_ranks=True)
         self.snapshot = StepSnapshot(self.state, copies_averages=True)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the training state; in a loop body, as it was before. Raises RuntimeError if it is half updated."""
+        """Return the training state; in a loop body, as it was before that body began.
+
+        Raises RuntimeError if an update was interrupted half-way.
+        """
         if self.machine.replica is Replica.TORN and not self.machine.behind:
             position = self.state.position
             raise RuntimeError(
@@ -197,7 +204,7 @@ class Context(ABC):
         Args:
             state: A result of `state_dict`.
             holds: Whether it counts as the job's current state afterwards.
-            resumes: Whether it comes from a checkpoint.
+            resumes: Whether it comes from a checkpoint, not from another rank.
         """
         if resumes:
             state = self.storage.set_up.resumed(state, trained=self.trained)
@@ -213,14 +220,14 @@ class Context(ABC):
             self.snapshot.snapshot()
 
     def base(self) -> Base:
-        """Return this rank's tensors and their checksums, so that a state transfer can skip those that are equal."""
+        """Return this rank's tensors and their checksums, so that an incoming state transfer can skip equal ones."""
         base, self.prepared = self.prepared or base_of(self.state), None
         if may_overwrite(self.machine, self.participants.rows, self.policy.start_over_until):
             base.before_write = partial(self.feed, machine.Loading())
         return base
 
     def seed(self, *place: int | str) -> None:
-        """Seed the global RNGs from the script's own seeds, the global step, and labels for a point within it."""
+        """Seed the global RNGs from the script's own seeds, the global step, and `place`: labels for a point in it."""
         if self.generators is not None:
             self.generators.seed(self.state.position, *place)
 
@@ -243,7 +250,7 @@ class Context(ABC):
 
     @property
     def plan(self) -> Plan:
-        """The outcome of the last rendezvous."""
+        """What the ranks derived from their last rendezvous, such as whose state counts, and who writes logs."""
         assert self.machine.plan is not None
         return self.machine.plan
 
@@ -254,7 +261,7 @@ class Context(ABC):
 
     @property
     def average_needs(self) -> Need | None:
-        """The ranks that `step.average()` waits for after a failure; None if it fails without waiting."""
+        """Which ranks `step.average()` waits for after its all-reduce has failed; None if it fails without waiting."""
         waiting, sums = self.machine.waiting, self.cadence.last is not None
         return Need.ROSTER if waiting is Waiting.ALWAYS or (sums and waiting is not Waiting.NEVER) else None
 
@@ -269,7 +276,7 @@ class Context(ABC):
             self.storage.saver.write()  # not earlier: the average also checks that the ranks' weights are equal
 
     def feed(self, event: Event) -> None:
-        """Apply an event to the state machine, record it, and free what the new state no longer needs."""
+        """Apply `event` to the training state machine, record it, and free an obsolete snapshot or checksums."""
         before = self.machine
         self.machine = transition(before, event)
         if before.dirty and not self.machine.dirty:
@@ -284,7 +291,10 @@ class Context(ABC):
         self.observer(name, self.crew.iteration, details)
 
     def count_attempt(self) -> None:
-        """Start the clock of an attempt, and count it. Raises Terminated after SIGTERM, or AttemptsFailedError."""
+        """Start the clock of an attempt at a step or a rendezvous, and check that another attempt is allowed.
+
+        Raises Terminated after SIGTERM, and AttemptsFailedError if too many attempts have failed.
+        """
         if self.termination.is_due:
             raise Terminated
         self.since = time.monotonic()
@@ -295,7 +305,7 @@ class Context(ABC):
         return frozenset(self.siblings.decide("a wait for replicas", lambda: sorted(self._await_ranks(ranks))))
 
     def _await_ranks(self, ranks: frozenset[int]) -> frozenset[int]:
-        # A quarantine has no known end, so only a sum or the code after the last call waits for such a rank.
+        # An evicted rank's quarantine has no known end, so only a sum or the code after the last call waits for it.
         now = self.machine
         needed = now.kind is Kind.SUM or (now.need is Need.ROSTER and self.cadence.expects(now.position))
         quarantined = frozenset() if needed or self.health is None else self.health.in_quarantine(ranks)
@@ -309,7 +319,7 @@ class Context(ABC):
         logger.info("waiting up to %g s for ranks %s to come back", seconds, sorted(ranks))
         began = recording.now()
         with self.termination:
-            if now.kind is Kind.CLOSE:  # the work is done, so no machine is worth waiting for
+            if now.kind is Kind.CLOSE:  # the work is done, so do not wait for a lost host
                 away = await_unless_lost(crew.await_return, ranks, self.rejoin_timeout, of_hosts=hasattr(crew, "lane"))
             else:
                 away = crew.await_return(ranks, self.rejoin_timeout)
@@ -319,7 +329,10 @@ class Context(ABC):
         return away | quarantined
 
     def keep_final(self) -> None:
-        """Keep the training state at the end of a trainer call, for a rank that dies in the code after it."""
+        """Keep the training state in memory as a trainer call (such as a loop) ends, for a rank that dies after it.
+
+        That rank gets this state after its restart, and runs the code after the call again.
+        """
         self.journal.final = None
         if self.machine.holds:
             with suppress(Exception):  # a state that cannot be serialized was reported after its update
@@ -337,17 +350,20 @@ class Context(ABC):
     def save_at_break(self) -> None:
         """Start a checkpoint after a `break`. The ranks that do not write it keep a copy, in case the writer dies."""
         now, self.at_break = self.machine, {}
-        # After `trainer.load_state_dict(best); break` the optimizer's state of this position is gone.
+        # After `trainer.load_state_dict(best); break` the optimizer's state of this global step is gone.
         if self.storage.saver is None or not now.holds or (now.dirty and self._has_loaded_optimizer()):
             return
         if may_save(now):
             self.storage.save(self.checkpoint, wait=False)
         else:
-            with suppress(Exception):  # as in `keep_final`
+            with suppress(Exception):  # a state that cannot be serialized was reported after its update
                 self.at_break = {self.state.position: FinalState(self.checkpoint())}
 
     def save_if_missing(self, position: int) -> None:
-        """Write the checkpoint of a loop's end at this position, if the rank that was to write it has died."""
+        """Write the checkpoint of a loop that ended at global step `position`, if the checkpoint folder lacks it.
+
+        The rank that was to write it may have died. Without a copy from `save_at_break`, this only warns.
+        """
         kept = self.at_break.get(position) if position == self.state.position else None
         self.storage.save_if_missing(position, kept.state_dict if kept else lambda: None)
 
@@ -356,9 +372,10 @@ class Context(ABC):
         return any(map(operator.is_not, self.optimizer_states, states_of(self.state.optimizer)))
 
     def publish_result(self) -> None:
-        """Publish that a loop has finished, so that the job does not restart from scratch and lose the result.
+        """Publish that a training loop has ended, if it has, so that the job does not restart from scratch.
 
-        Only needed up to step `start_over_until`. Beyond it, the step alone forbids such a restart.
+        Does nothing beyond global step `policy.start_over_until`, where the published step alone forbids such a
+        restart.
         """
         now = self.machine
         if now.position <= self.policy.start_over_until and has_result(now):
@@ -372,10 +389,10 @@ class Context(ABC):
         return self.storage.set_up.beside(self.journal.beside(self.state_dict()))
 
     def rescue(self, error: BaseException | None = None) -> None:
-        """Save the state before this process ends, if it is this rank's duty: all other copies may vanish too.
+        """Save the training state before this process ends, if it is this rank's duty: all other copies may vanish too.
 
-        `error` is the exception that ends the process. After an error of coxless the state is saved even without a
-        checkpoint folder or a launcher, and the log says where.
+        `error` is the exception that ends the process, if any. After an error of coxless the state is saved even
+        without a checkpoint folder or a launcher, and the log says where.
         """
         now, storage = self.machine, self.storage
         ends_all = isinstance(error, CoxlessError) and not isinstance(error, _ENDS_ONE)
@@ -403,13 +420,13 @@ class Context(ABC):
 
     @property
     def saves_for_launcher(self) -> bool:
-        """Whether this rank writes to its launcher's rescue folder: the first of each does, or each shard."""
+        """Whether this rank saves the state in the rescue folder of its `coxless run`: local rank 0, or every shard."""
         return self.siblings.is_sharded or variable("LOCAL_RANK", os.environ) == "0"
 
     def _is_deputy(self, error: BaseException) -> bool:
-        """Return whether this rank has to save the state, since the rank that usually does may be gone.
+        """Return whether this rank has to save the training state after `error`, since the usual writer may be gone.
 
-        That duty falls to the lowest of the remaining ranks that hold the state.
+        That duty falls to the lowest of the remaining ranks that have the current state.
         """
         iteration, now = self.crew.iteration, self.machine
         if not now.holds or now.plan is None:
@@ -426,7 +443,7 @@ class Context(ABC):
 
     @abstractmethod
     def suspend(self, error: CollectiveError, need: Need, reach: int) -> None:
-        """Block after a collective in the loop body has failed, until it is retried or given up.
+        """Block after a collective in the loop body has failed with `error`, until it can be retried or is given up.
 
-        `need` says which ranks the retry needs, and `reach` is the collective's index among those of the body.
+        `need` says which ranks the retry needs, and `reach` is the collective's 1-based number in the loop body.
         """

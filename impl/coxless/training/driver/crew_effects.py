@@ -1,4 +1,4 @@
-"""The effects that involve the whole crew: vote, rendezvous, wait and sync."""
+"""The training state machine's actions that involve the whole crew: vote, rendezvous, wait and state transfer."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ LONGEST_BACKOFF = 5.0
 
 
 def vote(context: Context) -> Event:
-    """Vote on this iteration, wait for the crew's decision on the next one, and return that as an event."""
+    """Vote on whether this iteration has succeeded, wait until the crew agrees on the next one, and return `Decided`.
+
+    If the job has ended without this rank, return `Behind` to finish from a final checkpoint, or raise.
+    """
     now, before = context.machine, context.iteration
     iteration = context.crew.iteration
     if iteration is None and not now.holds:
@@ -93,7 +96,11 @@ def _advance(context: Context) -> IterationLike:
 
 
 def _stake(now: machine.State) -> int:
-    """Return what an eviction of this rank would lose: its global step, plus 1 if it has to write the results."""
+    """Return a score of what the job would lose if this rank were evicted.
+
+    That is the global step of its training state (0 for an initial or unusable one), plus 1 if the script is at its end
+    and this rank writes the results.
+    """
     brings = now.position if now.replica in (Replica.STALE, Replica.CURRENT) else 0
     return brings + (now.kind is Kind.CLOSE and now.owner == now.rank)
 
@@ -107,7 +114,7 @@ def _back_off(context: Context) -> None:
 
 
 def meet(context: Context) -> Event:
-    """Create a new process group, and all-gather the ranks' statuses in it."""
+    """Rendezvous: create a new process group, all-gather the ranks' statuses in it, and return them as event `Met`."""
     now = context.machine
     context.count_attempt()
     if now.kind is not Kind.CLOSE:
@@ -132,7 +139,10 @@ def meet(context: Context) -> Event:
 
 
 def wait(context: Context) -> Event:
-    """Wait for the absent ranks to be restarted. This iteration does not count as a failed attempt."""
+    """Wait for the absent ranks to be restarted, and return a `Waited` event with those that have not come back.
+
+    This iteration does not count as a failed attempt.
+    """
     context.budget.excuse()
     if hasattr(context.crew, "expect_no_update"):
         context.crew.expect_no_update()
@@ -140,7 +150,11 @@ def wait(context: Context) -> Event:
 
 
 def sync(context: Context) -> Event:
-    """Send the source rank's training state to the ranks that lack it, and the replay data of a suspended attempt."""
+    """Send the training state to the ranks that lack it, from the rank that the rendezvous has chosen. Return `Done`.
+
+    If that rank's loop body is blocked in a failed collective, also send the results of its earlier collectives, which
+    the other ranks replay.
+    """
     now, plan = context.machine, context.plan
 
     def enter_call() -> None:
@@ -155,7 +169,7 @@ def sync(context: Context) -> Event:
         context.load(state)
 
     context.parcel = None
-    if now.call == plan.source.call:  # else it returns to that call only once it has the source's state
+    if now.call == plan.source.call:  # else this rank goes back to that call only once it has the source's state
         enter_call()
     if now.kind is Kind.CLOSE:
         return machine.Done()
@@ -177,7 +191,10 @@ def sync(context: Context) -> Event:
 
 
 def _tell_of_losses(context: Context) -> None:
-    """Warn if steps were lost, if some ranks end their loop early, or if the first rank's variables were reset."""
+    """Warn if steps were lost, if some ranks end their loop early, or if a joining rank takes over the logging.
+
+    The last matters because the variables of that rank's script have begun anew.
+    """
     now, source = context.machine, context.plan.source
     if source.replica != Replica.CURRENT and (reached := context.progress.furthest()):
         logger.warning(

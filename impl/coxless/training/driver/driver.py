@@ -1,4 +1,4 @@
-"""The driver of the training machine: it performs the effect of each phase, and decides nothing."""
+"""Runs the training state machine: performs the action (effect) that each phase asks for, and decides nothing."""
 
 from __future__ import annotations
 
@@ -58,14 +58,15 @@ _EFFECTS: dict[Phase, Callable[[Context], Event]] = {
 
 
 class Driver(Context):
-    """Runs one rank's training machine. `DataParallel` reports what the script does, and this performs the effects."""
+    """Runs one rank's training state machine: feeds it what the user's script does, and performs its actions."""
 
-    _loop: object = None  # the token of the loop that the script is in
+    _loop: object = None  # the `token` that `turns` got for the loop that the script is in
 
     def turns(self, total: int, token: object) -> Generator[Step | None, None, None]:
-        """Runs a loop up to global step `total`. Yields a `Step` for each attempt, and None once that is decided.
+        """Run a training loop up to global step `total`, and yield a `Step` for each attempt at an update.
 
-        `token` identifies this loop in `leave`.
+        Also yield None after each attempt, once the ranks have committed or rejected it. `token` is any unique object;
+        it identifies this loop in a later call of `leave`.
         """
         self._begin_call()
         self._loop, phase = token, self._run(machine.Called(Kind.LOOP, total))
@@ -94,9 +95,10 @@ class Driver(Context):
         self._loop = None
 
     def leave(self, token: object, by_error: bool) -> None:
-        """Handle the exit of a `for` from the loop `token`.
+        """Handle an early exit from the training loop that `turns` began with `token`; ignore that of an older loop.
 
-        After a `break`, the script may still reuse its iterator.
+        An exception (`by_error`) ends the loop at once. A `break` starts a checkpoint and keeps the final state, but
+        the loop stays open until `settle`, since the script may still reuse its iterator.
         """
         if self._loop is token and by_error:
             self.settle(by_error=True)
@@ -111,7 +113,11 @@ class Driver(Context):
             self.keep_final()
 
     def settle(self, *, by_error: bool = False) -> None:
-        """Tell the machine that the script has left its loop, or that an interrupt has cut an effect short."""
+        """Tell the training state machine if the script has left its loop, or if an interrupt has cut an action short.
+
+        With `by_error`, an unfinished step is rolled back, unless a `break` has left the loop before. Otherwise the
+        loop ends as after a `break`, and its changes stay.
+        """
         self._loop = None
         self.body_guard.release()
         if self.machine.phase in (Phase.COMPUTE, Phase.SETTLED):
@@ -124,7 +130,10 @@ class Driver(Context):
         self.broke = False
 
     def in_body(self) -> Attempt | None:
-        """Return the attempt whose loop body is running; None outside a loop. Raises RuntimeError between attempts."""
+        """Return the attempt at an update whose loop body is running; None outside a training loop.
+
+        A loop that a `break` has left is ended first. Raises RuntimeError between two attempts.
+        """
         if self.broke:
             self.settle()
         if self.machine.phase is Phase.SETTLED:
@@ -132,7 +141,11 @@ class Driver(Context):
         return self.attempt if self.machine.phase is Phase.COMPUTE else None
 
     def place(self) -> tuple[int, int, bool]:
-        """Return this rank's index, the number of ranks, and whether it writes logs: in this step, or the last call."""
+        """Return this rank's index among the step's ranks, their number, and whether it is the one that writes logs.
+
+        Outside a step, the ranks are those that ended the last trainer call, such as a loop. Raises RuntimeError before
+        the first call.
+        """
         if self.attempt is not None and self.machine.phase in (Phase.COMPUTE, Phase.APPLIED, Phase.SETTLED):
             return self.attempt.place
         now = self.machine
@@ -142,13 +155,14 @@ class Driver(Context):
         return self.siblings.among(ranks.index(now.rank), len(ranks), now.owner == now.rank)
 
     def together(self, kind: Kind, work: Callable[[], Any]) -> Any:
-        """Run `work` on all ranks as a trainer call, retry it on the survivors of a failure, and return its result.
+        """Call `work` on all ranks, retry it on the survivors of a failure, and return its result.
 
-        In a loop body, the result is None if it fails for good.
+        `kind` says which method of `DataParallel` this is for: `evaluate`, `once` or a sum. In a loop body, the result
+        is None if the retry is given up.
         """
         if (attempt := self.in_body()) is not None:
             result = attempt.between_passes(CALLS[kind], work)
-            self.seed(attempt.collectives)  # the ranks have drawn different amounts of random numbers
+            self.seed(attempt.collectives)  # reseed: the ranks have drawn different amounts of random numbers
             return result
         self._begin_call()
         self.work = work
@@ -156,15 +170,19 @@ class Driver(Context):
         return self.result
 
     def suspend(self, error: CollectiveError, need: Need, reach: int) -> None:
-        """Block after a collective in the loop body has failed, until it is retried or given up.
+        """Block after a collective in the loop body has failed with `error`, until it can be retried or is given up.
 
-        `need` says which ranks the retry needs, and `reach` is the collective's index among those of the body.
+        `need` says which ranks the retry needs, and `reach` is the collective's 1-based number in the loop body.
         """
         self._note_failure(error)
         self._run(machine.Suspended(need, reach))
 
     def close(self, error: BaseException | None) -> None:
-        """Shut down as the script leaves the crew: wait for the other ranks to end, or save the state on an error."""
+        """Shut the training down as the script leaves the crew, with the exception `error` or with None.
+
+        Without an error, wait for the other ranks' scripts to end. With one, save the training state if it could be
+        lost.
+        """
         clean = False
         try:
             self.settle(by_error=True)  # inside a loop body only this rank leaves: it is no `break`
@@ -210,7 +228,11 @@ class Driver(Context):
             crew.before_leave(self.close)
 
     def _note_half_an_update(self) -> None:
-        """Mark the state as torn after an error in the code that follows an update, such as that of an EMA."""
+        """Mark the training state as unusable, since the user's code after an optimizer step has not run to its end.
+
+        That code may have updated an EMA half-way, say. Does nothing during an attempt, which can be rolled back, or if
+        the script has given nothing to `DataParallel.register` or `keep`.
+        """
         own = self.policy.keeps_ranks + (self.state.scaler is not None)  # the data cursor and the scaler
         changes = len(self.state.registered) > own or self.state.values.state_dict()
         if changes and not self.machine.dirty:
@@ -223,7 +245,10 @@ class Driver(Context):
         return self.machine.ballot is Ballot.UNUSED and self.crew.iteration.number != self.machine.number
 
     def _run(self, event: Event) -> Phase:
-        """Feed `event` to the machine, perform effects until the script has to run, and return that phase."""
+        """Feed `event` to the training state machine, and perform the actions that it asks for.
+
+        Return the first phase in which the user's script has to run again.
+        """
         self.state.reshard()
         self.feed(event)
         if isinstance(event, machine.Called) and event.kind is Kind.LOOP:
@@ -231,7 +256,7 @@ class Driver(Context):
         while effect := _EFFECTS.get((before := self.machine).phase):
             try:
                 try:
-                    if isinstance(event, machine.Called):  # or a sibling at another call would be waited for in vain
+                    if isinstance(event, machine.Called):  # check that all ranks of this replica make the same call
                         kind, event = event.kind, machine.Done()
                         place = f"{CALLS[kind]} after position {before.position}"
                         self.siblings.gather(place, patient=kind is Kind.CLOSE)
@@ -248,9 +273,10 @@ class Driver(Context):
         return self.machine.phase
 
     def _tear_if_uneven(self, before: machine.State) -> None:
-        """Mark this replica's state as unusable if a failed transfer has reached only some of its shards.
+        """Mark this replica's training state as unusable if a failed state transfer has reached only some shards.
 
-        `before` is this rank's state machine as it was when the transfer began.
+        `before` is the state of this rank's training state machine when the failed action began. Does nothing if that
+        action was no transfer.
         """
         if before.phase in (Phase.SYNC, Phase.CATCH_UP):
             now = self.machine
@@ -260,19 +286,22 @@ class Driver(Context):
                 self.feed(machine.Loading())
 
     def _goes_on_after(self, error: BaseException) -> bool:
-        """Clean up after an exception in an effect. Return True to suppress it, since the training is complete."""
+        """Clean up after an action of the training state machine has raised `error`. Return whether to suppress it.
+
+        It is suppressed if the training is complete, and the store or the other ranks are merely gone or timed out.
+        """
         before = self.machine
         if before.phase is Phase.APPLIED:
             self._note_half_an_update()
         if isinstance(error, Terminated):
             logger.warning("SIGTERM: this rank leaves at position %d", self.state.position)
             is_together = self.siblings.leave(error)
-            if is_together and may_checkpoint(before):  # the others may leave, too; it is written while this one ends
+            if is_together and may_checkpoint(before):  # the others may leave too, so write a checkpoint on exit
                 self.storage.save_at_sigterm(self.checkpoint)
             elif is_together:
                 self.rescue()
         elif before.kind is Kind.CLOSE and isinstance(error, CoxlessError):
-            self.rescue(None if isinstance(error, _UNREACHABLE) else error)  # after those, the script exits with 0
+            self.rescue(None if isinstance(error, _UNREACHABLE) else error)  # `_UNREACHABLE` ends with exit code 0
         self.feed(machine.Raised(unreachable=isinstance(error, _UNREACHABLE)))
         if self.machine.phase in (Phase.COMPLETE, Phase.EXITED):
             logger.warning("all %d updates are made, and this rank ends without the others: %s", before.position, error)

@@ -40,9 +40,10 @@ class Evaluation:
         self._batches = [samples[start : start + batch_size] for start in samples[::batch_size]]
 
     def total(self, group: EpochGroup | None, device: torch.device) -> Any:
-        """Evaluate this rank's batches, and all-reduce the sums on `device`. Without a group, evaluate all batches.
+        """Return the sum of the evaluated function over the whole dataset, in the structure of that function's result.
 
-        Raises CollectiveError if a rank is gone.
+        This rank evaluates its share of the batches, and the sums are all-reduced in the process group `group`, on
+        `device`. With None for `group`, this replica evaluates all batches. Raises CollectiveError if a rank is gone.
         """
         numbers, siblings = range(len(self._batches)), self._state.siblings
         of_replica = numbers if group is None else numbers[group.index :: group.size]
@@ -60,7 +61,10 @@ class Evaluation:
         return tree_unflatten([part.view(like.shape) if like.dim() else part.item() for part, like in parts], structure)
 
     def _sums(self, numbers: list[int], counted: int) -> tuple[list[Tensor], Any]:
-        """Evaluate these batches, and add up the results of the first `counted`."""
+        """Evaluate the batches with the indices `numbers`, and add up the results of the first `counted` of them.
+
+        Return one float64 sum for each leaf of the function's result, and that result's pytree structure.
+        """
         modes = [(module, module.training) for module in self._model.modules()]
         batches = [list(self._batches[number]) for number in numbers]
         loader = iter(DataLoader(self._dataset, batch_sampler=batches, **self._options))

@@ -37,7 +37,7 @@ class Gathers:
         Args:
             step: Gives this rank's weight in the gradient average.
             participants: Has the process group.
-            rank: This rank; None if it has no part of the batch.
+            rank: This process's global rank; None if it has no part of the batch.
             collective: Runs a function as a named collective of the loop body, and returns its result.
         """
         self._step, self._participants, self._rank, self._collective = step, participants, rank, collective
@@ -78,7 +78,7 @@ class Gathers:
 
 
 def _gather_rows(participants: Participants, tensor: Tensor, *, counts: bool) -> tuple[dict[int, int], Tensor]:
-    """All-gathers along dimension 0. Returns each rank's first row, and the result.
+    """All-gather `tensor` along dimension 0. Return, by global rank, the index of its first row, and the whole tensor.
 
     If `counts` is false, this rank contributes no rows.
 
@@ -111,12 +111,15 @@ class _Gathered(torch.autograd.Function):  # type: ignore[misc]  # torch's types
 
     @staticmethod
     def forward(context: Any, own: Tensor, whole: Tensor, backward: Callable[[Tensor], Tensor]) -> Tensor:
-        """Returns a copy of `whole` on the device of `own`. `backward` maps its gradient to that of `own`."""
+        """Return a copy of the gathered tensor `whole`, on the device of this rank's input `own`.
+
+        `backward` maps the gradient of the result to that of `own`.
+        """
         context.own_gradient = backward
         return whole.to(own.device, copy=True)
 
     @staticmethod
     @torch.autograd.function.once_differentiable  # type: ignore[untyped-decorator]
     def backward(context: Any, gradient: Tensor) -> tuple[Tensor, None, None]:
-        """Returns the gradient of this rank's part."""
+        """Return the gradient of this rank's input, given that of the gathered tensor; None for the other inputs."""
         return context.own_gradient(gradient), None, None

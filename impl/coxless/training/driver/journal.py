@@ -27,7 +27,7 @@ from coxless.training.state.rollback import FROZEN_BODY
 COPIED_BYTES = 256 << 20
 """A `FinalState` up to this size is copied. A larger one is usable only until the script writes into it."""
 CHANGED = "changed_after_loop"
-"""The key of the model's tensors that the script has changed since its last loop."""
+"""The key, in a saved or sent state dict, of the model's tensors that the script has changed since its last loop."""
 
 
 class Entry(NamedTuple):
@@ -38,15 +38,16 @@ class Entry(NamedTuple):
     position: int
     stopped: bool
     result: Any
-    """What the call returned. For a loop, the `scalars` of the kept values at its end."""
+    """What the call returned. For a loop, the scalar values of `DataParallel.keep` at its end."""
     reported: Mapping[str, Any] | None = None
     """The totals of `Step.report` in the last update before the call ended."""
 
 
 def as_in_the_script(state: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Returns a saved or sent state whose "model" has the tensors that the script has changed after its last loop.
+    """Return the saved or sent `state` with the script's changes since its last training loop merged into "model".
 
-    `Journal.beside` stores those apart, under `CHANGED`. The argument stays as it is.
+    Such a state has the weights at that loop's end as "model", and the tensors changed since under the key `CHANGED`.
+    The argument is not modified.
     """
     return {**state, "model": {**state["model"], **state[CHANGED]}} if CHANGED in state else state
 
@@ -71,7 +72,7 @@ class FinalState:
         return [] if self.copied else [*map(version_of, self._tensors), sampled_digest(self._tensors)]
 
     def state_dict(self) -> dict[str, Any] | None:
-        """Return the kept state; None if it was too large to copy, and the script has changed it since."""
+        """Return the kept training state; None if it was too large to copy, and the script has changed it since."""
         return unpack(self._shape, self._tensors) if self._versions_now() == self._versions else None
 
 
@@ -82,7 +83,7 @@ class Journal:
         self.entries: list[Entry] = []
         self.final: FinalState | None = None
         self.pending: dict[str, Any] = {}
-        """The argument of `read`, kept until the script has caught up."""
+        """The state dict that came with the entries from a peer or a checkpoint, until the script has caught up."""
         self._after_loop: dict[str, tuple[Tensor, Tensor]] = {}  # by name: the tensor, and its backup
 
     def keep_weights(self, contents: Contents) -> None:
@@ -99,21 +100,25 @@ class Journal:
         self._after_loop = {name: (each.detach(), backups[id(each)]) for name, each in named.items()}
 
     def drop_weights(self) -> None:
-        """Frees the backup of `keep_weights`. Call it when the next training loop begins."""
+        """Free the backup of the model's tensors from the last training loop's end. Call it as the next one begins."""
         held, self._after_loop = [each for each, _ in self._after_loop.values()], {}
         end_copy_on_write(held)
 
     def find(self, call: int, kind: Kind, total: int) -> int | None:
-        """Return the index of the first entry from `call` on that has this `kind` and `total`, or None.
+        """Return the index of the completed call that matches the script's call number `call`, or None.
 
-        Only a loop can match a later entry than `call`, since a script that has loaded a checkpoint of its own may
-        leave out earlier loops.
+        It must have the same `kind` and `total` (a loop's last global step). Only a loop can match a later entry than
+        `call`, since a script that has loaded a checkpoint of its own may leave out earlier loops.
         """
         ahead = self.entries[call:] if kind is Kind.LOOP else self.entries[call : call + 1]
         return next((call + at for at, each in enumerate(ahead) if (each.kind, each.total) == (kind, total)), None)
 
     def beside(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Returns `state` with the journal's entries added, and with the weights at the last loop's end as "model"."""
+        """Return a shallow copy of the training state `state`, with the completed trainer calls added under "calls".
+
+        Its "model" has the weights at the last loop's end. The tensors that the script has changed since are under the
+        key `CHANGED`.
+        """
         if not self.entries:
             return dict(state)
         model, whole = state["model"], {**state, "calls": [tuple(entry) for entry in self.entries]}
@@ -127,11 +132,17 @@ class Journal:
         return whole | {"model": {**model, **earlier}, CHANGED: {name: model[name] for name in earlier}}
 
     def at_last_call(self) -> dict[str, Any] | None:
-        """Return the state at the end of the last call together with the entries; None if that state is gone."""
+        """Return the training state at the end of the last trainer call, such as a loop, with the journal's entries.
+
+        Return None if that state was not kept, or has been overwritten.
+        """
         state = None if self.final is None else self.final.state_dict()
         return None if state is None else self.beside(state | {"final": True})
 
     def read(self, parcel: dict[str, Any]) -> None:
-        """Replace the entries by those in `parcel`, a result of `beside` or `at_last_call` from a peer or a file."""
+        """Replace the completed trainer calls by those in `parcel`, a state dict from a peer or a checkpoint.
+
+        `parcel` stays in `pending` while the script skips those calls. This rank's own final state is dropped.
+        """
         self.entries = [Entry(*entry) for entry in parcel.get("calls", ())]
         self.pending, self.final = parcel, None

@@ -28,7 +28,7 @@ class Loop(Iterator[T]):
                 raise
 
     def close(self) -> None:
-        """Report an early exit if the loop is unfinished, and close the generator."""
+        """Close the wrapped generator. If it is unfinished, first report the early exit to the `left` callback."""
         if self._items.gi_suspended:  # type: ignore[attr-defined]
             self._left(sys.exception() is not None)
         self._items.close()

@@ -57,7 +57,7 @@ class Participants:
     def __init__(
         self, crew: CrewLike, state: TrainingState, transport: Transport, observer: Observer, waits: Waits
     ) -> None:
-        """Makes no process group yet. `waits` is polled during a collective for a reason to abort it."""
+        """Keep the options, without creating a process group yet. A collective polls `waits` for a reason to abort."""
         self._crew, self._state, self._transport, self._observer = crew, state, transport, observer
         self.siblings = state.siblings
         elsewhere: Watch | None = None
@@ -78,7 +78,7 @@ class Participants:
         self._digests: list[_Digests] = []
         self._averager: Averager | None = None
         self._pool = BucketPool()
-        self._is_agreed = True  # whether all are known to train the same parameters and buffers
+        self._is_agreed = True  # whether all ranks are known to train the same parameters and buffers
         self._overlap = True  # whether gradients are sent during the backward pass
 
     @property
@@ -100,7 +100,10 @@ class Participants:
 
     @property
     def averager(self) -> Averager:
-        """The gradient averager of the present group, created on first use. All ranks must have the same state then."""
+        """The gradient averager of the present process group.
+
+        It is created on first use, and all ranks must have the same training state then.
+        """
         if self._averager is None:
             crew, observer = self._crew, self._observer
             self._averager = Averager(
@@ -147,7 +150,7 @@ class Participants:
         return [row.rank for row in self.rows].index(rank)
 
     def broadcast(self, tree: Callable[[], object], rank: int) -> Any:
-        """Call `tree` on the given rank, and return its result, a nested structure of tensors, on all ranks."""
+        """Call `tree` on the global rank `rank`, and return its result, nested values and tensors, on all ranks."""
         source = self.index_of(rank)
         sent = tree() if source == self.group.index else None
         return broadcast_state(self.group, sent, source, device=self.device, home=self._state.device)
@@ -155,9 +158,13 @@ class Participants:
     def send(
         self, tree: Callable[[], object], sources: Sequence[int], receivers: Sequence[int], base: Base | None = None
     ) -> Any:
-        """Send the large result of `tree` from the group indices `sources` to `receivers`, by `synchronize`.
+        """Send a large nested state from `sources` to `receivers`, which are indices in the process group.
 
-        If the transfer fails, only a receiver without the current state gets that error. Others get CollectiveError.
+        All ranks call it. Return the state on a receiver, and None elsewhere. `tree` returns the state on a source.
+        `base` has the tensors that this receiver has already, so that equal ones are not sent.
+
+        If the transfer fails, only a receiver without the current training state gets StateTransferError or
+        CorruptStateError. The other ranks get CollectiveError.
         """
         group, device = self.group, self.device
         try:
@@ -179,7 +186,12 @@ class Participants:
             raise CollectiveError(str(error)) from None
 
     def weights(self, plan: Plan) -> list[tuple[int, tuple[int, int]]]:
-        """Return each rank's global step and weight checksum. Inside a loop only a sample is hashed, to save time."""
+        """Return each rank's global step and weight checksum (in two halves), by its index in the process group.
+
+        If `plan`, the outcome of the rendezvous, shows that a training loop is under way, the checksum of a large model
+        covers only a sample, to save time. Otherwise the ranks may exchange full checksums, so all of them must call
+        this.
+        """
         digests = [each.weights for each in self._digests]
         holders = [index for index, each in enumerate(self._digests) if any(each.is_sample)]
         within = not (plan.gap or plan.overwrite or any(plan.source.position >= row.total for row in self.rows))
@@ -199,11 +211,13 @@ class Participants:
     ) -> None:
         """Check that the ranks train the same model, and send the state of `plan.source` to those that lack it.
 
-        `give` returns the state to send, and `load` loads a received one. `base` returns the tensors that a receiver
-        has already, so that they are not sent.
+        `give` returns the training state to send, and `load` loads a received one. `base` returns the tensors that a
+        receiver has already, so that they are not sent.
 
-        Raises StateMismatchError on ranks whose set-up differs from that of most holders, DivergedError on all ranks if
-        the holders have different weights, and the errors of `hand_over`.
+        Raises:
+            StateMismatchError: This rank's set-up differs from that of most ranks that have the current state.
+            DivergedError: On all ranks, if those with the current state have different weights.
+            StateTransferError: This rank could not load the state. The other ranks then get CollectiveError.
         """
         started = time.monotonic()
         rows, digests, source = self.rows, self._digests, self.index_of(plan.source.rank)

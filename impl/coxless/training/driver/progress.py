@@ -28,7 +28,11 @@ class Progress:
         self._told, self._told_at = 0, -TELL_EVERY
 
     def reached(self, position: int, mark: float) -> None:
-        """Publish the global step every few seconds. When it first exceeds `mark`, publish it at once, and wait."""
+        """Publish the global step `position` in the store, at most every few seconds.
+
+        `mark` is the last global step from which the job may restart from scratch. The first `position` above it is
+        published at once, and this waits briefly until the store has it.
+        """
         now = time.monotonic()
         passed = self._told <= mark < position
         if now - self._told_at >= TELL_EVERY or passed:
@@ -38,13 +42,16 @@ class Progress:
             self._await_write(REACHED, str(position))
 
     def finished(self, ending: Ending) -> None:
-        """Publish that a training loop has ended, and also its global step if the loop has reached its `total`."""
+        """Publish the record `ending` of a training loop's end, and also its global step if it has reached `total`."""
         self._crew.publish(LOOP_ENDED, _text_of(ending))
         if ending.position >= ending.total:
             self._crew.publish(FINISHED, str(ending.position))
 
     def keep_result(self, ending: Ending, iteration: int) -> None:
-        """Call `finished`, and wait briefly for the store's write. Skipped if the job has resumed without this rank."""
+        """Publish where a training loop has ended, and wait briefly until the store has that record.
+
+        `iteration` is this rank's present one. Does nothing if the job has resumed without this rank in a later one.
+        """
         if not self._is_overtaken(iteration):
             self.finished(ending)
             self._await_write(LOOP_ENDED, _text_of(ending))
@@ -60,20 +67,27 @@ class Progress:
             self._crew.publish(ENDED, _text_of(ending))
 
     def resumed(self, iteration: int) -> None:
-        """Publish that `iteration` found no state holder and no ending. This voids an earlier ending written late."""
+        """Publish that the job resumes in `iteration`: no rank has the training state, and no job end is recorded.
+
+        This invalidates a record of the job's end from an earlier iteration that reaches the store late.
+        """
         if iteration > 1:
             self._crew.publish(RESUMED, str(iteration))
 
     def ending(self) -> Ending | None:
-        """Return the ending that `ended` published; None if there is none, or if the job has resumed since.
+        """Return the published record of where the ranks' scripts ended; None without one, or if the job has resumed.
 
-        An ending from an older coxless version has no iteration, and always counts.
+        A record from an older coxless version has no iteration, and counts even if the job has resumed since.
         """
         ending = self._ending(ENDED)
         return None if ending is None or 0 < self._number(ENDED_IN) < self._number(RESUMED) else ending
 
     def loop_ending(self, total: int) -> Ending | None:
-        """Return the ending that `finished` published, if that loop covers `total` and no later step was made."""
+        """Return the published record of a training loop's end, if it makes a loop up to global step `total` needless.
+
+        Return None if there is no record, if that loop neither aimed at `total` nor reached it, or if the job has made
+        a later step.
+        """
         ending = self._ending(LOOP_ENDED)
         covers = ending is not None and total <= max(ending.position, ending.total)
         return ending if ending is not None and covers and self.furthest() <= ending.position else None
@@ -97,11 +111,11 @@ class Progress:
         return _counter(name, self._read_alike(name))
 
     def _read_alike(self, name: str) -> str | None:
-        """Read a text once for all ranks of this replica, since it decides what they do next."""
+        """Return the text published under `name`, or None. One rank reads for its replica, so that all act alike."""
         return self._siblings.decide(f"a read of {name}", lambda: self._read(name))
 
     def _await_write(self, name: str, text: str) -> None:
-        """Wait up to WRITTEN_WITHIN until the store has `text` under `name`.
+        """Wait up to WRITTEN_WITHIN seconds until the store has `text` under `name`.
 
         Publishing is asynchronous, and this rank may die the next moment.
         """

@@ -1,8 +1,8 @@
-"""Records the training machine's events, and the observed changes of the training state between them.
+"""Records the training state machine's events, and the observed changes of the training state between them.
 
 An event is written with the phase that it leads to: "Applied 6 APPLIED". The entries in lower case are observations
-that do not come from the machine, such as a hook on the optimizer. docs/reference/schemas/recording.schema.json lists
-them.
+that do not come from the state machine, such as a hook on the optimizer. docs/reference/schemas/recording.schema.json
+lists them.
 """
 
 from __future__ import annotations
@@ -59,13 +59,13 @@ class _StepCounts:
 
 
 class RecordedEvents:
-    """Writes the training machine's events to the recording, one line for each update, for `coxless validate`."""
+    """Writes the training state machine's events to the recording, one line for each update, for `coxless validate`."""
 
     def __init__(self, driver: Observed, file: RecordedSteps) -> None:
         self._file = file
         self._recorder: Recorder | None = None
         self._state: State | None = driver.machine
-        """The machine's state after the last recorded event; None while one is being recorded."""
+        """The state machine's state after the last recorded event; None while one is being recorded."""
         self._entries: list[str] = []
         self._position, self._restores, self._epoch = driver.state.position, driver.snapshot.restores, ""
         self._start = {
@@ -80,7 +80,10 @@ class RecordedEvents:
         self._steps = _StepCounts(len(optimizers_of(driver.state.optimizer)))
 
     def take(self, driver: Observed, before: State, event: Event) -> bool:
-        """Record `event`, which led from `before` to the machine's present state. Return False to end the recording."""
+        """Record `event`, which took the training state machine from the state `before` to `driver.machine`.
+
+        Return False if the caller has to stop recording: it is switched off, or an interrupt has left a gap.
+        """
         intact, self._state, after = before is self._state, None, driver.machine
         if not intact:  # a signal handler raised inside the last call, so later entries would be misread
             if self._recorder is not None:
@@ -100,7 +103,10 @@ class RecordedEvents:
         return True
 
     def _begin(self, driver: Observed) -> bool:
-        """Write the header and hook the optimizers, once this rank has joined. Return False if nothing is recorded."""
+        """Write the recording's header, and install hooks that count optimizer steps. Return False if recording is off.
+
+        Call it once this rank has joined the crew.
+        """
         self._recorder = self._file.recorder
         if self._recorder is None:
             return False

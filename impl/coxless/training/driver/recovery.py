@@ -1,4 +1,4 @@
-"""The effects that recover a rank without the training state, or raise the error that says why it cannot."""
+"""The state machine's actions that recover a rank without the training state, or raise an error that says why not."""
 
 from __future__ import annotations
 
@@ -29,7 +29,11 @@ logger = logging.getLogger(__name__)
 
 
 def restore(context: Context) -> Event:
-    """Load the most advanced checkpoint, and read from the store how far the job had come. No rank has the state."""
+    """When no rank has the training state, load the newest checkpoint, and read from the store how far the job came.
+
+    Return `Restored`, with the lowest global step from which the job may resume. Return `Behind` instead if the
+    checkpoint has completed trainer calls, such as loops, that this script has to skip first.
+    """
     context.storage.join(begins=True)
     if (published := context.progress.ending()) is None:
         context.progress.resumed(context.machine.number)
@@ -37,7 +41,7 @@ def restore(context: Context) -> Event:
     if (behind := _take_checkpoint(context, ending)) is not None:
         return behind
     if ending is not None:
-        # A rank that returns from quarantine may have the final state, but must not repeat what the others have done
+        # A rank that returns after an eviction may have the final state, but must not repeat what the others have done
         # since. It exits before the rendezvous, where it would fail a rank that has to run the code after the loop.
         outlived = (
             context.health is not None and context.health.was_in_quarantine and context.machine.kind is not Kind.CLOSE
@@ -73,9 +77,10 @@ def _take_checkpoint(context: Context, ending: Ending | None) -> Event | None:
 
 
 def too_late(context: Context) -> Event:
-    """Finish the script from a final checkpoint, or raise, on a rank that starts after the job has ended.
+    """Handle a rank that starts after the job has ended: return `Behind` if a final checkpoint lets it finish alone.
 
-    Call it inside the `except` block for CrewEndedError, which it may raise again.
+    Otherwise raise UnfinishedJobError or TrainingFinishedError. Call it inside the `except` block for CrewEndedError,
+    which it raises again if the store shows no end of the training.
     """
     with suppress(CollectiveError):
         if ending := _ending(context) or context.progress.loop_ending(context.machine.total):
@@ -85,7 +90,11 @@ def too_late(context: Context) -> Event:
 
 
 def _late(context: Context, ending: Ending) -> NoReturn:
-    """End a rank that came after the job's end: with an error if it still has to run the code after the loop."""
+    """Raise the exception that ends a rank that came after the job's end, which `ending` describes.
+
+    That is UnfinishedJobError if the rank still has to run the code after the loop, and otherwise
+    TrainingFinishedError, which exits with 0.
+    """
     told = f"the others have made all {ending.position} updates and are gone"
     if ending.is_owed_by(context.machine.rank):
         raise UnfinishedJobError(
@@ -98,7 +107,11 @@ def _late(context: Context, ending: Ending) -> NoReturn:
 
 
 def catch_up(context: Context) -> Event:
-    """Send the journal of completed trainer calls from the source rank to the ranks whose script is behind."""
+    """Send the journal of completed trainer calls (loops, `evaluate`, `once`, sums) to ranks at an earlier call.
+
+    All ranks call it. The weights go along, or the whole state after the last call if the sender still has it. Return
+    `Behind` on a receiver, which then skips those calls, and `Done` on the other ranks.
+    """
     context.budget.excuse()
     now, source = context.machine, context.plan.source
     participants, rows = context.participants, context.participants.rows
@@ -142,7 +155,10 @@ def catch_up(context: Context) -> Event:
 
 
 def skip(context: Context) -> Event:
-    """Skip a trainer call that the job has already completed, and restore its result from the journal."""
+    """Skip a trainer call, such as a loop, that the job has already completed, and restore its result from the journal.
+
+    Return `Skipped`, or `CaughtUp` if the journal does not have this call, so that the script has to make it.
+    """
     now, journal = context.machine, context.journal
     assert now.kind is not None
     pending, index = journal.pending, journal.find(now.call, now.kind, now.total)
@@ -180,10 +196,10 @@ def skip(context: Context) -> Event:
 
 
 def _show(context: Context, recorded: dict[str, Any], *, again: bool) -> None:
-    """Set the kept values and the model for the code after a skipped call, whose exact state is gone.
+    """Load the model weights and `DataParallel.keep` values that the script sees after a skipped call, such as a loop.
 
-    `recorded` has the scalar values of that time. Other values and the weights are the job's present ones. The weights
-    are loaded only at the first skipped call, and if `again` is true.
+    The exact state after that call is gone. `recorded` has the scalar values of that time; other values and the weights
+    are the job's present ones. The weights are loaded only at the first skipped call, and whenever `again` is true.
     """
     pending, values = context.journal.pending, context.state.values
     present = pending.get("values", {})
@@ -192,14 +208,14 @@ def _show(context: Context, recorded: dict[str, Any], *, again: bool) -> None:
     if again or not pending.get("shown"):
         model, buffers, pending["shown"] = context.state.model, context.state.contents.buffers(), True
         came = {name: each for name, each in pending["model"].items() if name in buffers}
-        put_buffers(model, came)  # they may have grown
+        put_buffers(model, came)  # the buffers' shapes may have changed
         own = context.state.model_state()
         fitting = {name: each for name, each in pending["model"].items() if _shape(own.get(name)) == _shape(each)}
         context.state.load_model(fitting, strict=False)
 
 
 def fail(context: Context) -> NoReturn:
-    """Raise the exception that explains the machine's `failure` to the user."""
+    """Raise the exception that explains the training state machine's `failure` to the user."""
     now = context.machine
     if now.failure is Failure.PART_MISSING:
         raise incomplete_sum(now.position, f"ranks {sorted(now.roster - now.ranks)}")

@@ -37,7 +37,7 @@ class RetryBudget:
         """Starts with no failed attempts.
 
         Args:
-            most: After this number of failed attempts `begins` raises an error.
+            most: The number of failed attempts, or of skipped updates in a row, that ends the training with an error.
             timeout: How long a collective may take.
         """
         self._most = most
@@ -52,7 +52,10 @@ class RetryBudget:
         self._void = 0
 
     def took(self, position: int, iteration: IterationLike, seconds: float) -> tuple[str, str] | None:
-        """Warns if the loop body has outlasted the collective timeout, and then returns a key and text to publish."""
+        """Warn if the loop body at global step `position` took more `seconds` than a collective may take.
+
+        Then return the store key and the text to publish for the other ranks; otherwise None.
+        """
         limit = self._timeout.total_seconds()
         if seconds <= limit:
             return None
@@ -64,9 +67,9 @@ class RetryBudget:
         return SLOW, told
 
     def failed_here(self, position: int, iteration: IterationLike, reason: str) -> None:
-        """Logs why an attempt failed on this rank, and keeps the reason for a later AttemptsFailedError."""
+        """Log why an attempt at global step `position` failed on this rank, and keep that for AttemptsFailedError."""
         self._reason = reason
-        # Single failures are normal. Several at one position are probably not caused by the network.
+        # Single failures are normal. Several at one global step are probably not caused by the network.
         level = logging.INFO if self._count + 1 < TOLERATED else logging.WARNING
         happened(
             "attempt_failed",
@@ -84,39 +87,50 @@ class RetryBudget:
         )
 
     def failed(self) -> None:
-        """Counts the present attempt as failed, unless `excuse` was called for it."""
+        """Count the present attempt at a step as failed, unless it is counted already, or `excuse` has exempted it."""
         self._count += self._pending
         self._pending = False
 
     @property
     def attempt(self) -> int:
-        """The number of the present attempt with these ranks at this global step, counted from 1."""
+        """The number of the present attempt at this global step with the same participants, counted from 1."""
         return self._count + 1
 
     def pause(self, longest: float) -> float:
-        """Returns the seconds to back off after the present attempt has failed, at most `longest`; 0 after the last."""
+        """Return the seconds to back off after the present attempt has failed, at most `longest`.
+
+        Return 0 after the last allowed attempt, and after one that does not count as a failure.
+        """
         return backoff(self.attempt, longest) if self._pending and self.attempt < self._most else 0.0
 
     def forget(self) -> None:
-        """Resets the count at the next attempt. Call it when this rank rejoins, since the others reset theirs then."""
+        """Reset the count of failed attempts when the next one begins.
+
+        Call it when this rank rejoins, since the other ranks reset their counts then.
+        """
         self._participants = ()
 
     def excuse(self) -> None:
-        """Exempts the present iteration from the count, since it is spent on ranks that restart."""
+        """Keep the present iteration from counting as a failed attempt, since it is spent on ranks that restart."""
         self._pending = False
 
     def retries(self, position: int) -> bool:
-        """Returns True at the first call for each global step: an update with NaN gradients is retried once."""
+        """Return whether to retry the update at global step `position`, whose gradients are NaN or infinite.
+
+        Only the first call for each global step returns True.
+        """
         retries, self._retried_at = self._retried_at != position, position
         return retries
 
     @property
     def is_void(self) -> bool:
-        """Whether the last update was skipped."""
+        """Whether the last optimizer update was skipped, since its gradients were missing or not finite."""
         return self._void > 0
 
     def void(self, position: int, reason: str | None, advice: str = "") -> None:
-        """Counts and logs an update that is skipped for `reason`. None stands for a good one, and resets the count.
+        """Count and log that the update at global step `position` is skipped for `reason`.
+
+        None as the reason reports a good update, and resets the count.
 
         Raises:
             NoProgressError: Too many updates in a row were skipped. The message ends with `advice`.
@@ -131,12 +145,13 @@ class RetryBudget:
             happened("update_skipped", logger, logging.WARNING, message, position, reason, position=position)
 
     def begins(self, position: int, iteration: IterationLike, published: Callable[[str], str | None]) -> None:
-        """Checks the budget before an attempt. Another position or other participants reset the count of failures.
+        """Begin an attempt at global step `position`, unless too many have failed there with the same participants.
 
-        `published` reads other ranks' reports from the store, for the error message.
+        Another global step, or other participants in `iteration`, reset the count of failures. `published` reads other
+        ranks' reports from the store, for the error message.
 
         Raises:
-            AttemptsFailedError: The budget is used up. It is then reset, for a later loop.
+            AttemptsFailedError: Too many attempts have failed. The count is then reset, for a later loop.
         """
         participants = tuple(iteration.participants)
         if (position, participants) != (self._position, self._participants):

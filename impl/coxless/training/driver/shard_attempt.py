@@ -1,4 +1,4 @@
-"""One attempt at an update on a rank of a sharded replica, which takes part in the average as a whole."""
+"""One attempt at an update on a rank of a sharded replica. The replica counts as one rank in the gradient average."""
 
 from __future__ import annotations
 
@@ -16,14 +16,18 @@ from coxless.training.update import Update
 
 
 class ShardAttempt(Attempt):
-    """As its base, but the siblings first combine their weights, metrics and reports, and end with equal buffers."""
+    """One run of the loop body on a rank of a sharded replica.
+
+    The replica's ranks combine their `step.weight`, `step.metric` and reported numbers before the gradient average, and
+    end the step with equal model buffers.
+    """
 
     def __init__(
         self, host: Host, digest: int | None, on_error: OnError, parcel: dict[str, Any] | None, *, own_buffers: bool
     ) -> None:
         self._state = state = cast(ShardedState, host.state)
         self._siblings = state.siblings
-        # An error on one rank leaves its siblings in FSDP's collectives, so it cannot be retried in this process.
+        # An error on one rank leaves the replica's other ranks in FSDP's collectives, so this process cannot retry it.
         super().__init__(host, digest, "leave", parcel, own_buffers=own_buffers)
         state.scale.factor = self._factor
         if self._begun is not None and state.has_partial_gradients:
@@ -50,14 +54,18 @@ class ShardAttempt(Attempt):
         return report
 
     def micro_batches(self, batch: Any, max_samples: int, weight: Callable[[Any], Any] | None) -> Iterator[Any]:
-        """Split this rank's batch into as many pieces as each sibling has, since FSDP's passes are collectives."""
+        """Split this rank's batch into micro-batches of at most `max_samples` samples, for gradient accumulation.
+
+        All ranks of this replica get equally many, by padding, since FSDP's passes are collectives. `weight` returns
+        the number of terms in a micro-batch's mean loss, such as its tokens; with None its rows count.
+        """
         pieces = super().micro_batches(batch, max_samples, weight)
         assert self._pieces is not None
         self._pieces.pad(max(self._siblings.gather("micro_batches()", len(self._pieces))))
         return pieces
 
     def all_gather(self, tensor: Tensor) -> Tensor:
-        """Raises TypeError: a failed all-gather would leave the siblings in the middle of a forward pass."""
+        """Raise TypeError: a failed all-gather would leave this replica's ranks in the middle of a forward pass."""
         raise TypeError("step.all_gather() cannot be used with a sharded model: compute the loss of each rank's rows")
 
     def _sync_buffers(self) -> bool:
@@ -67,7 +75,11 @@ class ShardAttempt(Attempt):
         return is_agreed
 
     def conclude(self, is_finite: bool) -> bool:
-        """Give all siblings the first one's buffers and settings. Returns whether all their gradients are finite."""
+        """Return whether the gradients are finite on all ranks of this replica, given `is_finite` for this rank's.
+
+        This collective also makes those ranks' model buffers, hyperparameters and `DataParallel.keep` values equal, by
+        taking the first rank's.
+        """
         host, position = self._host, self.step.position
         own = [is_finite, host.snapshot.settings_digest(), self._changed_buffers()]
         place = f"the end of the step at position {position}, with step.positions = {self.step.positions}"

@@ -1,4 +1,4 @@
-"""Saves and loads one shard of the training state. A checkpoint counts only if all siblings have their shard of it."""
+"""Saves and loads one shard of the training state. A checkpoint counts only if the replica has all its shards."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 
 
 class ShardStorage(Storage):
-    """As its base, for one rank of a sharded replica."""
+    """The checkpoints and emergency saves of one rank of a sharded replica, which reads and writes only its shard."""
 
     saver: ShardSaver | None
 
@@ -29,11 +29,15 @@ class ShardStorage(Storage):
         super().__init__(state, saver, crew, state.siblings.termination)
 
     def _folder_at(self, path: Path | str) -> Checkpoints:
-        # One more stays, since a sibling may fail to write the newer one.
+        # Keep two states, since another rank of this replica may fail to write its shard of the newer one.
         return Checkpoints(folder_of_shard(Path(path), self._siblings.index, self._siblings.size), keep=2)
 
     def save_together(self, state: Callable[[], Mapping[str, Any]]) -> None:
-        """Write a checkpoint that may be the job's last. If a shard fails, all shards go to the rescue folder."""
+        """Write the result of `state` as this rank's shard of a checkpoint that may be the job's last.
+
+        All ranks of this replica call it together. If one fails, all write their shards to the launcher's rescue
+        folder.
+        """
         self.save(state)
         saver, position = self.saver, self._state.position
         if saver is None or saver.is_whole(position):
@@ -42,7 +46,11 @@ class ShardStorage(Storage):
             self._write(self._rescue, state)
 
     def save_at_sigterm(self, state: Callable[[], Mapping[str, Any]]) -> None:
-        """As in the base, but it waits for all shards, since a launcher kills the others when one has ended."""
+        """Write the result of `state` as this rank's shard of a checkpoint while the process ends after SIGTERM.
+
+        Waits for all shards of this replica, since a launcher kills the other ranks when one has ended. On a host that
+        is cut off from the quorum, it writes only to the launcher's rescue folder.
+        """
         if self._siblings.all("a save at SIGTERM", not self._is_cut_off()):
             self.save_together(state)
         elif self.saver is not None and self.rescue_for_launcher(state):
@@ -51,9 +59,11 @@ class ShardStorage(Storage):
             )
 
     def furthest(self, beyond: int, *, begins: bool = False) -> dict[str, Any] | None:
-        """Load this rank's shard of the newest state after step `beyond` that all siblings have, or return None.
+        """Return this rank's shard of the newest saved state after global step `beyond` that has all shards, or None.
 
-        Raises CheckpointError if a start from scratch would lose more than the `every` updates that are promised.
+        All ranks of this replica call it together. `begins` means that the job starts from this state. Raises
+        CheckpointError if missing shards force a start from scratch that would lose more updates than `DataParallel`'s
+        `every` allows.
         """
         candidates, newest = self._candidates(beyond, begins), -1
         found, is_saved = next(candidates)
@@ -79,7 +89,11 @@ class ShardStorage(Storage):
         return found if position >= 0 else None
 
     def _candidates(self, beyond: int, begins: bool) -> Iterator[tuple[dict[str, Any] | None, bool]]:
-        """Yield this rank's states from the highest `_mark` down, and whether the checkpoint folder has each."""
+        """Yield this rank's saved states after global step `beyond`, newest first, and finally `(None, False)`.
+
+        Each comes with True if it is from the checkpoint folder, and False if from the launcher's rescue folder.
+        `begins` means that the job starts from one of them.
+        """
         below = math.inf
         while any(both := self._rescued_and_saved(beyond, below, begins=begins)):
             below, begins = max(_mark(each)[0] for each in both), False

@@ -1,4 +1,4 @@
-"""The effects of one optimizer update (begin, reduce, apply, roll back), and those that end a trainer call."""
+"""The state machine's actions for one optimizer update (begin, reduce, apply, roll back), and for a call's end."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ _EMPTY = (
 
 
 def begin(context: Context) -> Event:
-    """Prepare a run of the loop body: clear the gradients, take the rollback snapshot, and seed the RNGs."""
+    """Prepare a run of the loop body: clear the gradients, take the rollback snapshot, and seed the RNGs.
+
+    Create `context.attempt`, and return the event `Began`, with the ranks that share the batch.
+    """
     state = context.state
     if context.machine.ballot is Ballot.UNUSED:
         context.count_attempt()
@@ -56,8 +59,8 @@ def begin(context: Context) -> Event:
 def due_digest(context: Context) -> int:
     """Return the weight checksum that the ranks compare in this step, or 0 if none is due.
 
-    This also moves `state.schedule` on to the present global step. Before a checkpoint, the checksum covers all
-    weights. Call it before `copy_if_due`.
+    This also moves the schedule of those comparisons on to the present global step. If the step saves a checkpoint, the
+    checksum may cover all weights, so call this before `Context.copy_if_due` copies the state for it.
     """
     state, saver, every = context.state, context.storage.saver, context.policy.compare_every
     state.schedule = state.schedule.at(state.position)
@@ -69,7 +72,10 @@ def due_digest(context: Context) -> int:
 
 
 def reduce(context: Context) -> Event:
-    """All-reduce the gradients after the loop body, unless it has done so, and check for NaN or missing gradients."""
+    """All-reduce the gradients after the loop body, unless it has done so, and check for NaN or missing gradients.
+
+    Return the event `Reduced`, also for an update that is skipped. Raises CollectiveError if the step must be retried.
+    """
     attempt, position = context.attempt, context.state.position
     assert attempt is not None
     if slow := context.budget.took(position, context.crew.iteration, time.monotonic() - context.since - attempt.waited):
@@ -137,7 +143,7 @@ def applied(context: Context) -> Event:
 
 
 def roll_back(context: Context) -> Event:
-    """Drop the gradients, and restore the snapshot."""
+    """Roll back an uncommitted step: drop the gradients, and restore the snapshot from before the loop body."""
     context.state.optimizer.zero_grad()
     if context.attempt is not None:
         context.attempt.pending_buffers.hide()
@@ -170,7 +176,10 @@ def _warn_of_lost_changes(context: Context) -> None:
 
 
 def work(context: Context) -> Event:
-    """Run the function of an `evaluate`, `once` or sum. At the end of a loop or the script, save the final state."""
+    """Run the function of an `evaluate`, `once` or sum, and put its result into `context.result`. Return `Done`.
+
+    At the end of a training loop or of the script, save the final state instead. The script's end is also published.
+    """
     now = context.machine
     context.result = None
     if now.kind is Kind.LOOP:
@@ -195,9 +204,10 @@ def work(context: Context) -> Event:
 
 
 def complete(context: Context) -> Event:
-    """End a trainer call: add it to the journal, keep its final state, and release the process group.
+    """End a trainer call, such as a loop: record it and its final state for restarted ranks. Return `Done`.
 
-    The global generators are seeded for the code after the call. After a loop, the gradients are cleared.
+    The process group is released, except after a `break`, and the global RNGs are seeded for the code after the call.
+    After a loop, the gradients are cleared.
     """
     now = context.machine
     assert now.kind is not None

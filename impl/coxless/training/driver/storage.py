@@ -1,4 +1,7 @@
-"""Saves and loads the training state on disk: in the user's checkpoint folder, or the launcher's rescue folder."""
+"""Saves and loads the training state on disk: in the user's checkpoint folder, or in the rescue folder.
+
+The launcher, `coxless run`, provides the rescue folder, for a state that would be lost otherwise.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,7 @@ _named: Counter[str] = Counter()
 class Storage:
     """One rank's checkpoints and emergency saves. A failed save never ends the training, and each wait is bounded.
 
-    The job exits with 0 only if the folder has confirmed the last checkpoint: see `close`.
+    The job exits with 0 only if the checkpoint folder has confirmed the last checkpoint: see `close`.
     """
 
     def __init__(
@@ -86,7 +89,7 @@ class Storage:
             self.saver.on_written = self._unsaved.withdraw  # a write that hung can complete while the process ends
 
     def _folder_at(self, path: Path | str) -> Checkpoints:
-        """Return the place of this rank's state in a rescue folder."""
+        """Return the `Checkpoints` that read and write this rank's state in the rescue folder `path`."""
         return Checkpoints(path, keep=1)
 
     def join(self, *, begins: bool) -> None:
@@ -107,9 +110,10 @@ class Storage:
         self._waiting()
 
     def save(self, state: Callable[[], Mapping[str, Any]], *, wait: bool = True) -> None:
-        """Write a checkpoint that may be the job's last; if that fails, write the state to the rescue folder.
+        """Write the result of `state` as a checkpoint that may be the job's last; on failure, to a fallback folder.
 
-        Does nothing without a checkpoint folder. Without `wait`, a local folder is written in the background.
+        That is the launcher's rescue folder, or a temporary one. Does nothing without a checkpoint folder. If `wait` is
+        false, a local checkpoint folder is written in the background.
         """
         if (saver := self.saver) is None:
             return
@@ -125,11 +129,18 @@ class Storage:
             saver.write_last(position, lambda copy: self._keep(position, partial(_write_copy, copy, lambda: None)))
 
     def save_together(self, state: Callable[[], Mapping[str, Any]]) -> None:
-        """As `save`, at a point that all ranks of a sharded replica have reached."""
+        """Write the result of `state` as a checkpoint that may be the job's last; on failure, to a fallback folder.
+
+        All ranks of a sharded replica have to call it at the same point. Without sharding it equals `save`.
+        """
         self.save(state)
 
     def save_at_sigterm(self, state: Callable[[], Mapping[str, Any]]) -> None:
-        """Write a checkpoint while the process ends; on a machine without a quorum, only to the rescue folder."""
+        """Write the result of `state` as a checkpoint while the process ends after SIGTERM.
+
+        On a host that is cut off from the quorum, write only to the launcher's rescue folder: the job may have gone on
+        elsewhere.
+        """
         if self.saver is None or not self._is_cut_off():
             self.save(state, wait=False)
         elif folder := self.rescue_for_launcher(state):
@@ -143,7 +154,10 @@ class Storage:
         return bool(whereabouts().obstacle) or (gate is not None and gate.is_refused)
 
     def _await_upload(self, saver: Saver, state: Callable[[], Mapping[str, Any]]) -> None:
-        """Write the state to the rescue folder while the last upload runs, since the grace period may end first."""
+        """Wait for the upload of the last checkpoint, and meanwhile write `state()` to the launcher's rescue folder.
+
+        The process may be killed before the upload ends. After a successful upload, the rescued file is deleted.
+        """
         rescue, position = self._rescue, self._state.position
         if rescue is None or not self._write(rescue, state):
             self._settle(saver.finish(), state)
@@ -162,7 +176,11 @@ class Storage:
             self._unsaved.withdraw()
 
     def _keep(self, position: int, write: Callable[[Checkpoints], bool]) -> None:
-        """Log that the final checkpoint is not saved, mark that for the launcher, and `write` to the rescue folder."""
+        """Save the state in a rescue folder, since the last checkpoint, of global step `position`, has failed.
+
+        Also log that failure, and leave a marker file for the launcher. `write` writes the state to the folder that it
+        gets, and returns whether that succeeded.
+        """
         assert self.saver is not None
         logger.error(
             "the LAST checkpoint, of position %d, is NOT saved in %s: %s. A job that starts from there loses the "
@@ -184,7 +202,9 @@ class Storage:
                 self._is_marked = True
 
     def close(self, *, clean: bool) -> None:
-        """Release the folder's lease as this rank leaves. If `clean` (no error), first retry a failed last checkpoint.
+        """Release the checkpoint folder's lease as this rank leaves the crew.
+
+        If the script ends without an error (`clean`), first retry a last checkpoint that has failed.
 
         Raises:
             CheckpointError: That checkpoint is still not saved, and no launcher fails the job for it.
@@ -196,7 +216,7 @@ class Storage:
             if clean and saver.unsaved_position is not None and not saver.finish():
                 self._complete(saver)
             if self._kept is not None and self._unsaved is not None and saver.has_written(self._kept):
-                self._unsaved.withdraw(self._kept)  # a write that hung may have ended just before the mark was made
+                self._unsaved.withdraw(self._kept)  # a write that hung may have ended just before the marker was made
         finally:
             saver.close(ended=self._has_ended)
 
@@ -224,7 +244,10 @@ class Storage:
             )
 
     def recheck_unsaved(self) -> None:
-        """At the job's end, clear the "unsaved" marks if the folder has a valid checkpoint that is at least as new."""
+        """Note that the job has ended, and delete outdated marker files that tell the launcher of unsaved checkpoints.
+
+        They are outdated if the checkpoint folder has a valid checkpoint that is at least as new as all of them.
+        """
         self._has_ended = True
         if self._unsaved is None or (saver := self.saver) is None or saver.mount.trouble():
             return
@@ -234,7 +257,7 @@ class Storage:
                 self._unsaved.withdraw(marked[-1])
 
     def save_if_missing(self, position: int, kept: Callable[[], Mapping[str, Any] | None]) -> None:
-        """Write the checkpoint of step `position` if the folder lacks it: the rank that was to write it may have died.
+        """Write the checkpoint of global step `position` if the checkpoint folder lacks it: its writer may have died.
 
         `kept` returns the state to write. If it returns None, there is only a warning.
         """
@@ -257,10 +280,11 @@ class Storage:
                 )
 
     def rescue(self, state: Callable[[], Mapping[str, Any]], *, final: bool) -> object | None:
-        """Save the state because all ranks that hold it may end now. Return the folder that has it, or None.
+        """Save the result of `state`, since all ranks that have it may end now. Return the folder that has it, or None.
 
-        Several ranks may call this at once. `final` marks the state after a trainer call, which goes only to the rescue
-        folder: the script may have changed it before a `break`, and a later run must not find its loop ended.
+        Several ranks may call this at once. The checkpoint folder is preferred to the launcher's rescue folder, unless
+        `final` says that it is the state after a trainer call, such as a loop. The script may have changed that state
+        before a `break`, and a later run must not find its loop ended.
         """
         if self.saver is not None and not final and not self._is_cut_off():
             self.save(state)
@@ -270,15 +294,15 @@ class Storage:
         return self.rescue_for_launcher(state)
 
     def rescue_for_launcher(self, state: Callable[[], Mapping[str, Any]]) -> object | None:
-        """Save the state in the launcher's rescue folder, for restarted ranks.
+        """Save the result of `state` in the launcher's rescue folder, where restarted ranks look for it.
 
-        Return that folder, or None on failure.
+        Return that folder; None if the write fails, or if there is no launcher.
         """
         return self._rescue.folder if self._rescue is not None and self._write(self._rescue, state) else None
 
     @property
     def has_launcher(self) -> bool:
-        """Whether `coxless run` has given this rank a rescue folder."""
+        """Whether `coxless run` has given this rank a rescue folder, for a state that would be lost otherwise."""
         return self._rescue is not None
 
     def set_aside(self, state: Callable[[], Mapping[str, Any]], rank: int) -> None:
@@ -319,10 +343,11 @@ class Storage:
         return _write(folder, whole, self._state.structure().fixed, self._waiting)
 
     def furthest(self, beyond: int, *, begins: bool = False) -> dict[str, Any] | None:
-        """Load the newest state after step `beyond` from the checkpoint folder or the rescue folder, or return None.
+        """Read and return the newest state dict after global step `beyond`; None if there is none.
 
-        `begins` means that the job starts from this state, and has called `join`. Raises what `Checkpoints.furthest`
-        does, and CheckpointError for a folder that hangs or has a long outage.
+        Looks in the checkpoint folder and the launcher's rescue folder. `begins` means that the job starts from this
+        state, and has called `join`. Raises what `Checkpoints.furthest` does, and CheckpointError for a folder that
+        hangs or has a long outage.
         """
         rescued, saved = self._rescued_and_saved(beyond, math.inf, begins=begins)
         best = max(filter(None, (rescued, saved)), key=lambda state: state["position"], default=None)
@@ -403,7 +428,10 @@ def _place_of(crew: CrewLike) -> str:
 
 
 def _publish(crew: Any, trouble: str) -> None:
-    """Publish this rank's storage problem for `coxless status`. An empty text clears that of an earlier process."""
+    """Publish the text `trouble`, this rank's storage problem, for `coxless status`.
+
+    An empty text clears an earlier problem, also that of an earlier process.
+    """
     iteration = None if crew is None else crew.iteration
     if iteration is not None:
         rank = iteration.participants[iteration.index].rank

@@ -8,23 +8,26 @@ _PREFIX = ".unsaved-"
 
 
 class UnsavedMarks:
-    """The markers in a rescue folder: one file for each global step, so that removing an old one spares a new one."""
+    """The marker files in the launcher's rescue folder, each of which says that a final checkpoint is not saved.
+
+    There is one file for each global step, so that removing an old marker spares a new one.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
     def add(self, position: int) -> None:
-        """Mark the checkpoint of this global step as not saved. Raises OSError."""
+        """Create the marker file that says the checkpoint of global step `position` is not saved. Raises OSError."""
         self._folder.mkdir(parents=True, exist_ok=True)
         (self._folder / f"{_PREFIX}{position}").touch()
 
     def positions(self) -> list[int]:
-        """Return the marked global steps in ascending order. Raises OSError."""
+        """Return the global steps whose checkpoints are marked as not saved, in ascending order. Raises OSError."""
         names = (each.name.removeprefix(_PREFIX) for each in self._folder.glob(f"{_PREFIX}*"))
         return sorted(map(int, filter(str.isdecimal, names)))
 
     def withdraw(self, saved: float = math.inf) -> None:
-        """Delete the markers up to the global step `saved`; by default all."""
+        """Delete the "not saved" marker files up to and including global step `saved`; by default all."""
         with suppress(OSError):
             for position in self.positions():
                 if position <= saved:
