@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 
 _TROUBLE = "trouble"
 _OF_TORCH = "default_pg"
-"""The prefix of a process group's keys. If the host's store has any, `coxless run` restarts the ranks together."""
+"""The key prefix of torch's default process group. If the host's store has such keys, `coxless run` restarts the
+host's ranks together."""
 _RELAY = 1.0
 """How often, in seconds, a leader that waits for its ranks polls the crew of hosts for a fault."""
 _PAUSE = 0.1
@@ -48,7 +49,10 @@ class CrewOfHosts:
     """
 
     def __init__(self, local: Crew, membership: Membership) -> None:
-        """Combine `local`, the crew of this host's ranks, with the host's `membership`. Only this advances `local`."""
+        """Combine `local`, the crew of this host's ranks, with `membership`, the host's access to the job's store.
+
+        From now on, only this object may call `local.advance`.
+        """
         self._local, self._membership = local, membership
         self._size = local.world.world_size
         self.store = membership.store
@@ -67,7 +71,7 @@ class CrewOfHosts:
         self._left = False
         self._before_leave = LeaveCallbacks()
         self._incomplete_since = math.inf
-        self._written = ""  # the key of the last decision
+        self._written = ""  # the key under which the leader last wrote a decision to the host's store
         self._connection = Connection(local.store)
 
     @property
@@ -110,7 +114,11 @@ class CrewOfHosts:
         return init_device_mesh(device_type, sizes, mesh_dim_names=None if names is None else tuple(names))
 
     def _assemble(self) -> str:
-        """Wait for all ranks of this host. Returns a name that only their present processes have."""
+        """Wait for all ranks of this host, and return a name for a rendezvous of their current processes.
+
+        The name is the same on all of them, and is never given to other processes. Raises CoxlessError if this crew has
+        advanced already.
+        """
         if self.iteration is not None:
             raise CoxlessError("this crew has advanced already: shard the model and make its DataParallel before that")
         watch_deaths(self._local)
@@ -122,26 +130,35 @@ class CrewOfHosts:
         return f"{self._local.iteration.epoch}:{self._local.iteration.number}"
 
     def _lane(self) -> Lane:
-        """Return this crew as one shard of a sharded model sees it, once all ranks of this host have called this."""
+        """Return a view of this crew for a sharded model: the ranks with this local rank, one from each host.
+
+        It blocks until all ranks of this host have called it.
+        """
         return Lane(self, self._membership, self._assemble(), self._relay)
 
     def advance(self, ok: bool = True, *, holds: bool | None = None) -> Iteration:
-        """Vote on the present iteration, and return the next one: see `coxless.Crew.advance`.
+        """Vote on whether this rank's step worked, and return the next iteration: see `coxless.Crew.advance`.
 
-        When a rank of this host was lost, this waits until it is back, and all of them rejoin.
+        If a rank of this host was lost, the call waits until that rank is back, and the whole host rejoins the job.
+
+        Args:
+            ok: This rank's step worked.
+            holds: Whether this rank has the up-to-date training state although `ok` is False. By default it has if it
+                had before the step.
 
         Raises:
             IterationTimeoutError: The call may be repeated.
             StoreUnreachableError: The call may be repeated.
             CrewEndedError: A rank of this host has not come back within `join_timeout`, or never will.
-            CoxlessError: What else `Crew.advance` raises; or an earlier call was interrupted, as by Ctrl-C.
+            CoxlessError: Any other error of `Crew.advance`; or an earlier call was interrupted, as by Ctrl-C.
         """
         ok, holds = checked_vote(ok, holds)
         if self._over is not None:
             raise self._over
         self._before_leave.user = threading.current_thread()
         deadline, last = time.monotonic() + self._local.timing.timeout.total_seconds(), self.iteration
-        # After an exception from a signal handler the next round is unknown, so a vote could go to the wrong one.
+        # After an exception from a signal handler, it is unknown which vote of the local crew comes next. A repeated
+        # call could take part in the wrong one.
         self._over = CoxlessError(f"an advance of rank {self.rank} was interrupted: leave the crew, and join again")
         if self._stopped is None:
             run = steps.enter() if last is None else steps.advance(ok, ok or (last.holds if holds is None else holds))
@@ -182,7 +199,11 @@ class CrewOfHosts:
         return None
 
     def _round(self, yes: bool, deadline: float) -> Iteration:
-        """Advance the crew of this host's ranks with the vote `yes`. There, a holder is any rank of the last round."""
+        """Vote `yes` in the crew of this host's ranks, and return that crew's next iteration.
+
+        Its `holders` is True for each rank that also took part in the previous vote, whatever its training state. While
+        the host's leader waits, it passes faults of other hosts on to its ranks. `deadline` is on time.monotonic().
+        """
         while True:
             crew = self._membership.crew
             until = deadline if crew is None else min(deadline, time.monotonic() + _RELAY)
@@ -196,11 +217,19 @@ class CrewOfHosts:
                 self._relay(trouble)
 
     def _relay(self, trouble: str) -> None:
-        """On the leader, tell the host's other ranks why the present iteration cannot complete."""
+        """Publish `trouble`, the reason why the current iteration cannot complete, to this host's other ranks.
+
+        It does nothing except on the host's leader (local rank 0).
+        """
         if (crew := self._membership.crew) is not None and crew.iteration is not None:
             self._local.publish(_TROUBLE, f"{crew.iteration.number} {trouble}".encode("ascii", "replace").decode())
 
     def _share(self, decision: str | None, deadline: float, attempts: int = 20) -> str | None:
+        """Pass the encoded next iteration, `decision`, from local rank 0 to the other ranks, through the host's store.
+
+        The other ranks give None. Returns the decision, or None on a rank that has not received it. Local rank 0 tries
+        to write it up to `attempts` times. `deadline` is on time.monotonic().
+        """
         local, connection = self._local, self._connection
         assert local.iteration is not None
         connection.prefix = prefix_of(local.run_id)  # final only now that the local crew has an iteration
@@ -227,6 +256,11 @@ class CrewOfHosts:
         return decision
 
     def _resign(self, deadline: float) -> None:
+        """Take this host out of the job's crew, and wait until it has all its ranks.
+
+        Raises IterationTimeoutError at `deadline`, on time.monotonic(), and CrewEndedError if a rank will not come back
+        or has not within `join_timeout`.
+        """
         local = self._local
         if self._incomplete_since == math.inf:
             self._incomplete_since = time.monotonic()
@@ -249,7 +283,10 @@ class CrewOfHosts:
         self._incomplete_since = math.inf
 
     def _is_abandoned(self, present: Iteration, missing: list[int]) -> bool:
-        """Whether the launcher has given up restarting one of the local ranks `missing`."""
+        """Whether the launcher has given up restarting one of the local ranks `missing`.
+
+        `present` is the current iteration of the crew of this host's ranks. False if the host's store does not answer.
+        """
 
         def ask(connection: Connection) -> bool:
             answers = (still_away(connection, present.number, frozenset([rank])) for rank in missing)
@@ -260,7 +297,10 @@ class CrewOfHosts:
         return False
 
     def trouble(self) -> str | None:
-        """Return why the current iteration cannot complete, or None. Only the host's leader asks the job's store."""
+        """Return why the current iteration cannot complete, such as a dead rank, or None if no reason is known.
+
+        Only the host's leader (local rank 0) asks the job's store.
+        """
         if self.iteration is None:
             return None
         if (trouble := self._local.trouble()) is not None:
@@ -278,11 +318,12 @@ class CrewOfHosts:
     def await_return(self, ranks: Iterable[int], timeout: timedelta) -> frozenset[int]:
         """Wait until the hosts of these ranks are back with all their ranks: see `coxless.Crew.await_return`.
 
-        Only `coxless run --sharded` tells the job's store that a host has ended for good. Any other is waited for
-        until `timeout`.
+        Only `coxless run --sharded` tells the job's store that a host has ended for good. Under another launcher, such
+        a host is waited for until `timeout`.
 
         Returns:
-            The ranks that have not come. Empty if the crew has gone on, or if this host has lost a rank meanwhile.
+            The ranks that have not come. Empty if the crew has gone on to a later iteration, or if this host has lost a
+            rank meanwhile.
         """
         if not isinstance(timeout, timedelta) or timeout < timedelta(0):
             raise ValueError(f"timeout must be a datetime.timedelta of zero or more, not {timeout!r}")
@@ -299,7 +340,10 @@ class CrewOfHosts:
         return frozenset(rank for rank in wanted if rank // self._size in away)
 
     def _lacks_a_rank(self) -> bool:
-        """Whether a rank of this host is gone. `trouble` would also report one that has merely stopped waiting."""
+        """Send a heartbeat, and return whether a rank of this host is gone. False if the host's store does not answer.
+
+        Unlike `trouble()`, it does not report a live rank that has merely stopped waiting.
+        """
         self.send_heartbeat()
         assert self._local.iteration is not None
         with suppress(StoreUnreachableError):
@@ -328,7 +372,10 @@ class CrewOfHosts:
             self._membership.crew.waited(seconds)
 
     def publish(self, name: str, value: str) -> None:
-        """Publish a string under `name` in the job's store. After a store loss, only a leader's value is rewritten."""
+        """Publish the text `value` under `name` in the job's store, where any rank can read it with `published`.
+
+        If the store loses its data, the text is written again only if a host's leader (local rank 0) published it.
+        """
         if self._membership.crew is not None:
             self._membership.crew.publish(name, value)
         else:
@@ -341,13 +388,16 @@ class CrewOfHosts:
         return None if text is None else parse_published(key, text)
 
     def before_leave(self, callback: Callable[[BaseException | None], None]) -> None:
-        """Have `callback` called once before this rank leaves: see `coxless.Crew.before_leave`."""
+        """Register `callback` to be called once before this rank leaves the crew: see `coxless.Crew.before_leave`.
+
+        Its argument is the exception that makes the rank leave, or None for a clean end.
+        """
         if self._left:
             raise CoxlessError(f"rank {self.rank} has left the crew: join again to take part")
         self._before_leave.add(callback, self)
 
     def leave(self) -> None:
-        """Leave cleanly. The other hosts go on without this one. Calling it twice is harmless."""
+        """Leave the crew cleanly. The other hosts go on without this whole host. Calling it twice is harmless."""
         self._before_leave.call(sys.exception(), self)
         self.__exit__(None, None, None)
 

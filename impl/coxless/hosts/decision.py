@@ -22,22 +22,29 @@ _ERRORS = {
 
 
 def encode(iteration: Iteration, previous: Iteration | None) -> str:
-    """Encode an iteration as JSON. The member lists, which grow with the job, are omitted within an epoch."""
+    """Encode an iteration of the crew of hosts as JSON, for a host's leader to send to the host's other ranks.
+
+    The member lists grow with the job. They are omitted if the iteration directly follows `previous`, the one that was
+    sent before, and has the same epoch (version of the membership).
+    """
     if previous is not None and not iteration.rejoined and iteration.epoch == previous.epoch:
         return json.dumps({name: getattr(iteration, name) for name in ("number", "committed", "winner")})
     return json.dumps(iteration._asdict())
 
 
 def encode_error(error: CoxlessError) -> str:
-    """Encode an error of the crew of hosts as JSON, so that `decode` raises it on each rank."""
+    """Encode an error that a host's leader got as JSON, so that `decode` raises it on each rank of the host."""
     return json.dumps({"error": type(error).__name__, "message": f"in the crew of hosts, a rank is a host: {error}"})
 
 
 def decode(text: str, previous: Iteration | None, *, local_rank: int, size: int) -> Iteration:
-    """Decode a leader's message into the iteration for one rank, with each host expanded to its `size` ranks.
+    """Decode the JSON `text` from a host's leader into this rank's iteration, with each host expanded to its ranks.
+
+    `size` is the number of ranks per host. `previous` is this rank's last iteration, which supplies the member lists
+    if the text omits them.
 
     Raises:
-        CoxlessError: The leader's error; CorruptStoreError for a text that no leader wrote.
+        CoxlessError: The error that the text encodes; CorruptStoreError for a text that no leader wrote.
     """
 
     def ranks(hosts: Iterable[Member]) -> tuple[Member, ...]:

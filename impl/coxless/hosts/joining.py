@@ -38,13 +38,13 @@ def join(
     Start the ranks of each host as a job of their own, with `coxless run -n 8 train.py`. That gives them their local
     store, and numbers them from 0. All hosts need the same number of ranks.
 
-    The variables of `coxless.join` win over the arguments here, too. COXLESS_MIN_RANKS counts the ranks of all hosts,
-    and is rounded up to whole hosts.
+    As in `coxless.join`, environment variables override the arguments. COXLESS_MIN_RANKS counts the ranks of all
+    hosts, and is rounded up to whole hosts.
 
-    A host may be any ranks that share a local store, such as a rack. `crew.rank` counts within the job. An iteration
-    costs two advances on the local store, and the leader's on the job's store. Every rank still connects to the job's
-    store, for the process group of all ranks. With COXLESS_TRACE=DIR the leaders record the crew of hosts in DIR/hosts.
-    After Ctrl-C in an advance, a rank has to leave and join again.
+    A host may be any ranks that share a local store, such as a rack. `crew.rank` is the global rank. An iteration costs
+    two advances on the local store, and one by the host's leader (local rank 0) on the job's store. Every rank still
+    connects to the job's store, for the process group of all ranks. With COXLESS_TRACE=DIR the leaders record their
+    part of the protocol in DIR/hosts. After Ctrl-C in an advance, a rank has to leave and join again.
 
     Args:
         store: The job's store, or its address: the same for all hosts.
@@ -55,7 +55,7 @@ def join(
         local_store: The store of this host alone. From the environment when None, as in `coxless.join`.
         local_rank: Which rank of its host this process is. From RANK when None.
         local_world_size: How many ranks the host has. From WORLD_SIZE when None.
-        durations: `heartbeat_timeout` and so on, as in `coxless.join`. They hold within a host and between hosts.
+        durations: `heartbeat_timeout` and so on, as in `coxless.join`. They apply within a host and between hosts.
 
     Raises:
         ValueError: For a bad argument.
@@ -88,7 +88,9 @@ def join(
 
 
 def join_from_env(**durations: Unpack[Durations]) -> CrewOfHosts:
-    """Call `join` with what `coxless run --sharded` has put into the environment.
+    """Call `coxless.hosts.join` with the store, run id, host and local rank that `coxless run --sharded` has set.
+
+    They are read from environment variables. `durations` are the timeouts of `coxless.join`.
 
     Raises:
         ValueError: A variable is missing or wrong.

@@ -1,6 +1,6 @@
-"""A crew of hosts as one shard of a sharded model sees it.
+"""`Lane`: for a sharded model, presents the ranks with the same local rank, one from each host, as a crew.
 
-Each host is a replica. Its rank i and the rank i of each other host form a *lane*, which averages and transfers shard
+Each host is a replica. The ranks with local rank i on all hosts form a *lane*, which averages and transfers shard
 i. All lanes share one vote, so an update is applied to all shards or to none.
 """
 
@@ -15,10 +15,17 @@ from coxless.runtime.iteration import Iteration
 
 
 class Lane:
-    """A crew for `DataParallel` whose ranks are the replicas. Only a replica's leader publishes."""
+    """A crew for `DataParallel` that consists of the ranks with this local rank, one from each replica (host).
+
+    Its rank numbers are those of the replicas. Only local rank 0 publishes texts to the store.
+    """
 
     def __init__(self, crew: Any, membership: Membership, meeting: str, relay: Callable[[str], None]) -> None:
-        """Wrap a `CrewOfHosts`. Only this host's present processes share `meeting`; `relay` tells them of a fault."""
+        """Present `crew`, a `CrewOfHosts`, as a crew of the ranks with this local rank, one from each host.
+
+        `membership` is the host's access to the job's store. `meeting` is a rendezvous name that only this host's
+        current processes share. Local rank 0 calls `relay(reason)` to tell them why the iteration cannot complete.
+        """
         self._crew, self._membership, self.meeting, self.relay = crew, membership, meeting, relay
         self.local, self.store, self.run_id, self.timing = crew.local, crew.store, crew.run_id, crew.local.timing
         self.world, self.rank = membership.hosts, membership.hosts.rank
@@ -29,7 +36,7 @@ class Lane:
 
     @property
     def leader(self) -> Crew | None:
-        """The crew of hosts on the leader, once it has joined; otherwise None."""
+        """On local rank 0, the `Crew` in which each host is one rank, once joined. Otherwise None."""
         return self._membership.crew
 
     @property
@@ -51,7 +58,11 @@ class Lane:
         return tuple(member._replace(rank=member.rank // self._lanes) for member in ranks[:: self._lanes])
 
     def advance(self, ok: bool = True, *, holds: bool | None = None) -> Iteration | None:
-        """Vote, and return the next iteration: see `CrewOfHosts.advance`."""
+        """Vote on this rank's step, and return the next iteration, with one participant for each replica.
+
+        `ok` says whether the step worked, and `holds` whether this rank has the up-to-date training state. For the
+        rest, see `CrewOfHosts.advance`.
+        """
         self._crew.advance(ok, holds=holds)
         return self.iteration
 
@@ -61,11 +72,11 @@ class Lane:
         return frozenset(rank // self._lanes for rank in away)
 
     def expect_no_update(self) -> None:
-        """Declare that this iteration is not meant to update the model."""
+        """Declare that this iteration is not meant to update the model, so that it is not reported as a failed one."""
         if self.leader is not None:
             self.leader.expect_no_update()
 
     def publish(self, name: str, value: str) -> None:
-        """Publish a text in the job's store, if this rank is the leader."""
+        """Publish the text `value` under `name` in the job's store. Does nothing except on local rank 0."""
         if self.lane == 0:
             self._crew.publish(name, value)

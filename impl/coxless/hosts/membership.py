@@ -34,13 +34,16 @@ _RETURN_POLL = 0.2
 
 
 class Membership:
-    """One rank's access to the job's store. On a host's leader, it also joins the crew of hosts."""
+    """One rank's access to the job's store. On a host's leader (local rank 0), it also joins the crew of hosts."""
 
     def __init__(self, store: Store, hosts: World, timing: Timing, run_id: str, *, size: int) -> None:
-        """Keep the options, without I/O. `hosts` says which host this is, and `size` how many ranks it has."""
+        """Keep the arguments, without connecting to `store`, the job's store.
+
+        `hosts` has this host's index, the number of hosts and their minimum. `size` is the number of ranks per host.
+        """
         self.store, self.hosts, self.timing, self.run_id = store, hosts, timing, run_id
         self.crew: Crew | None = None
-        """The crew of hosts. None except on the leader, and there before a join and after a leave."""
+        """The crew in which each host is one rank. Set only on the leader, from its join to its leave; else None."""
         self._size = size
         self._hung_after: float | None = None
 
@@ -51,7 +54,7 @@ class Membership:
 
         Args:
             ok: Whether the step worked on all ranks of this host.
-            holds: Whether all of them have the model state.
+            holds: Whether all of them have the up-to-date training state.
             deadline: When to give up, on time.monotonic().
 
         Raises:
@@ -90,7 +93,10 @@ class Membership:
         return self.crew
 
     def evict_after(self, seconds: float) -> None:
-        """Make this host evict another one whose loop hangs for this many seconds, also after it rejoins."""
+        """Make this host evict any other host whose training loop hangs for `seconds`. Infinity turns that off.
+
+        The setting is kept when this host leaves and rejoins the job.
+        """
         self._hung_after = seconds
         if self.crew is not None:
             evict_after(self.crew, seconds)
@@ -98,9 +104,11 @@ class Membership:
     def await_return(
         self, hosts: frozenset[int], iteration: int, deadline: float, needless: Callable[[], bool]
     ) -> frozenset[int]:
-        """Wait for `hosts` to arrive at an iteration's barrier, and return those still absent at the `deadline`.
+        """Wait for `hosts` to ask to rejoin the job, and return those that have not.
 
-        It returns an empty set as soon as `needless()` is true. `deadline` is on time.monotonic().
+        The wait ends at `deadline`, on time.monotonic(), or when none of the missing hosts will be restarted. It
+        returns an empty set as soon as `needless()` is true, or the job's latest iteration is no longer number
+        `iteration`.
         """
         away = hosts
 
@@ -124,15 +132,16 @@ class Membership:
         return away
 
     def leave(self) -> None:
-        """Leave the crew of hosts, if this rank has joined it."""
+        """Take this host out of the job's crew. Does nothing unless this rank has joined it as the host's leader."""
         crew, self.crew = self.crew, None
         if crew is not None:
             crew.leave()
 
     def mark_dead(self, member: Member) -> None:
-        """Mark a host's member as dead, so that the others need not wait for the heartbeat timeout.
+        """Write to the job's store that a host is dead, so that the other hosts need not wait for a heartbeat timeout.
 
-        If its leader is alive, this is only a false suspicion, which the protocol tolerates.
+        `member` identifies the host's leader (local rank 0). If that process is alive, this is only a false suspicion,
+        which the protocol tolerates.
         """
         self.hint(keys.heartbeat(member), DEAD)
 
@@ -149,7 +158,7 @@ class Membership:
             logger.info("%s was not written: %s", key, error)
 
     def ask(self, question: Callable[[Connection], T]) -> T:
-        """Call `question` with a temporary connection to the job's store. Raises StoreUnreachableError."""
+        """Return `question(connection)`, on a temporary connection to the job's store. Raises StoreUnreachableError."""
         connection = Connection(self.store, limit=_CONNECT, world_size=self.hosts.world_size)
         connection.prefix = prefix_of(self.run_id)
         try:
@@ -161,7 +170,7 @@ class Membership:
 
 
 def _log_changes(iteration: Iteration) -> None:
-    """Log which hosts were dropped or have joined. The lowest host that stayed does it for all."""
+    """Log which hosts were dropped or have joined. Only the lowest host that was in the previous iteration logs."""
     if next((each for each in iteration.participants if each not in iteration.joined), None) != iteration.me:
         return
     joined = {each.rank for each in iteration.joined}
@@ -172,7 +181,10 @@ def _log_changes(iteration: Iteration) -> None:
 
 
 def evict_after(crew: Crew, seconds: float) -> None:
-    """Make a crew evict a member whose loop keeps it waiting for this many seconds. Infinity turns that off."""
+    """Make `crew` evict a member whose training loop keeps it waiting for `seconds`. Infinity turns that off.
+
+    A finite limit is also published, so that `coxless run` knows when this rank's own loop counts as hung.
+    """
     look_every = min(0.5, crew.timing.heartbeat_timeout.total_seconds() / 10)
     driver_of(crew).peers.evictions.policy = EvictionPolicy(look_every, min(WARN_AFTER, seconds / 2), seconds)
     if math.isfinite(seconds):
@@ -180,5 +192,5 @@ def evict_after(crew: Crew, seconds: float) -> None:
 
 
 def left_until(deadline: float) -> timedelta:
-    """Return the time left until a deadline on time.monotonic(), but at least 0.1 s, for one request."""
+    """Return the time left until a deadline on time.monotonic(), but at least 0.1 s, so that one request fits."""
     return timedelta(seconds=max(0.1, deadline - time.monotonic()))

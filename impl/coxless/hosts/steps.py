@@ -1,7 +1,7 @@
-"""One advance of a host, as a generator that does no I/O. `coxless_model.hosts` is its model.
+"""`CrewOfHosts.advance` as a generator that yields requests and does no I/O. `coxless_model.hosts` is its model.
 
 All ranks of the host take the same steps. They branch only on the result of a `Round`, which their local crew decides,
-so it is the same for all (guarantee S1).
+so it is the same for all (guarantee S1: at most one decision per iteration).
 """
 
 from collections.abc import Generator
@@ -19,14 +19,21 @@ class Resign(NamedTuple):
 
 
 class Decide(NamedTuple):
-    """Request: the leader votes in the crew of hosts, or joins it. It gets the decision, and other ranks get None."""
+    """Request: the host's leader (local rank 0) votes in the crew of hosts, or joins it.
+
+    The reply is the encoded next iteration on the leader, and None on the other ranks. `ok`: the step worked on all
+    ranks of the host. `holds`: all of them have the up-to-date training state.
+    """
 
     ok: bool
     holds: bool
 
 
 class Share(NamedTuple):
-    """Request: the leader writes the decision, and the others try to read it. The reply is the decision, or None."""
+    """Request: the host's leader writes `decision`, the encoded next iteration, and its other ranks try to read it.
+
+    The reply is the decision, or None on a rank that has not received it.
+    """
 
     decision: str | None
 
@@ -36,7 +43,10 @@ Steps = Generator[Request, Any, str]
 
 
 def enter() -> Steps:
-    """Yield the requests that join the crew of hosts as a new member without state. Returns the encoded decision."""
+    """Yield the requests with which this host joins the job as a new member, without training state.
+
+    The generator returns the host's first iteration, or a final error, as the JSON text that `decision.decode` reads.
+    """
     while True:
         yield Resign()
         if (decision := (yield from _decide(ok=False, holds=False))) is not None:
@@ -44,23 +54,26 @@ def enter() -> Steps:
 
 
 def advance(ok: bool, holds: bool) -> Steps:
-    """Yield the requests of one vote of the whole host, and return the encoded decision.
+    """Yield the requests with which all ranks of this host cast one joint vote on an iteration.
 
-    The host votes `ok`, or `holds` the training state, only if each of its ranks does.
+    `ok` says whether this rank's step worked, and `holds` whether it has the up-to-date training state. The host votes
+    for either only if each of its ranks does. If a rank of the host has come or gone, the host rejoins the job instead.
+    The generator returns the next iteration, or a final error, as the JSON text that `decision.decode` reads.
     """
     all_ok = yield Round(ok)
     all_hold = (yield Round(holds)) if all_ok is False else all_ok
     if all_hold is not None and (decision := (yield from _decide(ok=all_ok, holds=all_hold))) is not None:
         return decision
-    # A member stands for the processes that it joined with. Otherwise a new process would be listed as a holder.
+    # A rank has come or gone, so the host joins as a new member. If it stayed the same member, a new process would be
+    # listed as having the training state.
     return (yield from enter())
 
 
 def _decide(*, ok: bool, holds: bool) -> Generator[Request, Any, str | None]:
-    """Have the leader agree on the next iteration with the other hosts, and share that among this host's ranks.
+    """Have local rank 0 agree on the next iteration with the other hosts, and share that among this host's ranks.
 
-    `ok` says whether the step worked on all of them, and `holds` whether all have the model state. Returns the encoded
-    iteration once each rank has it, or None if a rank of this host has come or gone meanwhile.
+    `ok` says whether the step worked on all of them, and `holds` whether all have the training state. Returns the
+    encoded iteration once each rank has it, or None if a rank of this host has come or gone meanwhile.
     """
     decision: str | None = yield Decide(ok, holds)
     while True:

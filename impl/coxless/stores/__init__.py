@@ -7,10 +7,10 @@ Each word has one meaning here:
     connection   a clone for one thread, where every call has a deadline (`Connection`)
     server       the process that holds the keys of a TCPStore; its clients are the stores of the ranks
     address      the text that says where a store is, such as "host:port"
-    kind         what the library has to know about all stores of one class, such as how to connect to one
+    kind         an adapter for all stores of one class (`StoreKind`), which knows, say, how to connect to one
 
 Start with `connection.py`, which is what the protocol runs on, then `kinds.py`. `connect.py` gets a store from an
-address, `torch_stores.py` holds what can be asked of any store. `tcp_store.py`, `local_stores.py` and `etcd/` are the
+address, `torch_stores.py` has the operations on any store. `tcp_store.py`, `local_stores.py` and `etcd/` are the
 kinds.
 
 `kinds.py` states the contract that every store keeps. The two stores with a server differ as follows. The tests are in

@@ -39,7 +39,7 @@ def normalized(address: str) -> str:
 
 
 def kind_at(address: str) -> StoreKind:
-    """Return the kind of the store at the address. Raises ValueError if no kind has addresses like it."""
+    """Return the `StoreKind` (adapter) for the address's scheme, "tcp" by default. Raises ValueError if none has it."""
     scheme, separator, _ = normalized(address).partition("://")
     kind = kind_named(scheme if separator else "tcp")
     if kind is None:
@@ -61,14 +61,14 @@ def is_local(address: str) -> bool:
 
 
 def redacted(address: str) -> str:
-    """Return the text without user, password and everything after a question mark: for messages and logs."""
+    """Return the address without user, password and everything after a question mark: for messages and logs."""
     # Split at the last @: a password may contain a question mark, a line end, or what looks like a scheme.
     head, at, rest = address.rpartition("@")
     scheme = re.match(r"[A-Za-z0-9+.-]{1,20}://", head)
     return f"{scheme.group() if scheme else ''}{rest}".partition("?")[0] if at else address.partition("?")[0]
 
 
-# --- for the kinds of stores
+# --- helpers for the subclasses of StoreKind
 
 
 def not_an_address(address: str, why: str) -> ValueError:
@@ -77,7 +77,10 @@ def not_an_address(address: str, why: str) -> ValueError:
 
 
 def host_and_port(text: str, default: int | None = None) -> TcpAddress | None:
-    """Parse "host:port" or "[v6]:port"; the port may be missing if there is a default. None if the text is neither."""
+    """Parse "host:port" or "[v6]:port", or return None if the text is neither.
+
+    `default` is the port for a text without one. If it is None, the port is required.
+    """
     if default is not None and (text.endswith("]") or ":" not in text):
         text = f"{text}:{default}"
     host, colon, port = text.rpartition(":")

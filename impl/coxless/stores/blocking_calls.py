@@ -8,7 +8,7 @@ At exit, no thread of the library may be inside torch. During shutdown, CPython 
 tries to retake the GIL. Inside torch's C++ frames that calls std::terminate ("terminate called without an active
 exception"), so a rank that had finished well would die with SIGABRT. So at exit the library unblocks the calls in
 flight, and joins the threads that it cannot unblock, such as one that connects: for up to `EXIT_LIMIT`, or until their
-own timeout if that would fall into the shutdown.
+own timeout if that would expire while the interpreter shuts down.
 """
 
 import atexit
@@ -38,7 +38,11 @@ class Attempt(Generic[T]):
     """A call of `action` in a thread of its own, which starts at once."""
 
     def __init__(self, action: Callable[[], T], timeout: float | None = None) -> None:
-        """Start the call. `timeout` is the seconds after which the action gives up by itself, if it does."""
+        """Start calling `action` in a new daemon thread.
+
+        `timeout` is the seconds after which the action gives up by itself, or None. It is not enforced: it only tells
+        the process's exit how long to wait for the thread.
+        """
         self.began = time.monotonic()
         self._action = action
         self._result: T
@@ -57,7 +61,7 @@ class Attempt(Generic[T]):
         self._close_if_abandoned()
 
     def abandon(self, close: Callable[[T], object]) -> None:
-        """Give up on the result: pass it to `close`, now or when the action returns."""
+        """Give up on the background call: pass its result to `close`, now or when it returns, unless it raises."""
         self._close.append(close)
         self._close_if_abandoned()
 
@@ -71,20 +75,20 @@ class Attempt(Generic[T]):
         close(self._result)
 
     def ended(self, limit: float) -> bool:
-        """Wait for the end of the action for at most `limit` seconds. Returns whether it has ended."""
+        """Wait at most `limit` seconds for the background call to end, and return whether it has."""
         return self._ended.wait(max(0.0, limit))
 
     def result(self) -> T:
-        """Return what the action returned, or raise what it raised. Call it only after the action has ended."""
+        """Return the background call's result, or raise its exception. Call this only after `ended` returned True."""
         if self._error is not None:
             raise self._error
         return self._result
 
 
 def start_in_torch(target: Callable[[], object], name: str, timeout: float | None = None) -> None:
-    """Start a daemon thread that may block inside torch, and that is awaited at exit.
+    """Run `target`, which may block inside torch, in a daemon thread that is joined at exit, for a limited time.
 
-    `timeout` is the seconds after which its call gives up by itself, if it does.
+    `timeout` is the seconds after which `target` gives up by itself, or None. It only tells the exit how long to wait.
     """
     thread = threading.Thread(target=target, name=name, daemon=True)
     timeout_at = math.inf if timeout is None else time.monotonic() + timeout
@@ -111,9 +115,10 @@ def at_end(free: Callable[[], object], in_flight: Callable[[], bool]) -> None:
 
 
 def leak_in_forks(thing: T) -> T:
-    """Return `thing`, which a forked child will never destroy, not even when its interpreter shuts down.
+    """Keep forked children from ever destroying `thing`, even at interpreter shutdown, and return `thing`.
 
-    The destructors of a process group and of a store server join their threads. A child has none of them, and hangs.
+    The destructors of a process group and of a store server join their threads. A forked child has none of those
+    threads, and would hang.
     """
     _with_threads[id(thing)] = thing  # a backend of the user's need not be hashable
     return thing

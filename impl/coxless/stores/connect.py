@@ -27,7 +27,7 @@ def connect(address: str, *, timeout: timedelta = CONNECT_TIMEOUT) -> Store:
     Raises:
         ValueError: The text is not an address.
         StoreUnreachableError: No store answered in time.
-        UnfitStoreError: A store answered that cannot carry the protocol.
+        UnfitStoreError: The store lacks a guarantee that the protocol needs.
         CoxlessError: The address is in etcd, and the extra `coxless[etcd]` is not installed.
     """
     return kind_at(address).connect(normalized(address), timeout)
@@ -124,7 +124,7 @@ def lack_of_space_at(address: str, *, timeout: timedelta = SPACE_TIMEOUT) -> str
 
 
 def refuse_unfit(store: Store, *, timeout: timedelta = CONNECT_TIMEOUT) -> None:
-    """Check that the protocol can run on a store. For a TCPStore this is one round trip, on a connection of its own.
+    """Check that the protocol can run on a store. For a TCPStore this takes a few requests, on a new connection.
 
     Raises:
         UnfitStoreError: The store lacks a guarantee that the protocol needs.

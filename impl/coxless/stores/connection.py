@@ -1,8 +1,8 @@
 """One connection to the store, used by one thread at a time, where every call has a deadline.
 
 TCPStore's own timeouts assume a live server: if the server is stopped, `wait(1s)`, `add` and even `clone()` block until
-it resumes. So the watchdog looks at every operation here. When a reply is overdue, it shuts the store's socket down
-from another thread. The blocked call then raises, and the connection is broken. It stays so until `reconnect` makes a
+it resumes. So a watchdog thread monitors every operation here. When a reply is overdue, it shuts the store's socket
+down. The blocked call then raises, and the connection is broken. It stays so until `reconnect` makes a
 new clone; no clone ever reconnects by itself. (A store without such a socket, such as EtcdStore, keeps its time limits
 itself. The rest is the same.)
 """
@@ -92,8 +92,8 @@ class Connection:
         self.broken = True
         """Whether every operation fails until `reconnect`."""
         self.deadline = math.inf
-        """On time.monotonic(). An operation in flight is given up soon after it, although its reply may still be on its
-        way."""
+        """The time, on time.monotonic(), soon after which the watchdog aborts an operation in flight, although its
+        reply may still be on its way."""
         self.flight = 0
         """For the watchdog: grows by one when an operation begins and when it ends, so it is odd while one is in
         flight."""
@@ -118,7 +118,7 @@ class Connection:
             raise
 
     def _adopt(self, store: Store) -> None:
-        # The next clone of the store inherits this time limit. `wait` is given its own.
+        # The next clone of the store inherits this timeout. Each `wait` passes its own.
         store.set_timeout(CLONE_TIMEOUT + timedelta(seconds=self._spread))
         self.store = store
         self._kind = kind_of(store)
@@ -130,8 +130,8 @@ class Connection:
         self.compare_set_and_wake: Callable[[str, str, str, str], bytes] | None = getattr(
             store, "compare_set_and_wake", None
         )
-        """The store's operation of this name, or None. It sets another key together with the register, which saves etcd
-        a commit."""
+        """The store's method of this name, or None: a compare-and-swap that on success also sets a second key, to wake
+        its waiters. That saves etcd a commit."""
         self._refuses_writes = getattr(store, "refuses_writes", str)
         self._socket = socket_of(store)
         self._owned = True
@@ -148,7 +148,7 @@ class Connection:
             self.broken = True
             raise ConnectionBroken from error
         except (RuntimeError, ValueError, CorruptStoreError):
-            raise  # an answer: the time of a wait is over, a key is not text, or a value is not what it has to be
+            raise  # the store has answered: a wait has timed out, a key is not text, or a value is invalid
         except BaseException:
             # From a signal handler, such as Ctrl-C. Whether torch has read the reply by now is not known, so use a new
             # clone.
@@ -158,20 +158,20 @@ class Connection:
             self.flight += 1
 
     def add(self, key: str, amount: int) -> int:
-        """Add to a count, which is created if it is missing, and return its new value."""
+        """Atomically add `amount` to the counter at `key`, which is created if it is missing, and return the sum."""
         value: int = self._call(self.store.add, self.prefix + key, amount)
         return value
 
     def set(self, key: str, value: str) -> None:
-        """Set the key, without a reply: on a dead server only the next operation that has a reply raises.
+        """Set the key, without confirmation: a broken connection shows only in the next operation that has a reply.
 
-        The same holds on a store whose own `set` has a reply: the protocol and its model know no other `set`.
+        That is so even on a store whose own `set` has a reply: the protocol and its model assume an unconfirmed `set`.
         """
         with contextlib.suppress(ConnectionBroken):
             self._call(self.store.set, self.prefix + key, value)
 
     def append(self, key: str, value: str) -> None:
-        """Append to the value, without a reply, as `set`."""
+        """Append `value` to the key's value, without confirmation: a broken connection shows only in a later call."""
         with contextlib.suppress(ConnectionBroken):
             self._call(self.store.append, self.prefix + key, value)
 
@@ -197,7 +197,7 @@ class Connection:
         """Count this caller at `key`, and wait until `size` callers are counted. Signals are not handled meanwhile.
 
         Returns:
-            Whether all came before the patience ran out. If not, this caller stays counted.
+            Whether all came within the timeout `patience`. If not, this caller stays counted.
         """
         try:
             self._call(self.arrive, self.prefix + key, size, patience)
@@ -217,7 +217,7 @@ class Connection:
             self.store.set(opened, "1")
 
     def wait(self, key: str, patience: timedelta) -> bool:
-        """Wait for the key, without handling signals. Return whether it came before the patience ran out."""
+        """Wait at most `patience` for the key to exist, and return whether it does. No signal is handled meanwhile."""
         try:
             self._call(self.store.wait, [self.prefix + key], patience)
         except RuntimeError as error:
@@ -225,10 +225,10 @@ class Connection:
         return True
 
     def timed_out(self, error: RuntimeError) -> bool:
-        """Return False if the error says that the time of a wait is over. Raise any other error again."""
+        """Return False, the result of a wait that has timed out, if `error` is such a timeout. Otherwise raise it."""
         if isinstance(error, CoxlessError):
             raise error
-        # Where a store has its own class for it, a plain RuntimeError is somebody else's: a signal handler raised it.
+        # On a store whose timeouts are DistStoreErrors, a plain RuntimeError comes from a signal handler.
         if isinstance(error, DistStoreError) or (self._kind.plain_timeouts and is_timeout(str(error))):
             return False
         raise error
@@ -239,10 +239,10 @@ class Connection:
         return keys.COMMAND if self._native_barrier else keys.EMULATED
 
     def agree_on_barrier(self) -> None:
-        """Make sure that all ranks on this store use the same kind of barrier.
+        """Check that all ranks on this store use the same kind of barrier: the store's own, or an emulated one.
 
-        The two kinds count in different keys. So nobody would pass a barrier with a member missing, but neither count
-        would ever be complete, and every iteration would wait until the patience runs out.
+        The first caller records its kind in the store. The two kinds count in different keys. Mixing them would be
+        safe, but neither count would ever be complete, and every iteration would wait for the barrier's timeout.
 
         Raises:
             UnfitStoreError: The other ranks use the other kind.
@@ -265,21 +265,24 @@ class Connection:
             self._call(self.store.delete_key, self.prefix + part)
 
     def parts_of(self, key: str) -> tuple[str, ...]:
-        """Return the store's keys for a key of the protocol: two for the count of an emulated barrier, else one."""
+        """Return the store keys that represent `key`: two for the counter of an emulated barrier, else `key` alone."""
         emulated = not self._native_barrier and key.endswith(":count")
         return (key + keys.ADDED, key + keys.OPENED) if emulated else (key,)
 
     def read_surely(self, key: str) -> str | None:
-        """Read a key like `read`, but also if it holds `keys.PROBE`, which `read` would mistake for a missing key."""
+        """Return the key's value, or None only if the key is really missing.
+
+        `read` mistakes the sentinel value `keys.PROBE` for a missing key. Telling them apart costs another round trip.
+        """
         value = self.read(key)
         if value is None and self._call(self.store.check, [self.prefix + key]):
             return self.read(key) or keys.PROBE  # either it was created between the two, or it holds that value
         return value
 
     def peek(self, key: str) -> str | None:
-        """Read a key at which others may be blocked in a barrier.
+        """Return the key's value, or None if it is missing, without waking clients that wait in a barrier at the key.
 
-        Any compare_set there, also that of `read`, would let them pass.
+        Any compare_set on the key, also that of `read`, would let them pass.
         """
         if not self._call(self.store.check, [self.prefix + key]):
             return None
@@ -292,15 +295,15 @@ class Connection:
         return text if text or self._call(self.store.check, [self.prefix + key]) else None
 
     def claim(self, expected: str, run: str) -> str:
-        """Compare-and-swap the id of the run that owns the store from `expected` ("": none) to `run`.
+        """Compare-and-swap the id of the run that owns the store from `expected` ("": no owner) to `run`.
 
-        Return the owner.
+        Returns the owner's id afterwards, or `expected` if the store has no owner although one was expected.
         """
         return text_of(keys.RUN, self._call(self.store.compare_set, keys.RUN, expected, run))
 
     @contextlib.contextmanager
     def within(self, prefix: str) -> Iterator[None]:
-        """Use the key prefix of another run during the block."""
+        """Prefix all keys with `prefix`, such as that of another run, in place of the usual one during the block."""
         before, self.prefix = self.prefix, prefix
         try:
             yield
@@ -312,7 +315,7 @@ class Connection:
         self._call(self.store.check, [keys.REGISTER])
 
     def list_keys(self) -> list[str]:
-        """Return every key of the run, or none if the store cannot list its keys."""
+        """Return the keys under this connection's prefix, without the prefix; [] if the store cannot list its keys."""
         try:
             listed: list[str] = self._call(self._all_keys)
         except (NotImplementedError, UnicodeDecodeError):
@@ -327,14 +330,15 @@ class Connection:
 
     @property
     def is_stale(self) -> bool:
-        """Whether the store has moved since this connection was made. The watchdog then breaks it."""
+        """Whether the store has moved to another server since this connection was made. The watchdog then breaks it."""
         return self._guard.is_stale(self.store)
 
     def shut_down(self, silent: float = 0.0) -> None:
         """Break the connection, which unblocks the call in flight. The watchdog calls this from its own thread.
 
         Args:
-            silent: The seconds without an answer, or 0 for another reason. Within the guard's slack, nothing happens.
+            silent: The seconds without an answer, or 0 if the reason is another. Nothing happens if the server is known
+                to be slow and is allowed that long (`Guard.slack`).
         """
         if 0.0 < silent < self._slack():
             return
@@ -348,14 +352,14 @@ class Connection:
                 own_socket.shutdown(socket.SHUT_RDWR)
 
     def reconnect(self, deadline: float) -> None:
-        """Replace the clone by a new one.
+        """Connect to the store anew, and retry until that works. The connection is then no longer broken.
 
         Args:
-            deadline: On time.monotonic().
+            deadline: When to give up, on time.monotonic().
 
         Raises:
-            StoreUnreachableError: No server answered by then. An attempt that has not ended goes on, and the next call
-                takes it up.
+            StoreUnreachableError: No server answered by then. A pending attempt goes on in the background, and the next
+                call waits for it.
         """
         self._close_socket()
         reason = self._refuses_writes() or "it accepts connections but does not answer"
@@ -401,20 +405,26 @@ class Connection:
                 time.sleep(min(0.05, max(0.0, deadline - time.monotonic())))
 
     def mend(self, patience: float) -> Self:
-        """Reconnect within `patience` seconds if the connection is broken, and return it. Raises as `reconnect`."""
+        """Reconnect if the connection is broken, and return self.
+
+        Raises StoreUnreachableError if no server answers within `patience` seconds.
+        """
         if self.broken:
             self.reconnect(time.monotonic() + patience)
         return self
 
     def store_moved(self, where: str) -> None:
-        """End a logged outage, since the store has moved to the address `where`. See `Outage.moved`."""
+        """Log the end of the current store outage, if any, and no later outages: the store has moved to `where`."""
         self._outage.moved(where)
 
     def _hold_off(self) -> None:
         self._not_before = time.monotonic() + _random.uniform(0.0, self._spread / 2)
 
     def _has_held_off(self, deadline: float) -> bool:
-        """Wait until a new attempt may begin, but not beyond the deadline. Returns whether it may begin."""
+        """Sleep out the random backoff before the next attempt to connect, and return whether it is over.
+
+        The sleep ends at `deadline`, on time.monotonic(), at the latest.
+        """
         time.sleep(max(0.0, min(self._not_before, deadline) - time.monotonic()))
         return self._not_before <= deadline
 
@@ -427,7 +437,10 @@ class Connection:
         self._abandon_attempt()
 
     def _abandon_attempt(self) -> None:
-        """Drop the pending attempt to connect. Its store is closed later, or an EtcdStore would keep the keys alive."""
+        """Give up the pending attempt to connect, and have the store that it may still return closed.
+
+        An EtcdStore that stayed open would keep the run's keys from expiring.
+        """
         attempt, self._attempt = self._attempt, None
         if attempt is not None:
             attempt.abandon(close_store)
@@ -462,7 +475,10 @@ class LazyConnection:
 
 
 def quiet_connection(store: Store, prefix: str = "") -> Connection:
-    """Open a connection that logs outages only at DEBUG, since the crew's own connections report them."""
+    """Open a connection to `store` that puts `prefix` before each key, and logs outages only at DEBUG.
+
+    The crew's own connections report the outages.
+    """
     connection = Connection(store, outage=Outage(logging.DEBUG))
     connection.prefix = prefix
     return connection

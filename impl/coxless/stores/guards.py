@@ -1,4 +1,4 @@
-"""Guards: checks and extra time that the owner of a store attaches to it, and that all its clones inherit."""
+"""`Guard`: connection hooks that the owner of a store attaches to it, and that all its clones inherit."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -8,17 +8,17 @@ from torch.distributed import Store
 
 
 class Guard(NamedTuple):
-    """A check of each new client's server, extra time for a slow one, and the way to one that has moved."""
+    """Hooks for a store's clients: verify the server, allow a slow one extra time, and follow one that has moved."""
 
     check: Callable[[Store], None] = lambda client: None
     """Called with each new client before anything is written. For a wrong server it raises
     StoreUnreachableError, or OSError if the right one may still come."""
     slack: Callable[[], float] = lambda: 0.0
-    """The seconds that a server which is known to be slow may take, whatever the usual limits are."""
+    """Returns the seconds that a server which is known to be slow may take, whatever the usual limits are."""
     address: Callable[[], str] = str
-    """Where new clients of a TCPStore connect; "" for the address of the client that is cloned."""
+    """Returns the address to which new clients of a TCPStore connect; "" for that of the client that is cloned."""
     is_stale: Callable[[Store], bool] = lambda client: False
-    """Whether the store has moved since this client connected."""
+    """Whether the store has moved to another server since this client connected."""
 
 
 NO_GUARD = Guard()
@@ -26,7 +26,10 @@ _guards: WeakKeyDictionary[Store, Guard] = WeakKeyDictionary()
 
 
 def guarded(client: Store, guard: Guard) -> Store:
-    """Check a new client, and return it. Its clones inherit the guard."""
+    """Verify a new client's server with `guard.check`, attach `guard` to the client, and return the client.
+
+    Its clones inherit the guard (connection hooks). Raises what `guard.check` raises for a wrong server.
+    """
     if guard is not NO_GUARD:
         guard.check(client)
         attach(client, guard)
@@ -34,12 +37,12 @@ def guarded(client: Store, guard: Guard) -> Store:
 
 
 def attach(client: Store, guard: Guard) -> None:
-    """Make the clones of a client inherit the guard, without a check of the client itself."""
+    """Attach `guard` (connection hooks) to a store client and its future clones, without calling `guard.check`."""
     _guards[client] = guard
 
 
 def guard_of(store: Store) -> Guard:
-    """Return the guard that `guarded` has attached to a store, or `NO_GUARD`."""
+    """Return the `Guard` (connection hooks) that is attached to `store`, or `NO_GUARD`, whose hooks do nothing."""
     try:
         return _guards.get(store, NO_GUARD)
     except TypeError:  # a user's store need not be hashable

@@ -1,6 +1,6 @@
 """The kinds of stores: what the library has to know about each, and where they are registered.
 
-A *kind* describes all stores of one class. The library's own kinds are in the table `_OWN`. Another package registers
+A *kind* is an adapter for all stores of one class. The library's own are in the table `_OWN`. Another package registers
 one as an entry point of the group `coxless.stores`. Its name is the scheme of the addresses, its value the class:
 
     [project.entry-points."coxless.stores"]
@@ -97,7 +97,7 @@ class StoreKind:
     """How an address looks, for error messages, such as "file:///path". Empty: these stores have no addresses."""
     native_barrier = False
     """Whether `store.barrier(key, world_size, timeout)` is one atomic operation, as described at `EtcdStore.barrier`.
-    If not, a crew meets by `add`, `set` and `wait`."""
+    If not, the barrier is emulated with `add`, `set` and `wait`."""
     plain_timeouts = False
     """Whether a wait may end with a plain RuntimeError that says "timeout", and not with a DistStoreError."""
     keeps_whole_contract = True
@@ -106,13 +106,14 @@ class StoreKind:
     If so, the conformance tests check all of it, and otherwise only what the protocol needs."""
 
     def owns(self, store_class: type) -> bool:
-        """Whether stores of this class are of this kind. Such stores have to keep the store contract."""
+        """Whether this adapter handles stores of `store_class`, which must keep the module docstring's contract."""
         return False
 
     def parse(self, address: str) -> Address:
-        """Parse an address of this kind. Raises ValueError for a text that is not one.
+        """Parse an address with this adapter's scheme. Raises ValueError for a text that is not one.
 
-        Here and in `connect` it has no space around it, no slash at its end, and the scheme as it is registered.
+        Here and in `connect`, `address` has no space around it, no slash at its end, and the scheme as it is
+        registered.
         """
         raise NotImplementedError
 
@@ -141,7 +142,10 @@ class StoreKind:
             store.close()
 
     def refuse_unfit(self, store: "Store", timeout: timedelta) -> None:
-        """Raise UnfitStoreError for a store of this kind on which a crew cannot run. The default accepts all."""
+        """Raise UnfitStoreError if `store` lacks a guarantee that the protocol needs. The default accepts every store.
+
+        `timeout` is how long the check may take.
+        """
 
     def address_of(self, store: "Store") -> str:
         """Return where the store is, without a password, for messages. The default is the name of its class."""
@@ -160,7 +164,7 @@ class StoreKind:
         return None
 
     def runs_server(self, store: "Store") -> bool:
-        """Whether this process runs the server of the store, which ends with the process. Then its rank leaves last."""
+        """Whether the store's server runs in this process and ends with it. If so, this rank leaves the crew last."""
         return False
 
     def socket_of(self, store: "Store") -> socket.socket | None:
@@ -178,7 +182,10 @@ _known: dict[type, StoreKind] = {}
 
 
 def kind_named(scheme: str) -> StoreKind | None:
-    """Return the kind whose addresses begin with `scheme://`, or None. Raises ImportError."""
+    """Return the store adapter for addresses that begin with `scheme://`, or None.
+
+    Raises ImportError if the adapter's module cannot be imported.
+    """
     for entry in _entries():
         if entry.name == scheme:
             kind = _loaded(entry)
@@ -187,12 +194,12 @@ def kind_named(scheme: str) -> StoreKind | None:
 
 
 def registered_scheme(scheme: str) -> str:
-    """Return the scheme as its kind spells it, since case does not count. One that no kind has is returned as it is."""
+    """Return an address's `scheme` in the letter case in which it is registered, or unchanged if it is unknown."""
     return next((entry.name for entry in _entries() if entry.name.lower() == scheme.lower()), scheme)
 
 
 def kind_owning(store_class: type) -> StoreKind:
-    """Return the kind of the stores of this class, or `UNREGISTERED`."""
+    """Return the adapter that handles stores of `store_class`, or the default adapter `UNREGISTERED` if none does."""
     return _known.get(store_class) or _known.setdefault(store_class, _find_owner(store_class))
 
 
@@ -217,7 +224,7 @@ def _find_owner(store_class: type) -> StoreKind:
 
 
 def address_forms() -> str:
-    """Return how the addresses of all kinds look, for error messages."""
+    """Return the forms of all supported store addresses as one text, "A, B or C", for error messages."""
     own = [form for entry in _OWN if (form := _loaded(entry).address_form)]
     others = [f"{entry.name}://…" for entry in _entries() if entry not in _OWN]
     *first, last = own + others
@@ -225,7 +232,10 @@ def address_forms() -> str:
 
 
 def _entries() -> Iterator[EntryPoint]:
-    """Yield the entry points of all kinds. Ours come first, so they need no slow search, and cannot be replaced."""
+    """Yield the entry points of all store adapters, the built-in ones first.
+
+    So those need no slow search of the installed packages, and cannot be replaced.
+    """
     yield from _OWN
     yield from entry_points(group=GROUP)
 

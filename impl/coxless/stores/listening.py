@@ -42,7 +42,7 @@ def resolve(host: str) -> str:
 
 
 def wildcard(address: str) -> bool:
-    """Whether the address stands for all addresses of the machine."""
+    """Whether the IP address is 0.0.0.0 or ::, which stand for all addresses of the machine."""
     return ipaddress.ip_address(address).is_unspecified
 
 
@@ -54,9 +54,9 @@ def reachable(address: str) -> str:
 
 
 def takes_a_socket() -> bool:
-    """Whether the TCPStore server of this torch can be given its socket. Does not import torch.
+    """Whether this torch's TCPStore server accepts a bound socket (`master_listen_fd`). Does not import torch.
 
-    Before torch 2.8 only the server without libuv could, which wakes no waiter.
+    Before torch 2.8 only the server without libuv did, whose compare_set wakes no waiting client.
     """
     numbers = re.findall("[0-9]+", _torch_version())
     return [int(number) for number in numbers[:2]] >= [2, 8]
@@ -73,9 +73,9 @@ def _torch_version() -> str:
 
 
 def listen(bound: socket.socket, host: str, **options: Any) -> "TCPStore":
-    """Start a TCPStore server in this process.
+    """Start a TCPStore server in this process, and return its store.
 
-    Where torch cannot take the socket, the server listens on every address of the machine.
+    Before torch 2.8, the server cannot take the socket, and listens on every address of the machine.
 
     Args:
         bound: The socket that `bind` returned for `host`. It cannot be used afterwards.
@@ -88,7 +88,7 @@ def listen(bound: socket.socket, host: str, **options: Any) -> "TCPStore":
         # libuv only: without it compare_set wakes no waiter, and one half-sent command blocks the server for all.
         options |= {"is_master": True, "wait_for_workers": False, "use_libuv": True}
         if takes_a_socket():
-            options["master_listen_fd"] = os.dup(bound.fileno())  # the server's own from here on
+            options["master_listen_fd"] = os.dup(bound.fileno())  # the server owns this duplicate
         address = reachable(resolve(host))
         with without_dns():
             return leak_in_forks(TCPStore(address, bound.getsockname()[1], **options))

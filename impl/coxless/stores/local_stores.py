@@ -59,14 +59,17 @@ class FileStoreKind(StoreKind):
         return _file_store(str(parsed.path), timeout)
 
     def connect_to_read(self, address: str, timeout: timedelta) -> "FileView":
-        """Read the file without FileStore, which writes when it opens one. Raises StoreUnreachableError."""
+        """Return a read-only view of the file's keys. Raises StoreUnreachableError if there is no such file.
+
+        It does not use FileStore, which writes to the file when it opens it.
+        """
         parsed = self.parse(address)
         if not parsed.path.is_file():
             raise StoreUnreachableError(f"there is no file {parsed.path}: has the job begun, and is the path right?")
         return FileView(parsed.path)
 
     def clone(self, store: Store) -> Store:
-        """Open the same file again. torch before 2.8 has no `clone`."""
+        """Return another store on the same file. If torch has no `clone` (before 2.8), the file is opened anew."""
         return store.clone() if hasattr(store, "clone") else _file_store(store.path, store.timeout)
 
 
@@ -101,7 +104,7 @@ class FileView:
 
     def _follow(self) -> None:
         with self._path.open("rb") as file:
-            if file.seek(0, os.SEEK_END) < self._read:  # it is another file
+            if file.seek(0, os.SEEK_END) < self._read:  # the file has shrunk, so it was replaced
                 self._read, self._values = 0, {}
             file.seek(self._read)
             data = file.read()
@@ -134,7 +137,10 @@ class HashStoreKind(StoreKind):
         return issubclass(store_class, HashStore)
 
     def clone(self, store: Store) -> Store:
-        """Return the store itself where torch has no `clone`: a wait in one thread does not block the others."""
+        """Return `store.clone()`, or the store itself if this torch has no `clone`.
+
+        Sharing a HashStore is safe, since a wait in one thread does not block the other threads.
+        """
         return store.clone() if hasattr(store, "clone") else store
 
 

@@ -17,7 +17,11 @@ class Outage:
     """Logs the start and the end of each store outage once, for all connections of a crew that share it."""
 
     def __init__(self, level: int = logging.WARNING, *, rank: int | None = None) -> None:
-        """Log at `level`. With `rank`, whose connections these are, each outage is also an event."""
+        """Set up the logging of store outages at the logging level `level`.
+
+        With `rank`, the rank that owns the connections, an outage's start and end are also emitted as events
+        (`coxless.events`).
+        """
         self.first = True
         """Whether this rank warns of an outage on behalf of the crew.
 
@@ -40,7 +44,7 @@ class Outage:
         Args:
             where: The address of the store.
             since: When the store was asked, on time.monotonic().
-            reason: Why the store counts as away.
+            reason: Why the store counts as unreachable.
         """
         with self._lock:
             if since <= self._ended:
@@ -72,7 +76,7 @@ class Outage:
         )
 
     def moved(self, where: str) -> None:
-        """End the outage, since another store has taken the place of this one, and log no further one."""
+        """Log the end of the current outage, if any, and no later outages: the store has moved to address `where`."""
         self.over(where)
         self._ended = math.inf
 

@@ -74,7 +74,7 @@ class RotatingFile:
         self._size += os.write(self._descriptor, data)
 
     def fill_from(self, pipe: int) -> None:
-        """Write everything that comes out of a pipe, until its end.
+        """Copy everything from the file descriptor `pipe` to the log file until EOF, and close the descriptor.
 
         Data that cannot be written is dropped, so that the process at the other end of the pipe is never blocked for
         long.
@@ -112,9 +112,10 @@ def serve(
 def _serve(
     host: str, port: int, log_file: Path | None, until_stdin_closes: bool, parent: int | None, *, all_of_torch: bool
 ) -> None:
-    """Run the server until a signal stops it. With `parent`, only signals from that pid or this process count.
+    """Run a store server until SIGTERM or SIGINT. With `parent`, only signals from that pid or this process count.
 
-    A scheduler sends SIGTERM to all processes of a job, and the job needs its store to save its state.
+    A scheduler sends SIGTERM to all processes of a job, and the job needs its store to save its state. Without
+    `all_of_torch`, only torch's TCPStore is imported, which is faster. The other arguments are those of `serve`.
     """
     # The signals are blocked and waited for, not handled: a handler could run at any point, also while a lock is held
     # that it needs. torch's threads inherit the mask, so the signals come to the main thread.
@@ -189,7 +190,10 @@ class StoreServer:
     """A store server in a child process. It stops at the end of the `with` block, or when this process dies."""
 
     def __init__(self, host: str = "127.0.0.1", port: int = 0, *, log_file: Path | None = None) -> None:
-        """Reserve the address, without starting the server. Raises AddressError."""
+        """Reserve the port (0: any free one), without starting the server. Raises AddressError.
+
+        `log_file` is where the server's stderr goes; None: nowhere.
+        """
         # This socket is bound and never listens. While the server is down, it keeps the port from other programs and
         # from outgoing connections.
         self._reservation = bind(host, port)
@@ -218,7 +222,7 @@ class StoreServer:
         return self._process is not None and self._process.poll() is None
 
     def _spawn(self) -> None:
-        """Start the process, unless there is one. `start` waits until it serves."""
+        """Start the server's process, unless it is running or starting, and do not wait until it serves."""
         if self.running or self._starting is not None:
             return
         # -m would run the module a second time if a package's __init__ has imported it.
@@ -297,7 +301,7 @@ class StoreServer:
             self._close_pipes()
 
     def abort_start(self) -> None:
-        """Make a `start` fail that is running in another thread."""
+        """Kill the server's process, so that a call of `start` that is waiting in another thread fails."""
         if self._process is not None:
             self._process.kill()
 
@@ -350,7 +354,10 @@ def start_server(
 
 
 def spawn_server(host: str, port: int) -> StoreServer:
-    """Return a server whose process loads in the background. Its `start` waits for it. Raises AddressError."""
+    """Start a store server's process, and return without waiting until it serves. Raises AddressError.
+
+    Call `start` on the result to wait for that.
+    """
     server = StoreServer(host, port)
     try:
         server._spawn()
@@ -361,7 +368,7 @@ def spawn_server(host: str, port: int) -> StoreServer:
 
 
 def _first_line(process: subprocess.Popen[bytes], timeout: timedelta) -> bytes | None:
-    """Return the first line of its stdout: empty if the process ended without one, None at the timeout."""
+    """Return the first line of the process's stdout: empty if it ended without one, None at the timeout."""
     assert process.stdout is not None
     lines: queue.SimpleQueue[bytes] = queue.SimpleQueue()
     threading.Thread(target=lambda pipe: lines.put(pipe.readline()), args=(process.stdout,), daemon=True).start()

@@ -83,7 +83,10 @@ class TcpStoreKind(StoreKind):
         return client
 
     def clone(self, store: Store) -> Store:
-        """Connect another client to the same server. torch before 2.8 has no `clone`."""
+        """Return a new client of the store's server, or of its successor if the store has moved.
+
+        It also works before torch 2.8, which added `Store.clone`.
+        """
         origin = base_of(store)
         # A clone for a server that is not there retries for its whole timeout, prints stack traces, and aborts the
         # process if that ends meanwhile. A plain socket says the same at once.
@@ -109,7 +112,8 @@ class TcpStoreKind(StoreKind):
     def list_keys(self, store: Store) -> list[str]:
         """Return all keys. Raises DistNetworkError if the server does not answer soon.
 
-        torch holds the GIL until the reply has come. So the server first has to answer another request.
+        torch holds the GIL until the list has come. So a request that releases the GIL first checks that the server
+        answers.
         """
         store.check([keys.REGISTER])
         with reply_within(base_of(store)):
@@ -126,14 +130,17 @@ class TcpStoreKind(StoreKind):
 
 
 def connect_guarded(address: str, timeout: timedelta, guard: Guard, *, only_reads: bool) -> TCPStore:
-    """Connect to a TCPStore server, and attach `guard`. `only_reads` skips the feature checks, which write a key."""
+    """Connect to the TCPStore server at `address`, and return a client with `guard` (connection hooks) attached.
+
+    `guard.check` verifies the server first. `only_reads` skips the checks of the server's features, which write a key.
+    """
     where = TcpStoreKind().parse(address)
     return _connected(where, timeout, (lambda client: client) if only_reads else _refuse_unfit_server, guard)
 
 
 @contextlib.contextmanager
 def reply_within(client: TCPStore, limit: timedelta = LOCKED_LIMIT) -> Iterator[None]:
-    """Have the kernel end a call whose reply does not come within `limit`.
+    """Set a receive timeout of `limit` on the client's socket during the block, so that the kernel ends a hung call.
 
     The call then raises DistNetworkError ("Socket Timeout"), and the client cannot be used any more.
 
@@ -160,7 +167,7 @@ def _where(client: TCPStore) -> TcpAddress:
 
 
 def _client(where: TcpAddress, address: str, timeout: timedelta) -> TCPStore:
-    """Connect a TCPStore client with DNS disabled, since torch's own lookups count against its timeout.
+    """Return a new TCPStore client of `where`, made with DNS disabled: torch's lookups would count against `timeout`.
 
     `address` is the host's IP address. It replaces a host name that needs DNS.
     """
@@ -173,7 +180,7 @@ def _client(where: TcpAddress, address: str, timeout: timedelta) -> TCPStore:
 
 
 def _kept_alive(client: T) -> T:
-    """Turn on keep-alive for a client, so that a NAT does not forget it during a long step."""
+    """Turn on TCP keep-alive for `client`, so that a NAT does not drop it during a long step. Returns `client`."""
     with contextlib.suppress(OSError):  # it is cut already, which its first use shows
         if (own_socket := TcpStoreKind().socket_of(base_of(client))) is not None:
             with own_socket:
@@ -182,7 +189,10 @@ def _kept_alive(client: T) -> T:
 
 
 def _wait_for_listener(where: TcpAddress, deadline: float, timeout: timedelta) -> str:
-    """Wait until the host accepts a connection, and return its IP address. Raises StoreUnreachableError."""
+    """Wait until `where` accepts a TCP connection, and return its IP address.
+
+    Raises StoreUnreachableError at `deadline`, on time.monotonic(). `timeout` is the whole wait, only for the message.
+    """
     pause = 0.02
     while True:
         try:
@@ -210,7 +220,11 @@ def _wait_for_listener(where: TcpAddress, deadline: float, timeout: timedelta) -
 def _connected(
     where: TcpAddress, timeout: timedelta, checked: Callable[[TCPStore], TCPStore], guard: Guard = NO_GUARD
 ) -> TCPStore:
-    """Connect a new client within `timeout`, and return `checked(client)`."""
+    """Connect a new client to the server at `where` within `timeout`, and return `checked(client)`.
+
+    `checked` tests the server's features, and returns a working client. `guard` (connection hooks) verifies the server,
+    may extend the timeout, and is attached to the client. Raises StoreUnreachableError.
+    """
     deadline = time.monotonic() + timeout.total_seconds()
     # TCPStore applies its own time limit to each phase of connecting (3 s took 7.9 s), and not at all if the server is
     # stopped. So a plain socket finds out first whether anything listens, and the client is made under a deadline.
@@ -225,7 +239,10 @@ def _connected(
         return checked(guarded(client, guard))
 
     def listens() -> None:
-        """Check that the server still listens. The slack is only for a slow one: one that has ended may have moved."""
+        """Wait until the server listens, and update its IP address. Raises StoreUnreachableError.
+
+        The guard's extra time does not apply: it is for a slow server, and a store whose server ended may have moved.
+        """
         nonlocal address
         address = _wait_for_listener(
             where, min(deadline, time.monotonic() + for_listener.total_seconds()), for_listener
@@ -235,13 +252,13 @@ def _connected(
 
 
 def _refuse_unfit_server(client: TCPStore) -> TCPStore:
-    """Raise UnfitStoreError for a server without libuv, or of an older torch. Returns a client that works.
+    """Raise UnfitStoreError if the server lacks libuv or is of an older torch. Else return `client` or a clone of it.
 
-    `libuvBackend` is only what the client was told, and what the client can ask is not what the server can answer. A
-    server cannot be asked what it is, but it hangs up on a command that it does not know, and the client is lost. Only
-    the server with libuv knows queues, and only a newer one knows the barrier. Something else may cut a connection,
-    too, so each question is asked up to `REFUSALS` times, with pauses that outlast a burst of cuts. A client of an
-    older torch cannot ask either question: then the server is trusted.
+    `libuvBackend` is only the client's own setting, and a server cannot be asked for its version. But it hangs up on a
+    command that it does not know, which breaks the client. Only the server with libuv knows queues, and only a newer
+    one knows the barrier. Something else may cut a connection, too, so each of the two commands is tried up to
+    `REFUSALS` times, with pauses that outlast a burst of cuts. A client of an older torch can send neither: then the
+    server is trusted.
     """
     for command, question, problem in (
         ("queue_len", _count_nothing, _NO_QUEUES),
@@ -253,7 +270,7 @@ def _refuse_unfit_server(client: TCPStore) -> TCPStore:
                 question(client)
                 break
             except RuntimeError as error:
-                # This raises if the server has died. If it lives, the question was what failed.
+                # This raises if the server has died. If it lives, the command was what failed.
                 client = fresh_clone(client)
                 refusals += not is_silent_server(str(error))  # a hang says nothing about what the server knows
             if refusals == REFUSALS:
@@ -283,9 +300,11 @@ def _within(
     address: str,
     before_another: Callable[[], object] = lambda: None,
 ) -> T:
-    """Call `action` on another thread, and return its result. It is retried when its connection is cut.
+    """Call `action`, which connects to a store, on another thread, and return its result.
 
-    Raises StoreUnreachableError at the deadline, or if something else than a store answers.
+    If its connection is cut, `before_another` is called and the action is retried. Raises StoreUnreachableError at
+    `deadline`, on time.monotonic(), or if something other than a store answers. `timeout` (the whole time allowed) and
+    the store's `address` are only for the messages.
     """
     pause, reason = _FIRST_PAUSE, ""
     while (attempt := Attempt(action, _TORCH_RETRIES.total_seconds())).ended(deadline - time.monotonic()):

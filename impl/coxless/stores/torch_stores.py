@@ -20,14 +20,14 @@ SPACE_TIMEOUT = timedelta(seconds=1.5)
 
 
 def base_of(store: Store) -> Store:
-    """Return the store under all PrefixStores."""
+    """Return the innermost store, with all PrefixStore wrappers removed."""
     while isinstance(store, PrefixStore):
         store = store.underlying_store
     return store
 
 
 def kind_of(store: Store) -> StoreKind:
-    """Return the kind of the store under all PrefixStores."""
+    """Return the `StoreKind` (adapter) for the class of `store`, or of the innermost store if it is a PrefixStore."""
     store_class: type = type(base_of(store))
     return kind_owning(store_class)
 
@@ -35,7 +35,8 @@ def kind_of(store: Store) -> StoreKind:
 def fresh_clone(origin: Store) -> Store:
     """Return another store with the same keys, once its server has answered. `origin` may be broken.
 
-    It blocks for as long as the server is stopped, so call it in an `Attempt`. Raises OSError and RuntimeError.
+    It blocks for as long as the server is stopped, so call it in a thread of its own (`Attempt`). Raises OSError and
+    RuntimeError.
     """
     clone = kind_of(origin).clone(origin)
     try:
@@ -48,7 +49,7 @@ def fresh_clone(origin: Store) -> Store:
 
 
 def is_transient(error: BaseException) -> bool:
-    """Whether a retry may fix this error: any OSError, and a RuntimeError that is not one of coxless."""
+    """Whether a retry may fix this error: any OSError, and any RuntimeError that is not a CoxlessError."""
     return isinstance(error, OSError) or (isinstance(error, RuntimeError) and not isinstance(error, CoxlessError))
 
 
@@ -58,7 +59,7 @@ def close_store(store: Store) -> None:
 
 
 def interrupt_waits(store: Store) -> None:
-    """Unblock the threads that wait in this store, if its kind allows that. The store is unusable afterwards."""
+    """Unblock the threads that wait in this store, if its class allows that. The store is unusable afterwards."""
     getattr(base_of(store), "interrupt_waits", lambda: None)()
     with suppress(OSError):  # it is cut already
         if (own_socket := socket_of(store)) is not None:
@@ -67,7 +68,7 @@ def interrupt_waits(store: Store) -> None:
 
 
 def address(store: Store) -> str:
-    """Return where the store is, for messages: host:port, the members and the run in etcd, or the name of its class."""
+    """Return where the store is, for messages: host:port, etcd's endpoints and run, or the name of its class."""
     return kind_of(store).address_of(base_of(store))
 
 
@@ -82,7 +83,7 @@ def runs_server(store: Store) -> bool:
 
 
 def socket_of(store: Store) -> socket.socket | None:
-    """Return a duplicate of the socket that ends a blocked call when it is shut down; None if the store needs none."""
+    """Return a duplicate of the store's socket, whose shutdown ends a blocked call; None if the store needs none."""
     return kind_of(store).socket_of(base_of(store))
 
 

@@ -5,9 +5,9 @@ watchdog, looks at all connections ten times a second. It frees a call when
 
 - its reply is overdue;
 - the deadline of its caller has passed;
-- the store has moved. Then it also breaks a connection that is idle;
-- a signal has come, other than a mere notification. Python runs a signal's handler in the main thread, between two of
-  its instructions. Without the watchdog, Ctrl-C would wait for the reply of a stopped store.
+- the store has moved to another server. Then it also breaks a connection that is idle;
+- a signal has come, other than a notification such as SIGCHLD. Python runs a signal's handler in the main thread,
+  between two of its instructions. Without the watchdog, Ctrl-C would wait for the reply of a stopped store.
 """
 
 import os
@@ -38,15 +38,15 @@ class Watched(Protocol):
 
     @property
     def flight(self) -> int:
-        """Grows by one when a call begins and when it ends: odd while a call is in flight."""
+        """A counter that grows by one when a store call begins and when it ends: odd while a call is in flight."""
 
     @property
     def broken(self) -> bool:
-        """Whether the connection has been given up already."""
+        """Whether the connection is unusable already, so that the watchdog need not shut it down."""
 
     @property
     def deadline(self) -> float:
-        """The latest end of a call, on time.monotonic()."""
+        """The time, on time.monotonic(), soon after which the watchdog aborts a call in flight."""
 
     @property
     def reply_limit(self) -> float:
@@ -54,10 +54,13 @@ class Watched(Protocol):
 
     @property
     def is_stale(self) -> bool:
-        """Whether the store has moved since the connection was made."""
+        """Whether the store has moved to another server since the connection was made."""
 
     def shut_down(self, silent: float = 0.0) -> None:
-        """Make the blocked call return. `silent`: for how long (s) the store has not answered, if that is why."""
+        """Break the connection, so that a blocked call returns.
+
+        `silent` is the seconds for which the store has not answered, or 0 if the reason is another.
+        """
 
 
 class Watchdog:
@@ -75,7 +78,7 @@ class Watchdog:
         self._signals = SignalWakeup()
 
     def watch(self, connection: Watched) -> None:
-        """Watch the connection until `forget`, or until nothing else refers to it."""
+        """Abort the connection's overdue calls from now on, until `forget` or until nothing else refers to it."""
         self._signals.install()
         with self._lock:
             self._connections[connection] = None
@@ -153,7 +156,10 @@ class SignalWakeup:
         self._write: socket.socket | None = None
 
     def install(self) -> None:
-        """Set the descriptor, once in each process. It has an effect only in the main thread."""
+        """Start to record signals, with `signal.set_wakeup_fd`, once in each process.
+
+        It does nothing outside the main thread, or if another library has set a wakeup descriptor.
+        """
         if self._pid == os.getpid() or threading.current_thread() is not threading.main_thread():
             return
         self._pid = os.getpid()
@@ -167,7 +173,7 @@ class SignalWakeup:
         self._read, self._write = read, write
 
     def after_fork(self) -> None:
-        """Give up the inherited descriptor, through which the parent would take the child's signals for its own."""
+        """In a forked child, unset the inherited wakeup descriptor, or the parent would see the child's signals."""
         if self._write is not None:
             before = signal.set_wakeup_fd(-1)
             if before != self._write.fileno():  # another library has replaced it
@@ -175,7 +181,10 @@ class SignalWakeup:
         self._read = self._write = None
 
     def arrived(self) -> bool:
-        """Whether a signal that has a handler in Python, and is no mere notification, has come since the last call."""
+        """Whether a signal with a Python handler has come since the last call.
+
+        Mere notifications, such as SIGCHLD and SIGWINCH, do not count.
+        """
         if self._read is None:
             return False
         try:
