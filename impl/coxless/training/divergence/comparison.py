@@ -1,4 +1,4 @@
-"""Compares the digests of the replicas, and finds the first tensor in which they differ."""
+"""Compares the checksums of the participants' weights, and finds the first tensor in which they differ."""
 
 from __future__ import annotations
 
@@ -29,13 +29,15 @@ def compare(
     states: Sequence[tuple[int, tuple[int, int]]],
     locate: Callable[[int, int], str | None] = lambda one, other: None,
 ) -> None:
-    """Raises DivergedError unless these participants are at the same position with the same weights.
+    """Raises DivergedError unless these participants are at the same global step with the same weights.
+
+    Only those are compared whose checksums cover the same slices of the weights, by the same algorithm.
 
     Args:
-        iteration: Names their ranks.
-        indices: The participants to compare.
-        states: The position of each participant, and the halves of its digest.
-        locate: Gets two participants that differ, and returns the name of the first tensor in which they do.
+        iteration: Gives the participants' ranks, for the message.
+        indices: The indices of the participants to compare.
+        states: For each participant, its global step and the high and low 32 bits of its weights' checksum.
+        locate: Gets the indices of two participants that differ, and names the first tensor that does, or returns None.
     """
     for comparable in alike(indices, [high << 32 | low for _, (high, low) in states]):
         held: dict[tuple[int, tuple[int, int]], list[int]] = {}
@@ -59,7 +61,11 @@ def compare(
 def first_difference(
     group: EpochGroup, weights: Callable[[], Mapping[str, Tensor]], device: torch.device, one: int, other: int
 ) -> str | None:
-    """Returns the name of the first tensor that differs between two group indices, or None. All ranks call it."""
+    """Returns the name of the first tensor that differs between the members `one` and `other` of a process group.
+
+    It is a collective of the whole `group`, with its buffers on `device`. `weights` returns this rank's tensors by
+    name. The result is None if no tensor differs, or if the collective fails.
+    """
     own = None
     if group.index in (one, other):  # by torch, since the two may have different kinds of device
         own = {name: weights_digest([each], by_torch=True) for name, each in weights().items()}

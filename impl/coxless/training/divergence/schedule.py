@@ -1,7 +1,7 @@
 """Chooses which slices of the weights the ranks compare in each step, to detect divergence.
 
-A small model is compared whole every `compare_every` positions. A large one is compared in slices that are spread over
-those positions, so that no step waits for all of it. It is compared whole where a checkpoint depends on that, and where
+A small model is compared whole every `compare_every` steps. A large one is compared in slices that are spread over
+those steps, so that no step waits for all of it. It is compared whole where a checkpoint depends on that, and where
 a loop begins and ends. A rendezvous within a loop compares only a sample.
 
 The ranks do not negotiate the slices, which nearly always follow from the global step alone. A digest says which slices
@@ -21,7 +21,7 @@ class Schedule(NamedTuple):
     """One rank's state for choosing which slices of the weights are compared in the present step."""
 
     previous: int = -1
-    """The position of the step before. An update may move the position by more than one."""
+    """The global step before the last update. An update may advance it by more than one."""
     position: int = -1
     small: bool | None = None
     """Whether the model was small enough to compare whole, at the last check."""
@@ -39,14 +39,17 @@ class Schedule(NamedTuple):
         )
 
     def sized(self, *, small: bool, whole: bool) -> Schedule:
-        """Returns the schedule for a model that is `small` or not.
+        """Returns the schedule, updated with whether the model is `small` enough to be always compared in one piece.
 
-        `whole` asks for a full comparison of a large one.
+        A full comparison becomes due if `small` has changed, or if `whole` asks for one of a large model.
         """
         return self._replace(small=small, owed=self.owed or self.small == (not small) or (whole and not small))
 
     def slices(self, every: int) -> int:
-        """Returns the slices to compare in this step as a bit mask, given `compare_every`."""
+        """Returns a bit mask of the slices of each weight tensor that the ranks compare in this step; 0 for none.
+
+        Each slice is compared once in `every` steps.
+        """
         if self.owed:
             return WHOLE
         if self.small:
@@ -54,16 +57,19 @@ class Schedule(NamedTuple):
         return sum(self._passes(every, number * every // SLICES) << number for number in range(SLICES))
 
     def guards_checkpoint(self, every: int, interval: int) -> bool:
-        """Whether the checkpoint that is due now needs a full comparison: it is the first since a multiple of `every`.
+        """Whether a checkpoint is due in this step that needs the ranks to compare all their weights first.
 
-        Checkpoints come each `interval` steps. A divergence stays unseen for up to `every` steps, so without this it
-        could get into all kept checkpoints.
+        Checkpoints come each `interval` steps, and the first since each multiple of `every` needs that. A divergence
+        stays unseen for up to `every` steps, so without this it could get into all kept checkpoints.
         """
         due = self.position // interval * interval
         return due > 0 and self._passes(interval) and due // every > self.previous // interval * interval // every
 
     def seen(self, digests: Collection[int]) -> Schedule:
-        """Returns the schedule after a comparison in which all `digests` that cover the same slices were equal."""
+        """Returns the schedule after the ranks have compared the weight checksums `digests`, and found no mismatch.
+
+        A full comparison becomes due if the checksums were not comparable: of other slices, or by another algorithm.
+        """
         kinds = set(map(kind_of, digests))
         if kinds == {0}:
             return self

@@ -1,8 +1,9 @@
 """Detects writes into a tensor that is too large to be copied at each step.
 
 Torch's version counter misses writes through `.data`, numpy and custom kernels, so a digest of all its bytes decides.
-The copy-on-write mark that `group/bucket.py` puts on gradients does not do for a script's own tensors: shared and
-mapped memory cannot have it, any kernel that takes their address ends it, and an older numpy view writes past it.
+`group/bucket.py` detects writes to gradients by torch's copy-on-write flag. That fails for a script's own tensors:
+shared and mapped memory cannot have the flag, any kernel that takes their address clears it, and an older numpy view
+writes without clearing it.
 """
 
 from __future__ import annotations
@@ -18,18 +19,21 @@ class WatchedTensor:
     """Detects writes to a tensor, by its version counter and its checksum at the time of construction."""
 
     def __init__(self, tensor: Tensor, *, was_changed: bool = False) -> None:
-        """Reads the whole tensor, and so waits for its device."""
+        """Records the tensor's version counter and checksum. That reads all of it, and so waits for its device.
+
+        `was_changed` is only stored: whether the tensor was written between the last two steps.
+        """
         self.tensor = tensor
         self.was_changed = was_changed
         """Whether it was written between the last two steps."""
         self._version, self._digest = version_of(tensor), weights_digest(_plain(tensor))
 
     def has_new_version(self) -> bool:
-        """Whether torch's version counter shows a write. This check is free."""
+        """Whether torch's version counter shows a write since this object was created. It reads no tensor data."""
         return version_of(self.tensor) != self._version
 
     def is_written(self) -> bool:
-        """Whether the tensor was written in any way. This may hash all of it."""
+        """Whether the tensor was written in any way since this object was created. This may hash all of it."""
         return self.has_new_version() or weights_digest(_plain(self.tensor)) != self._digest
 
 
@@ -44,7 +48,7 @@ def key_of(tensor: Tensor) -> tuple[object, ...]:
 
 
 def _plain(tensor: Tensor) -> list[Tensor]:
-    """Returns the plain tensors that hold its data. A subclass, such as a quantized weight, may wrap several."""
+    """Returns the plain tensors that hold a tensor's data. A subclass, such as a quantized weight, may wrap several."""
     if not hasattr(tensor, "__tensor_flatten__"):
         return [tensor]
     return [each for name in tensor.__tensor_flatten__()[0] for each in _plain(getattr(tensor, name))]

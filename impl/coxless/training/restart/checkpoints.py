@@ -69,7 +69,7 @@ _FIRST_LOOK = 1.0
 
 
 class _NonFinite(NamedTuple):
-    """The counts of NaN and infinity in a state. They are compared, since a parameter may hold -inf on purpose."""
+    """The counts of NaN and infinity in a state. Fewer is better: 0 is not required, as -inf may be on purpose."""
 
     nans: int
     """The NaNs in the parameters that are trained."""
@@ -89,9 +89,9 @@ class Checkpoints:
     The newest finite checkpoint is never deleted or replaced for one with NaN or infinity in its parameters or in the
     state of its optimizer. It stays in addition to the `keep` newest. If none is finite, the least diverged one stays.
 
-    Its methods block for as long as the file system does: call them in an `Errand`.
+    Its methods block for as long as the file system does: call them on a daemon thread, through an `Errand`.
 
-    This does not use `torch.distributed.checkpoint`. It reads a damaged file without an error, and the state of an
+    This avoids `torch.distributed.checkpoint`, which reads a damaged file without an error. Also, the state of an
     optimizer comes back from it with other keys, so that the optimizer silently starts anew. Its strength is a state
     that is spread over ranks, and here each rank has all of it.
     """
@@ -128,7 +128,10 @@ class Checkpoints:
         """By global step, a file's mtime and its counts of NaN and infinity, so that it is not read again."""
 
     def join(self, job: Job, *, begins: bool) -> None:
-        """Record the job and this rank's index in it, without I/O. `begins` means that no rank holds the state."""
+        """Record the job and this rank's index in it, and start to renew a lease on the folder if that index is low.
+
+        The call does no I/O. `begins` means that the job is starting: no rank has the training state yet.
+        """
         self._job, self._replaces = job, None if begins else self._replaces
         self.lease.follow(job)
 
@@ -149,7 +152,10 @@ class Checkpoints:
             self._replaces = self._runs()
 
     def _take(self) -> None:
-        """Acquire the folder for this job, unless the job already owns it. Raises as `open` does."""
+        """Acquire the folder for this job, unless the job already owns it.
+
+        Raises OSError if it cannot be written to, and CheckpointError if it is unfit or another job uses it.
+        """
         if self._job is None:
             return
         self._check_once()
@@ -161,7 +167,7 @@ class Checkpoints:
             self._refuse_later_run(runs)
         if self.lease.acquire(self._refuse_savepoints):
             runs = self._runs()
-            self._remove_debris(math.inf)  # they may fill the space that the first write needs
+            self._remove_debris(math.inf)  # partial files may fill the space that the first write needs
         if runs[-1:] != [run]:
             self._put("\n".join([*runs, run][-_MOST_RUNS:]), self.folder / _RUNS)
         self._replaces = []
@@ -233,8 +239,8 @@ class Checkpoints:
         """Write a checkpoint, and delete the older ones beyond `keep`.
 
         Args:
-            state: As `DataParallel.state_dict` gives it.
-            trains: The description of the model and the optimizer, `Structure.fixed`.
+            state: The training state, as `DataParallel.state_dict` returns it.
+            trains: The description of the model and the optimizer (`Structure.fixed`), which a resume compares.
 
         Raises:
             OSError: The disk is full, or the folder cannot be written to. The earlier checkpoints are still there.
@@ -273,7 +279,7 @@ class Checkpoints:
             disks.confirm_size(partial.replace(self.folder / _name(position)), size)
         except CheckpointError:
             raise
-        except (OSError, RuntimeError) as error:  # the latter is torch's word for a file that cannot be written
+        except (OSError, RuntimeError) as error:  # torch raises the latter for a file that cannot be written
             cause = error if isinstance(error, OSError) else error.__context__
             if getattr(cause, "errno", None) not in (ENOENT, ESTALE) or not self._is_overtaken(position, own):
                 if isinstance(cause, OSError):
@@ -293,7 +299,7 @@ class Checkpoints:
 
         The rank that saved it has then deleted this rank's partial file.
         """
-        self._fence()  # a job that takes the folder deletes it too
+        self._fence()  # a job that acquires the folder also deletes partial files
         later = (self._non_finite_at(each) for each in self.positions() if each >= position)
         return any(there and there <= own for there in later)
 
@@ -318,7 +324,7 @@ class Checkpoints:
             logger.warning("an earlier checkpoint cannot be deleted: %s", error)
 
     def _delete_if_short(self, position: int, size: int) -> None:
-        """After a failed upload, delete the checkpoint if it does not have `size` bytes and cannot be loaded.
+        """After a failed upload, delete the checkpoint of step `position` if it is not `size` bytes and is unreadable.
 
         The size alone is no proof: the object may be a valid one that the upload was to replace.
         """
@@ -354,7 +360,7 @@ class Checkpoints:
         return any(re.fullmatch(r"position-\d+-\w+", name) for name in names_in(self.folder))
 
     def shard_counts(self) -> set[int]:
-        """Return into how many shards the checkpoints of sharded models in this folder are cut."""
+        """Return each N for which a subfolder `shard-*-of-N` has a checkpoint. Empty without sharded checkpoints."""
         shards = filter(None, map(_SHARD.fullmatch, self.names()))
         return {int(found[1]) for found in shards if Checkpoints(self.folder / found[0]).positions()}
 
@@ -384,7 +390,7 @@ class Checkpoints:
         Args:
             trains: The description of this model and optimizer, `Structure.fixed`.
             beyond: Only checkpoints after this global step count.
-            below: Only those before this one count.
+            below: Only checkpoints before this global step count.
 
         Returns:
             The state that was saved; None if there is no checkpoint.
@@ -449,7 +455,10 @@ class Checkpoints:
         return self._positions_in(self.names())
 
     def names(self, listing: Callable[[Path | Url], list[str]] = names_in) -> list[str]:
-        """Return the names of all entries in the folder; none if it is missing. Raises CheckpointError."""
+        """Return the names of the folder's entries, as the function `listing` finds them; [] if the folder is missing.
+
+        Raises CheckpointError if it cannot be read.
+        """
         try:
             return listing(self.folder)
         except FileNotFoundError:
@@ -501,9 +510,10 @@ class Checkpoints:
         return _count_in(path)
 
     def _clean_up(self, saved: int, own: _NonFinite) -> None:
-        """Deletes the checkpoints up to step `saved`, except the `keep` newest and the least diverged one.
+        """Deletes the checkpoints up to step `saved`, except the `keep` newest and the one with fewest NaN or infinity.
 
-        Later ones stay: they are damaged, diverged, or from an earlier run.
+        `own` has those counts for the checkpoint of step `saved`. Later checkpoints stay: they are damaged, diverged,
+        or from an earlier run.
         """
         names = self.names()
         positions = [each for each in self._positions_in(names) if each <= saved]
@@ -550,7 +560,10 @@ def _non_finite(state: Mapping[str, Any]) -> _NonFinite:
 
 
 def _suspects(values: Iterable[object]) -> list[Tensor]:
-    """The tensors whose sum is not finite. A sum needs no memory, unlike `isfinite`. Torch cannot add up float8."""
+    """Return the tensors among `values` that may have NaN or infinity: those whose sum is not finite.
+
+    A sum needs no memory, unlike `isfinite`. One-byte dtypes are skipped, since torch cannot add up float8.
+    """
     tensors = [each for each in values if isinstance(each, Tensor) and each.element_size() > 1]
     return [each for each in tensors if not cmath.isfinite(each.detach().sum().item())]
 

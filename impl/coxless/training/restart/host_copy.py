@@ -35,6 +35,6 @@ def copy_to_host(state: Mapping[str, Any], spare: list[Tensor]) -> tuple[Mapping
 
 
 def _identity(tensor: Tensor) -> object:
-    if not tensor.numel():  # all of them have the same address
+    if not tensor.numel():  # all empty tensors have the same address
         return id(tensor)
     return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()

@@ -40,7 +40,7 @@ class Job(NamedTuple):
     name: str
     """The job's id. It survives a loss of the store, but differs between ranks that use different store addresses."""
     crew: str = ""
-    """The generation of the crew, or "". All participants have the same, until the store loses its data."""
+    """The crew's generation id, or "". All participants have the same, until the store loses its data."""
     place: int = 0
     """This rank's index among the participants."""
     silence: float = 10.0
@@ -83,10 +83,10 @@ class FolderLease:
             self._start()
 
     def acquire(self, accept: Callable[[], None]) -> bool:
-        """Make this job the owner, and hold a lease from now on. Returns whether the owner has changed.
+        """Make this job the checkpoint folder's owner, and hold a lease from now on. Return whether it is a new owner.
 
         Args:
-            accept: Called when no other job holds a lease. What it raises leaves the owner as it is.
+            accept: Called once no other job holds a lease. It may raise to refuse the folder, whose owner then stays.
 
         Raises:
             FolderTakenError: Another job is using the folder, or has taken it from this one.
@@ -116,7 +116,10 @@ class FolderLease:
         return True
 
     def await_others(self) -> None:
-        """Wait until no other job holds a lease, without acquiring the folder. Raises as `acquire` does."""
+        """Wait until no other job holds a lease on the checkpoint folder, without acquiring it.
+
+        Raises FolderTakenError if another job is using the folder, and OSError if the storage fails.
+        """
         try:
             if not self._is_owner():
                 ownership.await_other_leases(self._folder, self._lease(), self._progress)
@@ -141,7 +144,7 @@ class FolderLease:
         return printable(str(self._folder / OWNER))
 
     def _is_owner(self) -> bool:
-        """Whether `.owner` names this job.
+        """Whether the checkpoint folder's file `.owner` names this job.
 
         Raises FolderTakenError if another job has taken the folder from this one.
         """

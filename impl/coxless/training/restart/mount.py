@@ -32,7 +32,7 @@ SLOW = 30.0
 COMPUTING = math.inf
 """The limit for work that touches no file: it never counts as hung."""
 SLICE = 0.25
-"""Seconds between the checks of a caller that waits for an errand."""
+"""Seconds between the checks of a caller that waits for an I/O task."""
 _LEAST_RATE = 5e6
 """Bytes per second. A flush shows no progress, so it may take as long as it would at this rate."""
 _PIECE = 8 << 20
@@ -52,10 +52,10 @@ _errand: ContextVar[Errand[Any] | None] = ContextVar("errand", default=None)
 
 
 def doing(what: str, limit: float | None = None, *, size: int = 0) -> None:
-    """Report that the present `Errand` begins an I/O operation, which restarts its hang timer. Otherwise a no-op.
+    """Restart the hang timer of this thread's I/O task as it begins an operation. A no-op outside an `Errand`.
 
     Args:
-        what: For the log, such as "reading .runs".
+        what: The operation's name for the log, such as "reading .runs".
         limit: Seconds after which it counts as hanging; `QUICK` by default.
         size: The bytes that it moves at once, for which it gets more time.
     """
@@ -146,7 +146,7 @@ class Errand(Generic[T]):
         return self.ended
 
     def hangs(self, grace: float = 0.0) -> bool:
-        """Whether its present operation has taken longer than its limit, by more than `grace` seconds."""
+        """Whether the task's present I/O operation has exceeded its time limit by more than `grace` seconds."""
         _, began, limit, size = self.operation
         return not self.ended and time.monotonic() - began > limit + size / _LEAST_RATE + grace
 
@@ -181,8 +181,8 @@ class Mount:
         """Run `work` on a daemon thread, wait as long as it makes progress, and return its result.
 
         Args:
-            work: Its exceptions are raised here.
-            grace: Seconds to wait for an operation that counts as hanging.
+            work: The I/O task. Its exceptions are raised here.
+            grace: Seconds to keep waiting after an I/O operation has exceeded its time limit.
             waiting: Called a few times a second meanwhile.
 
         Raises:
@@ -227,7 +227,7 @@ class Mount:
                 self._probe, self._before_probe = probe, before
 
     def activity(self) -> list[object]:
-        """A value that changes whenever an errand makes progress."""
+        """Return a value that changes whenever one of the running I/O tasks makes progress."""
         return [each.operation for each in self._open if not each.ended]
 
     def _describe(self, errand: Errand[Any]) -> str:

@@ -21,7 +21,10 @@ class OutageError(CheckpointError):
 
 
 def names_in(folder: Path | Url, what: str = "it") -> list[str]:
-    """List a folder. Raises OutageError, or OSError if a local folder is missing. `what` names it in the log."""
+    """Return the names in a folder. `what` is how the log refers to the folder if the listing hangs.
+
+    Raises OutageError if the storage fails, and OSError if a local folder is missing.
+    """
     doing(f"listing {what}", SLOW if isinstance(folder, Url) else None)
     with no_damage(folder):
         return files.names_in(folder)
@@ -42,7 +45,7 @@ def fresh_names_in(folder: Path | Url) -> list[str]:
 def no_damage(place: Path | Url) -> Iterator[None]:
     """Convert an OSError of the storage in the block to OutageError, so that it is not mistaken for a corrupt file.
 
-    An OSError that means a missing or damaged file passes unchanged.
+    `place` is what the block reads. An OSError that means a missing or damaged file passes unchanged.
     """
     try:
         yield

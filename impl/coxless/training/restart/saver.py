@@ -43,7 +43,7 @@ _MOST_COPIES = 2
 
 
 class Copy(NamedTuple):
-    """A copy of the training state in host memory. `trains` describes the trained model in words."""
+    """A host copy of the training state at global step `position`. `trains` describes the model and optimizer."""
 
     position: int
     state: Mapping[str, Any]
@@ -68,7 +68,7 @@ class Saver:
 
         Args:
             checkpoints: The folder.
-            every: The number of updates that may be lost.
+            every: The most updates that may be lost if all ranks die. A checkpoint begins after half as many.
             patience: Seconds that the training waits for a checkpoint before it goes on without it.
         """
         self.checkpoints = checkpoints
@@ -79,7 +79,7 @@ class Saver:
         self.waiting: Callable[[], object] = lambda: None
         """Called a few times a second while the training waits for the disk."""
         self.on_written: Callable[[int], object] = lambda position: None
-        """Called on the writing thread with the position of each complete checkpoint."""
+        """Called on the writing thread with the global step of each complete checkpoint."""
         self._folder = printable(str(checkpoints.folder))
         self._every = every
         self.interval = max(1, every // 2)
@@ -93,7 +93,7 @@ class Saver:
         """The tensors of the last written copy, whose memory the next copy reuses."""
         self._writing: threading.Thread | None = None
         self._saved = -1
-        """The position of the last checkpoint that was begun here, or loaded."""
+        """The global step of the last checkpoint that was begun here, or loaded."""
         self._wanted: int | None = None
         """The global step given to `write_last`, until the training has gone beyond it."""
         self._written = -1
@@ -117,14 +117,17 @@ class Saver:
         self._given_up = False
         """Whether the disk takes so long that the training does not wait for it, until a checkpoint is complete."""
         self._first = False
-        """Whether this rank was the first participant in the step before."""
+        """Whether this rank was the writer of checkpoints in the previous step."""
         self._seen = 0
-        """The position of the step before."""
+        """The global step at the previous call of `due`."""
         self._due = False
         """Whether a checkpoint is due as soon as the writing thread is free."""
 
     def join(self, job: Job, *, begins: bool) -> None:
-        """Record the job and this rank's index in it. If the job `begins`, the caller must call `open` next."""
+        """Record the job and this rank's index in it, and test the checkpoint folder unless that has succeeded before.
+
+        `begins` means that no rank has the training state yet. The test is then left to `open`, which must come next.
+        """
         self.checkpoints.join(job, begins=begins)
         if begins:
             self.is_open = False
@@ -134,7 +137,10 @@ class Saver:
         self._report()
 
     def open(self, waiting: Callable[[], object]) -> None:
-        """Wait for `Checkpoints.open`. If the folder fails or hangs, the log says so, and `is_open` stays false.
+        """Test a starting job's checkpoint folder, wait until no other job uses it, and acquire it on the first rank.
+
+        `waiting` is called a few times a second meanwhile. If the folder fails or hangs, that is only logged, and
+        `is_open` stays false.
 
         Raises:
             CheckpointError: Another job uses the folder, or no checkpoint could ever be saved there.
@@ -161,11 +167,14 @@ class Saver:
                 logger.error("no checkpoints can be written, and the training goes on: %s", self._failure)
         else:
             self.is_open = True
-            if not self._first:  # it makes no write that could clear the failure
+            if not self._first:  # this rank makes no write that could clear the failure
                 self._failure = ""
 
     def _in_passing(self, work: Callable[[], object]) -> None:
-        """Start `work` on the folder and wait only briefly. Skipped if the folder hangs, or such work still runs."""
+        """Start the I/O task `work` in the background, and wait only briefly for it.
+
+        It is skipped if the checkpoint folder hangs, or the previous such task is still making progress.
+        """
         if not self.mount.trouble() and (self._passing is None or self._passing.ended or self._passing.hangs()):
             self._passing = self.mount.start(work)
             self._passing.wait(_IN_PASSING)
@@ -188,7 +197,7 @@ class Saver:
         gone with it. And it saves when a folder that hung answers again.
 
         Args:
-            position: The number of updates so far.
+            position: The global step.
             first: Whether this rank is the one that writes checkpoints.
         """
         was_first, self._first = self._first, first
@@ -215,10 +224,10 @@ class Saver:
         return self._writing is None or not self._writing.is_alive() or self._write_hangs()
 
     def copy(self, position: int, state: Callable[[], Mapping[str, Any]], trains: Words) -> None:
-        """Copy the training state to host memory, for `write`. A failure is only logged.
+        """Copy the training state to host memory, for `write` to save as a checkpoint. A failure is only logged.
 
         Args:
-            position: Its global step.
+            position: The state's global step.
             state: Returns the state.
             trains: The description of the model and the optimizer, `Structure.fixed`.
         """
@@ -233,18 +242,18 @@ class Saver:
             self.checkpoints.lease.size = sum(each.nbytes for each in self._copy.tensors)
 
     def write_last(self, position: int, otherwise: Callable[[Copy], object] = lambda copy: None) -> None:
-        """Start writing a checkpoint that may be the job's last, and keep its copy for `retry`.
+        """Start writing the state that `copy` took as what may be the job's last checkpoint, and keep it for `retry`.
 
         Args:
             position: The state's global step.
-            otherwise: Called on the writing thread if the write fails or hangs.
+            otherwise: Called with the copy, on the writing thread, if the write fails or hangs.
         """
         self._wanted, self._otherwise = position, otherwise
         self.last = self._copy if position != self._written else None
         self.write()
 
     def write(self) -> None:
-        """Start writing the pending `copy` in the background, if there is one. An earlier write finishes first."""
+        """Start writing the state that `copy` took, if any, in the background. An earlier write finishes first."""
         copy, self._copy = self._copy, None
         if copy is None or copy.position == self._written:
             return
@@ -267,7 +276,7 @@ class Saver:
         """Wait for the checkpoint that is being written, if more than `every` updates could be lost otherwise.
 
         Args:
-            reached: The position after the update that is about to be committed.
+            reached: The global step after the update that is about to be committed.
         """
         if self._given_up or not self._first or reached - self._whole <= self._every:
             return
@@ -333,9 +342,9 @@ class Saver:
         return self.unsaved_position is None
 
     def retry(self, seconds: float, stops: Callable[[], bool]) -> bool:
-        """Retry the last checkpoint with backoff, for up to `seconds` or until `stops()`.
+        """Retry the failed write of the job's last checkpoint with backoff, and return whether it is saved.
 
-        Returns whether it is saved.
+        It gives up after `seconds`, or once `stops()` is true.
         """
         deadline, self._otherwise = time.monotonic() + seconds, lambda copy: None
         for failures in count(1):
@@ -356,7 +365,10 @@ class Saver:
         return self.unsaved_position is None
 
     def close(self, *, ended: bool) -> None:
-        """Release the folder's lease once no checkpoint is being written. For `ended`, see `FolderLease.close`."""
+        """Release this rank's lease on the checkpoint folder, now or when the running writes end.
+
+        If the whole job has `ended`, the leases of its dead ranks are deleted too.
+        """
         self._release = partial(self.checkpoints.lease.close, ended=ended)
         if not self._watchers:
             self._release()
@@ -370,9 +382,9 @@ class Saver:
             self._release()
 
     def _await_write(self, copy: Copy, before: threading.Thread | None) -> None:
-        """Write a copy after the thread `before` has ended.
+        """Write `copy` as a checkpoint, after the previous writing thread `before` has ended.
 
-        Return when it is done, or has hung beyond the grace time.
+        Return when the write has succeeded or failed, or has hung beyond the grace time.
         """
         if before is not None:
             before.join()
@@ -427,7 +439,7 @@ class Saver:
         _not_saved(position, reason, goes_on=position != self._wanted)
 
     def _report(self) -> None:
-        """Call `report` if the folder's problem has changed.
+        """Pass a description of the checkpoint folder's problem ("" for none) to `self.report`, if it has changed.
 
         Only for the training thread: a crew is not thread-safe.
         """

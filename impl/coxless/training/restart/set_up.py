@@ -45,26 +45,32 @@ class SetUp:
         self._modes: dict[str, bool] = {}
         """Whether the set-up has left each module in training mode."""
         self._unknown: list[Path] = []
-        """The paths at which `_recorded` may differ from what the state was started with."""
+        """The key paths of the hyperparameters for which `_recorded` may not be what the state was started with."""
         self.has_loaded = False
         """Whether the set-up has loaded a checkpoint by itself, so that its values are not what the user has chosen."""
         self._is_fresh = True
 
     def end(self) -> None:
-        """Record the present hyperparameters and module modes as those of the set-up. Only the first call counts."""
+        """Record the present hyperparameters and train/eval modes as what the script has set before its first loop.
+
+        Only the first call counts.
+        """
         if not self._own:
             state = self._state.state_dict()
             self._own = self._recorded = copy.deepcopy(self._tree(state))
             self._modes = state["modes"]
 
     def beside(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a copy of `state` with the record of the set-up added, for a checkpoint."""
+        """Return a shallow copy of `state` for a checkpoint, plus the hyperparameters and modes it was started with."""
         self.end()
         record = {"built": self._recorded, "unknown": self._unknown, "run": self.run, "modes": self._modes}
         return {**state, _KEY: record}
 
     def received(self, state: Mapping[str, Any]) -> None:
-        """Before loading a peer's state, note where its hyperparameters differ: that rank's script may be older."""
+        """Record which hyperparameters of another rank's `state` differ from this rank's. Call it before loading that.
+
+        The other rank may run an older version of the script, so the values that it started with are unknown.
+        """
         self.end()
         self._unknown = [*{*self._unknown, *self._unexplained(self._present(), self._leaves(state))}]
         self._is_fresh = False
@@ -141,7 +147,7 @@ class SetUp:
         return tree
 
     def _places(self) -> Iterator[tuple[str, str, Path, object]]:
-        """Yield for each optimizer and scheduler: its kind, its name, its path in a state dict, and the object."""
+        """Yield ("groups" or "schedulers", name, path in the state dict, object) for each optimizer or scheduler."""
         things: list[tuple[str, Path, object]] = []
         for name, thing in ("optimizer", self._state.optimizer), ("scheduler", self._state.scheduler):
             if isinstance(thing, Optimizers | Schedulers):

@@ -16,7 +16,7 @@ from coxless._internal.introspection.frames import caller_of, callers_from
 
 EXIT_CODE = 128 + signal.SIGTERM
 PATIENCE = 3.0
-"""Seconds after SIGTERM in which a rank still waits for the others: in a collective, or to decide on its update."""
+"""Seconds after SIGTERM in which a rank still waits for other ranks: in a collective, or in the vote on its update."""
 REPEATED = 1.0
 """Seconds after SIGTERM in which another one is ignored: some launchers send two at once."""
 RETRY = 0.5
@@ -46,20 +46,20 @@ class Termination:
         self._patient = False
         self._retrying = False
         self.agreed: bool | None = None
-        """In a sharded replica, whether its ranks have agreed to end, so that all save one step. Otherwise None."""
+        """In a sharded replica, whether its ranks have agreed to exit, so all save the same step. Otherwise None."""
 
     @property
     def is_due(self) -> bool:
-        """Whether this rank ends at the next occasion."""
+        """Whether to exit for SIGTERM at the next safe point. In a sharded replica, only once its ranks have agreed."""
         return self.asked if self.agreed is None else self.agreed
 
     def agree(self) -> None:
-        """Record that a rank of this replica has received SIGTERM, which counts for all."""
+        """Record that some rank of this sharded replica has received SIGTERM, so that this rank exits too."""
         self.agreed, self._asked = True, self._asked or time.monotonic()
 
     @property
     def asked(self) -> bool:
-        """Whether this process has received SIGTERM."""
+        """Whether this process has received SIGTERM, or has learned that another rank of its replica has."""
         return self._asked is not None
 
     def install(self) -> None:
@@ -84,7 +84,10 @@ class Termination:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
     def or_trouble(self, trouble: Callable[[], str | None]) -> Callable[[], str | None]:
-        """Wrap `trouble`, which returns why to abort a collective, so that it also fires `PATIENCE` after SIGTERM."""
+        """Wrap `trouble`, a function that returns why to abort a collective, or None.
+
+        The wrapper also returns a reason once `PATIENCE` seconds have passed since SIGTERM.
+        """
 
         def reason() -> str | None:
             if self._asked is not None and time.monotonic() - self._asked > PATIENCE:
@@ -94,7 +97,10 @@ class Termination:
         return reason
 
     def waiting(self, *, patient: bool) -> Termination:
-        """Return this context manager for one wait. If `patient`, SIGTERM ends the wait only after `PATIENCE`."""
+        """Return this object as the context manager for one wait, in which SIGTERM raises `Terminated`.
+
+        If `patient`, the wait may go on for `PATIENCE` seconds after the signal.
+        """
         self._patient = patient
         return self
 
@@ -103,7 +109,7 @@ class Termination:
         if self.is_due:
             self._waiter = None
             raise Terminated
-        if self.agreed is not None:  # the siblings may not know of the signal, and finish this wait
+        if self.agreed is not None:  # the replica's other ranks may not know of the signal, and finish this wait
             self._patient = True
             if self.asked and self._process:
                 self._asked = time.monotonic()

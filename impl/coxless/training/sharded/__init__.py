@@ -1,17 +1,18 @@
 """Trains a model that is sharded over the ranks of each host, by FSDP2, tensor parallelism or both.
 
-A host is one *replica*, and its ranks are *siblings*. To the training machine a replica is one rank. Each sibling runs
-a copy of the machine, and averages and transfers its own shard with the same shard of the other replicas, in a *lane*
-(`hosts/lane.py`). A loop body has collectives among the siblings, so their machines must get the same events. They
-therefore agree on each outcome that could differ between lanes, before the machine learns of it.
+A host is one *replica*, and the code calls its ranks *siblings*. The training state machine counts a replica as one
+rank. Each rank runs its own copy of that state machine. It averages and transfers its shard with the ranks that have
+the same local rank in the other replicas, its *lane* (`hosts/lane.py`). A loop body has collectives within the replica,
+so the state machines of all its ranks must get the same events. These ranks therefore agree on each outcome that could
+differ between shards, before their state machines learn of it.
 
     layout.py    how the model is sharded, and which layouts are refused
-    siblings.py  the agreement among the siblings, and their common end
+    siblings.py  collectives within a replica, by which its ranks agree on failures and exit together
     state.py     this rank's shards, as plain tensors
-    weights.py   weights the ranks' gradients before FSDP averages them
+    weights.py   scales each rank's gradients by its share of the batch, before FSDP averages them
     health.py    the eviction of a replica that hangs or is cut off
-    saver.py     checkpoints with one folder for each shard, and the whole weights from those
+    saver.py     checkpoints with one folder for each shard, and their export as unsharded weights
     clipping.py  gradient clipping for parameters on several device meshes
 
-`driver/shard_attempt.py` and `driver/shard_storage.py` use them.
+`driver/shard_attempt.py` and `driver/shard_storage.py` use these modules.
 """

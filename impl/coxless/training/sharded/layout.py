@@ -20,7 +20,7 @@ def is_sharded(model: nn.Module) -> bool:
 
 
 class Layout:
-    """The sharding of one model."""
+    """How one model is sharded within its replica: its FSDP2 parameter groups, and their data-parallel ranks."""
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
@@ -28,11 +28,14 @@ class Layout:
         """FSDP's parameter groups, by module."""
         self._groups = [group for groups in self.modules.values() for group in groups]
         self.data_ranks = fsdp2.ranks_of(self._groups[0]) if self._groups else [dist.get_rank()]
-        """The siblings with which this rank splits the batch, and over which FSDP averages."""
+        """The local ranks, including this one, that split the replica's batch, and over which FSDP averages."""
         self.reshard()
 
     def reshard(self) -> None:
-        """Give the modules their sharded parameters back. All siblings have to, or their next all-gathers differ."""
+        """Free the parameters that FSDP has gathered, and give the modules their sharded ones back.
+
+        All ranks of the replica have to call it, or their next all-gathers differ.
+        """
         for group in self._groups:
             fsdp2.reshard(group)
 
@@ -42,11 +45,14 @@ class Layout:
         return not all(map(fsdp2.is_sharded, self._groups))
 
     def managed(self) -> Iterator[tuple[Tensor, Tensor | None]]:
-        """Yield each parameter that FSDP manages, and its gathered copy once there is one."""
+        """Yield each sharded parameter that FSDP manages with its gathered copy, which is None until first gathered."""
         return (pair for group in self._groups for pair in fsdp2.parameters_of(group))
 
     def check(self, optimizers: Iterable[Optimizer], rank: int, size: int) -> None:
-        """Raise ValueError unless the model is one replica on this host's `size` ranks, of which this is `rank`."""
+        """Raise ValueError unless the model is sharded over exactly this replica's ranks, in a supported way.
+
+        It also checks the parameters of `optimizers`. `rank` is the local rank, and `size` the replica's rank count.
+        """
         if (dist.get_rank(), dist.get_world_size()) != (rank, size):
             raise ValueError(
                 f"this is rank {dist.get_rank()} of {dist.get_world_size()} in torch's process group, and rank {rank} "

@@ -1,8 +1,9 @@
 """Checkpoints of a sharded model.
 
 Format:
-    - `shard-INDEX-of-SIZE/`: for each rank of a replica, a folder of `DataParallel` with its shard of the state.
-    - A checkpoint is whole if each of these has its position, with the same `stamp` in the entry `shard`.
+    - `shard-INDEX-of-SIZE/`: for each rank of a replica, a checkpoint folder (`restart/checkpoints.py`) with its shard.
+    - A checkpoint is *whole* if each of these folders has a file of its global step, and all those files are of the
+      same update: they have the same `stamp` in their entry `shard`.
 """
 
 from __future__ import annotations
@@ -27,26 +28,29 @@ logger = logging.getLogger(__name__)
 
 
 def folder_of_shard(folder: Path | Url, index: int, size: int) -> Path | Url:
-    """Return the folder of one of `size` shards, within that of all."""
+    """Return the subfolder of the checkpoint folder `folder` that is for shard `index` of `size`."""
     return folder / f"shard-{index}-of-{size}"
 
 
 class ShardCheckpoints(Checkpoints):
-    """The folder of one shard. It deletes a checkpoint only once a later one is known to be whole."""
+    """The checkpoint folder of one shard. It keeps a complete checkpoint until all shards have a later one."""
 
     def __init__(self, folder: str | os.PathLike[str] | Url, index: int, size: int, *, keep: int = 3) -> None:
-        """`folder` is that of all shards. The checkpoint that is being written counts for `keep`, unless that is 1."""
+        """Use the subfolder of `folder` that is for shard `index` of `size`. Nothing is written yet.
+
+        `keep` is the number of checkpoints to keep. It includes the one that is being written, unless it is 1.
+        """
         self._all, self._size = Checkpoints(folder, keep=keep), size
         super().__init__(folder_of_shard(self._all.folder, index, size), keep=max(1, keep - 1))
         self.whole: int | None = None
-        """The newest position that all shards are known to have."""
+        """The global step of the newest checkpoint that all shards are known to have."""
         self.incomplete: list[int] = []
-        """The positions after it that this rank has tried to write, and that some shard lacks."""
+        """The global steps after `whole` whose checkpoint this rank has tried to write, and some shard lacks."""
         self.has_nan = False
         """Whether the last checkpoint written here has NaN weights."""
 
     def refuse_other_layouts(self) -> None:
-        """Raise StateMismatchError if the folder of all shards has checkpoints that are cut in another way."""
+        """Raise StateMismatchError if the parent folder has unsharded checkpoints, or another number of shards."""
         folder = self._all.folder
         if sizes := self._all.shard_counts() - {self._size}:
             raise StateMismatchError(
@@ -61,7 +65,7 @@ class ShardCheckpoints(Checkpoints):
 
     def _clean_up(self, saved: int, own: _NonFinite) -> None:
         self.has_nan = own.nans > 0
-        while len(self.incomplete) > 1:  # the first one may be whole by the replica that wrote before this one
+        while len(self.incomplete) > 1:  # keep the oldest: the previous writer may have saved all its shards
             if (position := self.incomplete.pop()) != saved:
                 self._delete(position)
         if (whole := self.whole) is not None and whole <= saved and (counts := self._non_finite_at(whole)):
@@ -70,7 +74,10 @@ class ShardCheckpoints(Checkpoints):
 
 
 class ShardSaver(Saver):
-    """Saves one shard. All siblings begin a checkpoint at the same position, and find out whether it is whole."""
+    """Saves the checkpoints of this rank's shard.
+
+    All ranks of the replica begin a checkpoint at the same global step, and later tell each other if they wrote it.
+    """
 
     checkpoints: ShardCheckpoints
 
@@ -78,7 +85,7 @@ class ShardSaver(Saver):
         super().__init__(checkpoints, every, patience=patience)
         self.every, self._siblings = every, siblings
         self._open: int | None = None
-        """The position of the checkpoint that the siblings have begun, until its outcome is known."""
+        """The global step of the checkpoint that this replica has begun, until its ranks have shared the outcome."""
         self._seconds = 0.0
 
     def join(self, job: Job, *, begins: bool) -> None:
@@ -96,7 +103,15 @@ class ShardSaver(Saver):
         self.checkpoints.whole = position
 
     def due(self, position: int, *, first: bool) -> bool:
-        """As `Saver.due`, but only if every shard can be written now. Near a checkpoint it is a collective."""
+        """Return whether to copy the state for a checkpoint now: one is due, and every rank of this replica can write.
+
+        All ranks of the replica call it at the start of each step. It is a collective among them while a checkpoint is
+        due, or the outcome of the last one is unknown.
+
+        Args:
+            position: The global step.
+            first: Whether this replica is the one that writes checkpoints.
+        """
         is_due = super().due(position, first=first)
         if not self._due and self._open is None:
             return False

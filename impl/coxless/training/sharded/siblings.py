@@ -1,4 +1,4 @@
-"""The ranks of one replica: they agree on each failure and on SIGTERM, and end together."""
+"""Collectives among the ranks of one replica, by which they agree on each failure and on SIGTERM, and exit together."""
 
 from __future__ import annotations
 
@@ -32,39 +32,39 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 _ROW = 512
-"""The bytes that each sibling sends in a `gather`. A longer value costs a second collective."""
+"""The bytes that each rank sends in a `gather`. A longer value costs a second collective."""
 _LEAVING = "the end"
 _LINGER, _LINGER_AFTER_OWN_ERROR = 10.0, 1.0
-"""Seconds that a leaving rank waits for its siblings. After an error of its own they are probably stuck in FSDP."""
+"""Seconds that an exiting rank waits for the others of its replica. After its own error they may be stuck in FSDP."""
 _FOR_EVER = timedelta(days=365)
-"""The timeout of the group. `_trouble` ends a wait."""
+"""The timeout of the process group. It is never reached: `Siblings._trouble` aborts a wait that takes too long."""
 _LOOK_EVERY = 0.02
-"""Seconds between two looks at the siblings' connections."""
+"""Seconds between two checks of the connections to the other ranks of this replica."""
 
 
 class Siblings(Alone):
-    """The ranks of this replica, in a Gloo group of their own. See `Alone` for the methods.
+    """Runs collectives among the ranks of this replica, in their own Gloo process group. `Alone` is the interface.
 
-    A failure of that group ends the process: a shard is of no use without the others.
+    A failure of that process group exits the process: a shard is of no use without the other shards.
     """
 
     is_sharded = True
 
     def __init__(self, lane: Any, data_ranks: list[int], timeout: timedelta, longest: timedelta) -> None:
-        """Connect to the siblings, and start to watch for their deaths.
+        """Create a process group with the other ranks of this replica, and start a thread that detects their deaths.
 
         Args:
-            lane: This shard's view of the crew.
-            data_ranks: The siblings with which this rank splits the batch.
+            lane: This rank's `Lane`: a view of the crew in which each replica counts as one rank.
+            data_ranks: The local ranks, including this one, that split the replica's batch: FSDP's data-parallel ranks.
             timeout: How long a collective with other replicas may take.
-            longest: How long a sibling may keep the others waiting.
+            longest: How long to wait for another rank of this replica, before this process exits.
         """
         self.index, self.size = lane.local.rank, lane.local.world.world_size
         self.part, self.parts, self._source = data_ranks.index(self.index), len(data_ranks), data_ranks[0]
         self.termination = Termination()
         self.termination.agreed = False
         self.poll: Callable[[], object] = lambda: None
-        """Called while this rank waits. On the leader it passes a fault on to a sibling that waits in its lane."""
+        """Called during waits. On the replica's leader it relays a fault to ranks that wait for other replicas."""
         self._timeout, self._since, self._deadline = timeout.total_seconds(), 0.0, math.inf
         self._longest = longest.total_seconds()
         self._leaving = threading.Event()
@@ -82,21 +82,23 @@ class Siblings(Alone):
         lane.before_leave(self._close)
         parts = self.gather("the set-up", self.part)
         self.speakers = [parts.index(part) for part in range(self.parts)]
-        """For each part of the batch, the sibling that speaks for it."""
+        """For each data-parallel part of the batch, the lowest local rank that has it. Only that one counts in sums."""
         self._sources = [index for index, part in enumerate(parts) if part == 0]
         self.counts = self.index in self.speakers
 
     def gather(self, place: str, value: Any = None, *, patient: bool = False) -> list[Any]:
-        """All-gather a JSON value among the ranks of this replica. A SIGTERM of any of them then counts for all.
+        """All-gather a JSON value within this replica, and return the values by local rank.
+
+        If one of its ranks has received SIGTERM, all learn of it. If one is dead or takes too long, this process exits.
 
         Args:
-            place: A name for this call, which has to be the same on all of them.
+            place: A name for this call, which has to be the same on all ranks of the replica.
             value: This rank's value.
             patient: Wait without a time limit.
 
         Raises:
-            Terminated: A sibling ends for SIGTERM.
-            StateMismatchError: A sibling is at another place, or ends for another reason.
+            Terminated: Another rank of the replica is exiting after a SIGTERM.
+            StateMismatchError: Another rank of the replica has given another `place`, or exits for another reason.
         """
         with self._or_end(patient=patient):
             places, signalled, values = self._exchange(place, value)
@@ -104,7 +106,7 @@ class Siblings(Alone):
             self.termination.agree()
         if len(set(places)) == 1:
             return values
-        self._leaving.set()  # all have seen this, and all end
+        self._leaving.set()  # all ranks of the replica have seen the mismatch, and all exit
         if _LEAVING not in places:
             raise StateMismatchError(
                 f"rank {self.index} of this replica has come to {place}, and another one to "
@@ -130,7 +132,10 @@ class Siblings(Alone):
             width = needed
 
     def decide(self, place: str, function: Callable[[], T]) -> T:
-        """Call a function on the first sibling. All get its result, or CollectiveError."""
+        """Call `function` only on this replica's lowest rank, and return its result, a JSON value, on all its ranks.
+
+        A CollectiveError from `function` is raised on all of them. `place` names the call, and must be equal on all.
+        """
         try:
             own = [function() if self.index == 0 else None, None]
         except CollectiveError as error:
@@ -144,7 +149,11 @@ class Siblings(Alone):
 
     @contextmanager
     def together(self, place: str) -> Iterator[Callable[[bool], bool]]:
-        """A context for collectives with other replicas. It raises CollectiveError on all siblings, or on none."""
+        """Wrap collectives with other replicas, so that CollectiveError is raised on all this replica's ranks, or none.
+
+        The ranks agree on that at the block's end, or earlier if the block calls the yielded function. That function
+        takes a flag, and returns whether it is true on all of them. `place` names the block, and must be equal on all.
+        """
         is_open = True
 
         def agree(flag: bool) -> bool:
@@ -166,7 +175,7 @@ class Siblings(Alone):
             agree(True)
 
     def add_up(self, tensor: Tensor) -> None:
-        """All-reduce a tensor in place within this replica. Ranks that have the same rows count once."""
+        """Sum a tensor in place over this replica. Tensor-parallel ranks, which have the same samples, count once."""
         self.gather(f"a sum of {tensor.dtype} {tuple(tensor.shape)}")  # Gloo aborts the process if sizes differ
         total = tensor.cpu() if self.counts else torch.zeros_like(tensor, device="cpu")
         with self._or_end():
@@ -174,19 +183,26 @@ class Siblings(Alone):
         tensor.copy_(total)
 
     def of_first(self, tree: object) -> Any:
-        """Broadcast nested values and tensors from this replica's lowest rank. Call it right after a `gather`."""
+        """Broadcast nested values and tensors from this replica's lowest rank to its other ranks, and return them.
+
+        Call it right after a `gather`.
+        """
         with self._or_end():
             return broadcast_state(self._group, tree, 0)
 
     def of_first_part(self, tree: object) -> Any:
-        """As `of_first`, but from the sibling with the batch's first part and this rank's tensor-parallel index."""
+        """Broadcast nested values and tensors along this replica's data-parallel dimension, and return the result.
+
+        The source is data-parallel rank 0 with this rank's tensor-parallel index. Call it right after a `gather`.
+        """
         with self._or_end():
             return {source: broadcast_state(self._group, tree, source) for source in self._sources}[self._source]
 
     def leave(self, error: BaseException | None) -> bool:
-        """Tell this replica's other ranks that this one ends, wait briefly, and return whether all of them end too.
+        """Tell this replica's other ranks that this one exits, wait briefly, and return whether all of them exit too.
 
-        After this call the exit of one of them no longer kills this process, so it can write its shard.
+        `error` is the reason; None if the script has ended normally. After this call the exit of another rank of the
+        replica no longer kills this process, so it can write its shard.
         """
         if not self._leaving.is_set():
             self._leaving.set()
@@ -210,7 +226,8 @@ class Siblings(Alone):
     def _trouble(self) -> str | None:
         if time.monotonic() > self._deadline:
             return "it has not come in time"
-        # A poll is a sign of life. No lane waits longer, so a sibling hangs, and the other replicas must notice that.
+        # A poll is a sign of life to the other replicas, so stop polling after `_timeout`. No collective with them
+        # takes longer, so a rank of this replica hangs, and they must notice that.
         if not self._leaving.is_set() and time.monotonic() - self._since < self._timeout:
             self.poll()
         return None
@@ -225,10 +242,17 @@ class Siblings(Alone):
             _end(f"another rank of this replica is gone or hangs ({error})")
 
     def _watch(self, deaths: Any, overdue: float) -> None:
-        """End the process when a sibling has died. NCCL would not notice, and keep all replicas waiting."""
+        """Poll for the death of another rank of this replica, and then exit the process. It runs on its own thread.
+
+        NCCL would not notice the death, and keep all replicas waiting.
+
+        Args:
+            deaths: The `DeathWatch` that holds idle connections to those ranks.
+            overdue: Seconds after which a silent machine counts as dead. A closed connection counts at once.
+        """
         heard = time.monotonic()
         while not self._leaving.wait(_LOOK_EVERY):
-            with suppress(RuntimeError):  # the training thread has changed the list meanwhile
+            with suppress(RuntimeError):  # the training thread has changed the set of watched ranks meanwhile
                 misses, is_silent = deaths.misses_a_peer, bool(deaths.silent)
                 if not misses:
                     heard = time.monotonic()

@@ -18,7 +18,7 @@ from coxless.training.state.structure import Structure
 from coxless.training.state.training_state import Stateful, TrainingState
 
 SHARD = "shard"
-"""The entry of a state that says which shard it is, and of which update."""
+"""The key of the state dict's entry that says which shard it is, and from which update."""
 
 
 class _Shard(nn.Parameter):  # type: ignore[misc]  # torch's types are not followed
@@ -48,7 +48,10 @@ class _ShardedContents(Contents):
         return {name: self.shard_of(each) for name, each in super().parameters().items()}
 
     def shard_of(self, parameter: Tensor) -> Tensor:
-        """Return the same `_Shard` for as long as a parameter keeps its memory; a plain parameter as it is."""
+        """Return a plain parameter that aliases this rank's shard of a DTensor. A plain tensor is returned as it is.
+
+        The same object is returned for as long as the DTensor keeps its local tensor.
+        """
         if (memory := local(parameter)) is parameter:
             return parameter
         shard = self._shards.get(id(parameter))
@@ -69,14 +72,14 @@ class ShardedState(TrainingState):
 
         Args:
             layout: How the model is sharded.
-            siblings: The other ranks of this replica.
-            arguments: Those of `TrainingState`.
+            siblings: Runs collectives with the other ranks of this replica.
+            arguments: For `TrainingState`: the model, the optimizer, the scheduler and so on.
         """
         super().__init__(*arguments)
         self.layout, self.siblings, self.contents = layout, siblings, _ShardedContents(self.model)
         self.scale = GradientScale(layout)
         self.has_partial_gradients = False
-        """Whether `complete_gradients` has ever had work. No gradient can then be sent during the backward pass."""
+        """Whether `complete_gradients` has ever redistributed a gradient. The all-reduce then waits for backward()."""
 
     def parameters(self) -> list[nn.Parameter]:
         """Returns the shards of the optimizer's parameters."""
@@ -91,19 +94,22 @@ class ShardedState(TrainingState):
         self.layout.reshard()
 
     def complete_gradients(self) -> None:
-        """Gives each gradient the layout of its parameter. Sequence parallelism leaves partial sums."""
+        """Redistributes each DTensor gradient to the placements of its parameter, which may be a collective.
+
+        Sequence parallelism needs this, since it leaves partial sums.
+        """
         for each in self.optimized():
             if is_dtensor(each.grad) and each.grad.placements != each.placements:
                 each.grad, self.has_partial_gradients = each.grad.redistribute(placements=each.placements), True
 
     def _described(self) -> tuple[object, Structure, tuple[int, int]]:
         before, described = self._structure, super()._described()
-        if described is not before and self.layout.is_gathered:  # a hook has asked, during the backward pass
+        if described is not before and self.layout.is_gathered:  # a backward hook has asked: do not cache that
             self._structure = None
         return described
 
     def register(self, name: str, thing: Stateful) -> None:
-        """Adds an object to the state. Of one with DTensors, such as an EMA, only this rank's shards are."""
+        """Adds an object to the training state. If it has DTensors, as an EMA may, only this rank's shards count."""
         state = thing.state_dict()
         is_sharded = isinstance(state, Mapping) and any(map(is_dtensor, state.values()))
         super().register(name, _Sharded(thing) if is_sharded else thing)
@@ -113,11 +119,14 @@ class ShardedState(TrainingState):
         return _Sharded(self.model).state_dict()
 
     def load_model(self, state: Mapping[str, Any], **options: bool) -> None:
-        """Loads a result of `model_state`."""
+        """Loads a model state dict that has this rank's shards. `options` go to the model's `load_state_dict`."""
         _Sharded(self.model).load_state_dict(state, **options)
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns this rank's part of the training state. Raises TypeError for DTensors that could not be loaded."""
+        """Returns this rank's shard of the training state, with plain tensors in place of DTensors.
+
+        Raises TypeError for a DTensor that could not be loaded again, such as optimizer state with its own layout.
+        """
         self.reshard()
         state, moments = super().state_dict(), []
         for place, parameter, entries in self._optimizer_entries(state):
@@ -175,7 +184,7 @@ class ShardedState(TrainingState):
 
 
 class _Sharded:
-    """Shows an object whose state dict has DTensors as one with this rank's shards."""
+    """Wraps an object whose state dict has DTensors, so that it saves and loads this rank's shards as plain tensors."""
 
     def __init__(self, thing: Any) -> None:
         self._thing = thing
@@ -191,7 +200,7 @@ class _Sharded:
 
 
 def _like(other: Any, shard: Tensor) -> Any:
-    """Returns the DTensor with the layout of `other` that has this shard on this rank. It may have another dtype."""
+    """Returns a DTensor with the layout of the DTensor `other`, and `shard` as its local tensor. Dtypes may differ."""
     layout = {"shape": other.shape, "stride": other.stride()}
     return type(other).from_local(shard, other.device_mesh, other.placements, **layout)
 
@@ -201,7 +210,10 @@ def _layout_of(tensor: Any) -> object:
 
 
 def refuse_dtensors(node: object, place: str) -> None:
-    """Raises TypeError if nested containers have a DTensor, which a transfer would take for a plain tensor."""
+    """Raises TypeError if the nested containers `node` have a DTensor. `place` names `node` in the message.
+
+    A state transfer would mistake a DTensor for a plain tensor.
+    """
     if is_dtensor(node):
         raise TypeError(f"{place} is a DTensor: keep its full_tensor(), or register a module that has it")
     if isinstance(node, Mapping | list | tuple):

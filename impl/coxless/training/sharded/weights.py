@@ -1,7 +1,7 @@
-"""Weights each rank's gradient before FSDP averages it, and combines the siblings' steps into that of their replica.
+"""Weights each rank's gradient before FSDP averages it, and combines the ranks' weights and reports for their replica.
 
 FSDP takes the plain mean over its ranks. Their parts of the batch differ in length whenever it does not divide evenly,
-as after the loss of a replica. So each rank's gradient is first multiplied by its weight, over the mean weight.
+as after the loss of a replica. So each rank's gradient is first multiplied by its `Step.weight`, over the mean weight.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from coxless.training.sharded.siblings import Siblings
 from coxless.training.step import Step
 
 _WEIGHTS = 1 << 52
-"""No name has a larger key. Added to one, it gives the key for the sum of that name's weights."""
+"""The largest hash of a name in `Step.report`. A name's hash plus this is the key for the sum of its weights."""
 
 
 class GradientScale:
@@ -39,14 +39,14 @@ class GradientScale:
             weakref.finalize(self, module.register_forward_pre_hook(hook).remove).atexit = False
 
     def hook(self, groups: Sequence[Any]) -> None:
-        """Install the hook on those gathered parameters of FSDP's `groups` that are trained and lack it."""
+        """Register the gradient-scaling hook on each trained, gathered parameter of FSDP's `groups` that lacks it."""
         for sharded, gathered in (pair for group in groups for pair in fsdp2.parameters_of(group)):
             if gathered is not None and gathered.requires_grad and self._hooked.get(id(sharded)) is not gathered:
                 self._hooked[id(sharded)] = gathered
                 gathered.register_hook(partial(_scaled, weakref.ref(self)))
 
     def check(self) -> None:
-        """Raise RuntimeError if a gradient has gone past the hooks."""
+        """Raise RuntimeError if a parameter under FSDP has a gradient, but never got the hook that scales it."""
         for sharded, gathered in self._layout.managed():
             if id(sharded) not in self._hooked and gathered is not None and sharded.grad is not None:
                 raise RuntimeError(
@@ -68,21 +68,24 @@ def _scaled(scale: weakref.ref[GradientScale], gradient: Tensor | None) -> Tenso
 
 
 class ReplicaStep:
-    """A replica's `Step`, as the gradient average sees it: its weight and metric are those of all its ranks."""
+    """Wraps this rank's `Step` for the average across replicas, with the weight and metric of the whole replica."""
 
     def __init__(self, step: Step, siblings: Siblings) -> None:
         self._step, self._siblings = step, siblings
         self._agreed: tuple[float, float] | None = None  # `weight` and `whole`
         self.metric: float | None = None
         self._used: list[float] | None = None
-        """The weight of each part of the batch, with which the backward passes have scaled."""
+        """The `Step.weight` of each data-parallel rank, by which the backward passes have scaled the gradients."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._step, name)
 
     @property
     def weight(self) -> float:
-        """The sum of the weights of the batch's parts. Without FSDP there is one, so no collective has to tell."""
+        """This replica's weight in the gradient average: the sum of `Step.weight` over its data-parallel ranks.
+
+        Until they have exchanged their weights it is this rank's own, which without FSDP is already that sum.
+        """
         return self._step.weight if self._agreed is None else self._agreed[0]
 
     def whole(self) -> float:
@@ -100,9 +103,12 @@ class ReplicaStep:
         return self._used[self._siblings.part] * len(self._used) / total if total else 0.0
 
     def close(self, report: Sequence[float]) -> list[float]:
-        """Combine the siblings' weights, metrics and reports. Returns the replica's report, for `reported_of`.
+        """Combine the weights, metrics and reports of this replica's ranks, in a collective before the average.
 
-        Raises RuntimeError if a weight has changed since the first backward pass.
+        `report` has this rank's numbers from `Step.report`, as `OwnReport.row` encodes them. Returns such a row for the
+        whole replica, with extra keys that `reported_of` decodes.
+
+        Raises RuntimeError if a rank's `Step.weight` has changed since the first backward pass.
         """
         metric = None if self._step.metric is None else float(self._step.metric)
         weights, everybody = self._gather("an average of the gradients", [metric, report])
@@ -138,9 +144,10 @@ class ReplicaStep:
 
 
 def reported_of(sums: Mapping[str, Sequence[Any]]) -> dict[str, list[Any]]:
-    """Turn the `totals_of` the replicas' reports into those of the ranks' own.
+    """Decode the reports of sharded replicas: return `[sum, mean, any]` over all ranks, by each reported name's hash.
 
-    Not every rank of a replica need report a name, so its mean travels as two sums under keys of their own.
+    `sums` is the result of `totals_of` for the rows from `ReplicaStep.close`. Not every rank of a replica need report a
+    name, so its mean is sent as two sums under extra keys: the weighted values, and the weights.
     """
     totals = {}
     for key, (total, _, is_set) in sums.items():
