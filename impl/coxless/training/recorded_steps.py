@@ -1,7 +1,7 @@
 """Records the timing of each training step in the run's recording: who waited for whom, and what recovery took.
 
 With COXLESS_TRACE=FOLDER, `DataParallel` writes one file more for each process, `training….jsonl`. `coxless report`
-shows these times. The driver adds the events of its machine, which `coxless validate` checks.
+shows these times. The driver adds the events of the training state machine, which `coxless validate` checks.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class RecordedSteps:
         """The iteration of the last gradient bucket that was sent, and the time of that."""
 
     def __call__(self, name: str, iteration: IterationLike, details: Mapping[str, object]) -> None:
-        """Handle an event of `DataParallel`, and record it if it is a failure or has a duration."""
+        """Write the event `name` of `DataParallel` to the trace recording, if it is a failure or has a duration."""
         if not self._begun:
             self._begun = True
             self._begin(iteration.participants[iteration.index].rank)
@@ -40,7 +40,7 @@ class RecordedSteps:
         ended = now()
         if name == "bucket":
             self._sent = (iteration.number, ended)
-        elif name == "failed":  # it may have waited for a rank that was gone
+        elif name == "failed":  # the all-reduce may have waited for a rank that was gone
             began = self._sent[1] if self._sent[0] == iteration.number else ended
             self.recorder.write(name, k=iteration.number, b=began, e=ended, reason=str(details["reason"]))
         elif name in LASTING:

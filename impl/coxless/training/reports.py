@@ -36,7 +36,7 @@ class Names:
         self._checked: set[str] = set()
 
     def check(self, name: str) -> None:
-        """Warns once if this name was never reported here, and a similar one was."""
+        """Warns once of a likely typo: if this process never gave `name` to `Step.report`, but gave a similar name."""
         if self.reported and name not in self.reported and name not in self._checked:
             self._checked.add(name)
             for similar in difflib.get_close_matches(name, self.reported, 1, 0.7):
@@ -54,21 +54,22 @@ class Reported:
         self._totals, self._names = totals, names
 
     def mean(self, name: str) -> float:
-        """Returns the mean over the ranks, each weighted by its `step.weight`. Without any number it is NaN.
+        """Returns the mean over the ranks of what they gave to `Step.report` as `name` in the last committed update.
 
-        For a loss that is a mean over each rank's samples, this is the loss of the global batch.
+        Each rank is weighted by its `step.weight`. Without any number the mean is NaN. For a loss that is a mean over
+        each rank's samples, this is the loss of the global batch.
         """
         return self._of(name).mean
 
     def sum(self, name: str) -> float:
-        """Returns the sum of all numbers that the ranks have reported under this name in that update."""
+        """Returns the sum of the numbers that all ranks gave `Step.report` as `name` in the last committed update."""
         return self._of(name).sum
 
     def any(self, name: str) -> bool:
-        """Returns whether any rank has reported True, or a number other than 0. Use it for the condition of a `break`.
+        """Returns whether any rank gave `Step.report` a true or nonzero value as `name` in the last committed update.
 
-        Unlike `mean` and `sum`, it starts as False after a resume from a checkpoint. So the deadline that has stopped
-        one run does not stop the next.
+        Use it for the condition of a `break`. Unlike `mean` and `sum`, it starts as False after a resume from a
+        checkpoint. So the deadline that has stopped one run does not stop the next.
         """
         return self._of(name).any
 
@@ -82,14 +83,17 @@ class Reported:
 
 
 class OwnReport:
-    """Collects one rank's calls of `Step.report` in one attempt. Tensors are read only in `row`, a device sync."""
+    """Collects one rank's calls of `Step.report` in one run of the loop body. Only `row` syncs with the device."""
 
     def __init__(self) -> None:
         self._numbers: dict[str, list[tuple[Any, float]]] = {}
         self.calls = 0
 
     def add(self, numbers: Mapping[str, Any], share: float) -> None:
-        """Adds named scalars, with weight `share` in this rank's means. Raises TypeError for other values."""
+        """Records the named scalars of one call of `Step.report`. Raises TypeError for a value that is no scalar.
+
+        `share` is their weight in this rank's mean of each name, such as a micro-batch's share of the samples.
+        """
         self.calls += 1
         for name, value in numbers.items():
             if isinstance(value, Tensor) and value.numel() == 1 and not value.is_complex():
@@ -104,7 +108,7 @@ class OwnReport:
             self._numbers.setdefault(name, []).append((value, share))
 
     def row(self) -> list[float]:
-        """Returns what this rank sends: for each name a hash of it, the sum of its numbers, and their mean."""
+        """Returns this rank's reported numbers as a flat list to send: for each name its hash, sum and mean."""
         row: list[float] = []
         for name, given in self._numbers.items():
             parts = [(float(value), share) for value, share in given]
@@ -113,10 +117,10 @@ class OwnReport:
 
 
 def totals_of(rows: Sequence[Sequence[float]], weights: Sequence[float]) -> dict[str, list[Any]]:
-    """Combines the ranks' reports. Returns the fields of `Totals` by the hash of each name, as `Reported` takes them.
+    """Combines the numbers that all ranks gave to `Step.report`. Returns [sum, mean, any] by the hash of each name.
 
     Args:
-        rows: The `OwnReport.row` of each rank, which may be padded with zeros.
+        rows: For each rank, a flat list of (name's hash, sum, mean) triples, which may be padded with zeros.
         weights: The weight of each rank in the means.
     """
     given: dict[str, list[tuple[float, float, float]]] = {}
@@ -136,7 +140,10 @@ def totals_of(rows: Sequence[Sequence[float]], weights: Sequence[float]) -> dict
 
 
 def without_flags(totals: Mapping[str, Sequence[Any]]) -> dict[str, list[Any]]:
-    """Returns the result of `totals_of` as a resumed job has it: `Reported.any` is False for each name."""
+    """Returns a copy of `totals`, which has [sum, mean, any] for each reported name, with each `any` set to False.
+
+    A job that resumes from a checkpoint uses it, so that the flag that stopped the last run does not stop this one.
+    """
     return {key: [total, mean, False] for key, (total, mean, _) in totals.items()}
 
 

@@ -71,7 +71,7 @@ def check_trainable(model: nn.Module, optimizers: Iterable[Optimizer]) -> None:
 
 
 def check_sharded(crew: object, scaler: GradScaler | None) -> None:
-    """Raise TypeError unless `DataParallel` can train a sharded model with this crew and this scaler."""
+    """Raise TypeError if a sharded model cannot be trained: `crew` has no `device_mesh`, or `scaler` is enabled."""
     if not hasattr(crew, "device_mesh"):
         raise TypeError(
             "the model is sharded over ranks (it has DTensors), and each rank of this crew needs a whole one. Start "
@@ -83,7 +83,10 @@ def check_sharded(crew: object, scaler: GradScaler | None) -> None:
 
 
 def refuse_shards(*arguments: object) -> None:
-    """Raise TypeError if the arguments of `once` have DTensors, of which its one rank would see only a shard."""
+    """Raise TypeError if these arguments for `DataParallel.once` contain a DTensor.
+
+    `once` runs its function on one rank, which would see only its own shard.
+    """
     if any(map(is_dtensor, tree_leaves(arguments))):
         raise TypeError(
             "once() got a DTensor, and its function runs on one rank, which has one shard: call full_tensor() on all "
@@ -103,11 +106,11 @@ def refuse_distributed(optimizer: object) -> None:
 def check_scheduled(optimizers: Iterable[Optimizer], schedulers: Iterable[object]) -> None:
     """Raise ValueError if an optimizer has a learning rate scheduler that is not part of the training state.
 
-    A joining rank would train with another learning rate. `schedulers` has the trainer's own, and all registered
-    objects.
+    A joining rank would train with another learning rate. `schedulers` has what is in the training state: the
+    schedulers given to `DataParallel`, and all objects given to its `register`.
     """
     known = {id(getattr(each, "optimizer", None)) for each in schedulers}
-    # The mark that torch itself sets, to see whether scheduler and optimizer step in the right order.
+    # This reads a flag that torch itself sets, to see whether scheduler and optimizer step in the right order.
     if any(has_scheduler(each) and id(each) not in known for each in optimizers):
         raise ValueError(
             "the optimizer has a scheduler of its learning rate, which DataParallel does not know: give it as the "
@@ -149,14 +152,18 @@ class LoopBodyGuard:
             weakref.finalize(self, optimizer.register_step_pre_hook(refuse).remove).atexit = False
 
     def watch(self, *, first: bool = False) -> None:
-        """Start watching a loop body. In the `first` update, also note whether it computes any gradient."""
+        """Start to detect calls that the loop body must leave to the trainer, such as `optimizer.step()`.
+
+        With `first`, for this process's first update, also note whether the body computes any gradient, to detect a
+        `zero_grad()` after the backward pass.
+        """
         self._refusing, self._had_gradients, self._before = True, False, (self._made(), notes_of(self._scaler))
         self._hooks = (
             [GradientHook(each, self._look, _has_nonzero_gradient) for each in self._trained()] if first else []
         )
 
     def release(self) -> None:
-        """Stop watching, since the loop body has ended or was left."""
+        """Allow `optimizer.step()` again and remove the gradient hooks, since the loop body has ended or was left."""
         self._refusing = False
         while self._hooks:
             hook = self._hooks.pop()
@@ -174,7 +181,10 @@ class LoopBodyGuard:
             )
 
     def check_gradients(self) -> None:
-        """Raise RuntimeError if the first loop body computed gradients, but none is left after the average."""
+        """Raise RuntimeError if the first loop body computed gradients and then dropped them, as by `zero_grad()`.
+
+        Call it after the gradients are all-reduced.
+        """
         if self._had_gradients and not any(map(_has_nonzero_gradient, self._trained())):
             raise RuntimeError(
                 "the loop body dropped its gradients after the backward pass: leave out zero_grad(). DataParallel "

@@ -17,20 +17,23 @@ class StepWork(Protocol):
     """The interface through which a `Step`, the object that a training loop gets, delegates its work to the trainer."""
 
     unwinds: bool
-    """Whether the loop body is inside `with step:`."""
+    """Whether the loop body is inside `with step:`, so that a failed collective exits that block."""
 
     @property
     def place(self) -> tuple[int, int, bool]:
-        """This rank's index among the step's ranks, their number, and whether it has been in the job longest."""
+        """A tuple: this rank's index in the step, the number of ranks, and whether this rank has served longest."""
 
     def average(self, *, again: bool) -> None:
         """Averages the gradients over the ranks. A second call in one step does nothing, unless `again` is true."""
 
     def micro_batches(self, batch: Any, max_samples: int, weight: Callable[[Any], Any] | None) -> Iterator[Any]:
-        """Splits this rank's batch into micro-batches of at most `max_samples` samples, for gradient accumulation."""
+        """Splits this rank's batch into micro-batches of at most `max_samples` samples, for gradient accumulation.
+
+        `weight` returns a micro-batch's weight in the gradient. With None, that is its number of samples.
+        """
 
     def report(self, numbers: Mapping[str, Any]) -> None:
-        """Records named numbers, which are sent with this step's gradients. See `Step.report`."""
+        """Records named numbers, such as the loss, which are sent to all ranks with this step's gradients."""
 
     def all_gather(self, tensor: torch.Tensor) -> torch.Tensor:
         """Returns the tensors of all ranks, concatenated along dimension 0."""
@@ -51,20 +54,20 @@ class Step:
     """
 
     position: int
-    """The number of updates committed so far. It is the same on all participants."""
+    """The global step: the number of updates committed so far. It is the same on all participants."""
     iteration: IterationLike
     weight: float = field(default=1.0)
     """This rank's relative weight in the gradient average. Set it to the number of terms in the mean of its loss: its
     samples, as `shard` does, or its tokens that are not padding.
 
     A participant without any gradient does not count when others have one. When all weights are 0, the update is
-    committed and changes nothing but the position.
+    committed and changes nothing but `position`.
     """
     metric: float | None = field(default=None)
-    """The number that ReduceLROnPlateau gets after this update.
+    """This rank's metric for a ReduceLROnPlateau scheduler, which steps after this update.
 
-    It gets the mean over the participants that give one, each by its weight. When nobody gives one, the scheduler
-    makes no step."""
+    The scheduler gets the mean over the participants that set a metric, each by its `weight`. If none does, the
+    scheduler makes no step."""
     positions: int = field(default=1)
     """How many steps this update adds to `position`. A rank with another value than the others gets
     StateMismatchError.
@@ -79,7 +82,7 @@ class Step:
     length: int = field(default=0, init=False, repr=False)
     """The number of samples in an IterableDataset; 0 if it is not known."""
     batch: str = field(default="", init=False, repr=False)
-    """A description of the loop's present batch, if the position does not determine it. The ranks compare it."""
+    """A description of the loop's present batch, if the global step does not determine it. The ranks compare it."""
 
     @property
     def index(self) -> int:
@@ -113,9 +116,9 @@ class Step:
         Args:
             batch: A tensor, or tuples, lists and dictionaries of tensors. None gives no piece.
             max_samples: The most samples in one forward pass.
-            weight: For a loss that is no mean over samples. It gets a piece, and returns how many terms the mean of
-                its loss has, such as its tokens that are not padding. `step.weight` becomes the sum of these numbers,
-                and a piece with 0 is left out.
+            weight: A function, for a loss that is not a mean over samples. It gets a piece, and returns how many terms
+                the mean of its loss has, such as its tokens that are not padding. `step.weight` becomes the sum of
+                these numbers, and a piece with 0 is left out.
 
         Raises:
             TypeError: `max_samples` is no int, or the batch has nothing that can be cut.
@@ -205,7 +208,7 @@ class Step:
         return whole if self.weight == weight else 0.0
 
     def average(self, *, again: bool = False) -> None:
-        """Averages the gradients now, instead of after the loop body.
+        """Averages the gradients over the ranks now, instead of after the loop body.
 
         Before the call, each rank has its own gradients. Afterwards they are the same on all ranks, and can be clipped
         or unscaled. Either all ranks call this, or none. Set `step.weight` (this rank's weight in the average) and
@@ -235,7 +238,7 @@ class Step:
 
 
 Observer = Callable[[str, IterationLike, Mapping[str, object]], None]
-"""Called with the name of an event, the iteration, and details."""
+"""A callback for training events. It gets the event's name, the iteration, and the event's details."""
 
 
 def all_observers(*observers: Observer) -> Observer:

@@ -60,8 +60,7 @@ __all__ = ["CrewLike", "DataParallel", "IterationLike", "Observer", "Step", "Tra
 
 _trainers: weakref.WeakKeyDictionary[Any, weakref.ref[DataParallel]] = weakref.WeakKeyDictionary()
 _trained: weakref.WeakSet[Any] = weakref.WeakSet()
-"""The crews that have trained. Their record is about the updates of their trainer, so no other one can go on from
-it."""
+"""The crews that have trained. Their record in the store is about that trainer's updates, so no other can use them."""
 
 
 class DataParallel:
@@ -132,7 +131,7 @@ class DataParallel:
         check_finite: bool = True,
         seed_generators: bool = True,
     ) -> None:
-        """Sets up the training, without communicating with other ranks yet. A sharded model's ranks meet on their host.
+        """Sets up the training. It does not communicate yet, except among the ranks of one host for a sharded model.
 
         Args:
             crew: The ranks that train together.
@@ -204,7 +203,7 @@ class DataParallel:
             {"bucket_bytes": bucket_bytes, "reduce_dtype": reduce_dtype, "compare_every": compare_every},
         )
         timeout, folder = duration_from_env(COLLECTIVE_TIMEOUT, timeout), Settings().checkpoint() or checkpoint
-        patience = timeout.total_seconds() / 2  # the others wait for a rank that waits for its disk
+        patience = timeout.total_seconds() / 2  # for the disk; the other ranks wait in a collective meanwhile
         if is_sharded(whole):
             check_sharded(crew, scaler)
             crew, self._state, storage = _as_shard(crew, parts, timeout, folder, keep, every)
@@ -246,7 +245,7 @@ class DataParallel:
 
     @property
     def position(self) -> int:
-        """The number of updates applied to the model so far."""
+        """The global step: the number of updates applied to the model so far."""
         return self._state.position
 
     @property
@@ -348,7 +347,7 @@ class DataParallel:
         def work() -> bool:
             if driver.machine.first and driver.siblings.index == 0 and not done:
                 done.append(function(*arguments, **named))
-            return driver.in_body() is None or barrier(driver.participants)  # outside of a loop the vote tells it
+            return driver.in_body() is None or barrier(driver.participants)  # outside a loop, the vote is the barrier
 
         driver.together(Kind.ONCE, work)
 
@@ -478,12 +477,16 @@ class DataParallel:
 def _as_shard(
     crew: Any, parts: tuple[Any, ...], timeout: timedelta, folder: Any, keep: int, every: int
 ) -> tuple[CrewLike, TrainingState, Storage]:
-    """Returns the crew, the state and the storage for one shard of a model. `parts` are for `TrainingState`."""
+    """Returns the crew, the training state and the checkpoint storage for this rank's shard of a sharded model.
+
+    That crew has the ranks with the same local rank on all hosts. `parts` are the arguments of `TrainingState`, and the
+    arguments after it are those of `DataParallel`, with `folder` for its `checkpoint`.
+    """
     layout, index, size = Layout(parts[0]), crew.local.rank, crew.local.world.world_size
     layout.check(optimizers_of(parts[1]), index, size)
     checkpoints = None if folder is None else ShardCheckpoints(folder, index, size, keep=keep)
     lane = crew._lane()
-    # A sibling may be in a collective, in quarantine, or wait for another replica to restart.
+    # Another rank of this replica may be in a collective, in quarantine, or wait for another replica to restart.
     longest = 2 * timeout + lane.timing.timeout + duration_from_env(REJOIN_TIMEOUT, REJOIN_PATIENCE, zero=True)
     siblings = Siblings(lane, layout.data_ranks, timeout, longest)
     state = ShardedState(layout, siblings, *parts)

@@ -15,7 +15,7 @@ from coxless.training.data.loading import Loaded, Loading, Part, Task
 from coxless.training.data.workers import begin_worker
 
 Numbers = Callable[[Part], list[int]]
-"""Returns the dataset indices of a part."""
+"""A function that returns the dataset indices of one rank's part of a global batch."""
 
 
 class Ahead:
@@ -29,7 +29,7 @@ class Ahead:
 
         Args:
             dataset: A map-style dataset.
-            numbers: Returns the dataset indices of a part.
+            numbers: Returns the dataset indices of one rank's part of a global batch.
             seed: Seeds the random numbers that the dataset draws.
             options: For torch's DataLoader.
 
@@ -44,9 +44,9 @@ class Ahead:
         self._expected: Part | None = None
         """The part that the workers deliver next."""
         self.length = 0
-        """The number of samples in a stream, as soon as it has ended once."""
+        """The number of samples in an IterableDataset, once it has been read to its end; otherwise 0."""
         self.checksum = 0
-        """The checksum of the last global batch from a stream."""
+        """The checksum of the last global batch from an IterableDataset."""
         options.pop("persistent_workers", None)  # the DataLoader sees one endless epoch
         self._begin: Callable[[int], None] | None = options.pop("worker_init_fn", None)
         # A clone, or the loader would draw from the default generator, and so change the model's initial weights.
@@ -57,15 +57,17 @@ class Ahead:
         self._results: Iterator[Loaded] | None = None
 
     def start(self) -> None:
-        """Starts the workers, each with a copy of the dataset as it is now."""
+        """Starts the DataLoader's workers, each with a copy of the dataset as it is now."""
         self._results = self._start()
 
     def stop(self) -> None:
-        """Ends the workers, and drops what they have loaded."""
+        """Ends the DataLoader's workers, and drops the batches that they have prefetched."""
         self._results = self._expected = None
 
     def load(self, part: Part) -> Any:
-        """Returns the collated samples of a part. Prefetched parts are dropped unless this is the expected one.
+        """Returns the collated samples of `part`, one rank's share of a global batch.
+
+        Prefetched batches are dropped unless `part` follows the previous one: the next global step, split the same way.
 
         Raises:
             Exception: What the dataset raises, or what the DataLoader says of a worker that has died. The next call
@@ -74,7 +76,7 @@ class Ahead:
         if part != self._expected:
             self._tasks.begin(part)
             self._loading.begin(self._tasks.series)
-        self._expected = None  # until all went well
+        self._expected = None  # set again once the load has succeeded
         if self._results is None:
             self._results = self._start()
         try:
@@ -101,12 +103,12 @@ class Ahead:
         context = self._loader.multiprocessing_context or multiprocessing
         forked = self._loader.num_workers > 0 and context.get_start_method() == "fork"
         self._loader.worker_init_fn = partial(begin_worker, self._begin, forked)
-        with no_garbage_collection():  # a forked worker must collect none before `begin_worker`
+        with no_garbage_collection():  # a forked worker must not collect garbage before `begin_worker`
             return iter(self._loader)
 
 
 class _Tasks:
-    """The DataLoader's sampler: an endless series of tasks, one for each step, which `begin` can restart."""
+    """The DataLoader's sampler: an endless series of load requests, one for each global step. `begin` restarts it."""
 
     def __init__(self, numbers: Numbers) -> None:
         self._numbers = numbers
@@ -114,7 +116,7 @@ class _Tasks:
         self.series = 0
 
     def begin(self, part: Part) -> None:
-        """Restart at this part, under a new series number, so that results of earlier tasks are dropped."""
+        """Restart the sampler at `part` of a batch, and increment `series`, so that earlier requests are dropped."""
         self._next = part
         self.series += 1
 

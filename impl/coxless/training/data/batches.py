@@ -21,7 +21,7 @@ class StepLike(Protocol):
 
     @property
     def position(self) -> int:
-        """The number of updates committed so far."""
+        """The global step: the number of updates committed so far."""
 
     @property
     def index(self) -> int:
@@ -35,7 +35,10 @@ class StepLike(Protocol):
         """Sets the gradient weight from this rank's `own` samples, of `whole` in the global batch."""
 
     def loads(self, samples: str, length: int) -> None:
-        """Declares the batch's data source, which the ranks compare. See `Step.loads`."""
+        """Declares the dataset of this step's batch, so that the ranks can check that they all use the same.
+
+        `samples` describes the dataset. `length` is the number of samples in an IterableDataset; 0 if unknown.
+        """
 
 
 class Batches:
@@ -46,7 +49,7 @@ class Batches:
             images, labels = batches(step)
             loss(model(images), labels).backward()
 
-    The batch of a position is the same for any number of participants, and so is its length. Every pass over the
+    The batch of a global step is the same for any number of participants, and so is its length. Every pass over the
     dataset visits every sample once, in another random order. An attempt that fails gives the same samples again.
 
     The workers load the next batches in advance. What they have loaded is dropped only when the participants change,
@@ -54,9 +57,9 @@ class Batches:
     dataset. A change of the dataset after that does not reach them. Where workers are not forked (macOS, and Python
     3.14 or later), the script needs `if __name__ == "__main__":`, and the dataset must be picklable.
 
-    Before each part, the random numbers of torch, Python and numpy are seeded by its position. So a repeated step gets
-    the same augmentation, with any number of workers. The rest of the program draws the same numbers as without a
-    dataset, except that without workers numpy may drop a cached normal number.
+    Before each part is loaded, the generators of torch, Python and numpy are seeded by its global step. So a repeated
+    step gets the same augmentation, with any number of workers. The rest of the program draws the same numbers as
+    without a dataset, except that without workers numpy may drop a cached normal number.
 
     An IterableDataset is read in its order, and begins again when it ends. Each rank reads all of it, and keeps its
     part. It has to give the same samples on all ranks. They compare a checksum of each batch before its update, and
@@ -64,7 +67,7 @@ class Batches:
     """
 
     def __init__(self, dataset: Dataset[Any], *, batch_size: int, seed: int = 0, **options: Any) -> None:
-        """Start the workers. Nothing is loaded yet.
+        """Create the data loader, and start its worker processes. Nothing is loaded yet.
 
         Args:
             dataset: A map-style dataset, or an IterableDataset.
@@ -107,7 +110,7 @@ class Batches:
                 "with __len__ and __getitem__, or an IterableDataset"
             )
         self._ahead = Ahead(dataset, partial(_numbers_of, numbers, batch_size), seed=seed, **options)
-        self._ahead.start()  # now, and not at the first step: the other ranks would wait for it
+        self._ahead.start()  # not at the first step, where the other ranks would wait for the workers to start
         self._last: tuple[Part, Repeatable] | None = None
 
     def steps(self, epochs: float) -> int:
@@ -124,7 +127,7 @@ class Batches:
         return self._samples
 
     def __call__(self, step: StepLike) -> Any:
-        """Returns this rank's part of the batch, as the DataLoader gives it, and sets the weight of the step.
+        """Returns this rank's collated part of the step's global batch, and sets `step.weight` to its sample count.
 
         Returns None if this rank has no samples, which happens when there are more ranks than samples in a batch.
 
@@ -149,7 +152,7 @@ class Batches:
             batch = self._last[1].again()
             if batch is not None:
                 return batch
-        self._last = None  # before the next one needs memory
+        self._last = None  # free the last batch before the next one is loaded
         batch = self._ahead.load(part)
         self._last = part, Repeatable(batch)
         return batch

@@ -23,7 +23,7 @@ class Generators:
     """
 
     def __init__(self, device: torch.device) -> None:
-        """Record the script's present seeds. The generator of `device` is seeded in addition to the CPU's."""
+        """Record the present seeds of torch, Python and numpy. Later seeding covers the CPU and `device`."""
         self._device = None if device.type == "cpu" else torch.get_device_module(device)
         self._numpy = sys.modules.get("numpy")
         # Python and numpy do not expose their seeds, so their states are hashed.
@@ -31,19 +31,22 @@ class Generators:
         self._seeds = torch.initial_seed(), hash(random.getstate()[1]), numpy or 0
 
     def seed(self, *place: int | str) -> None:
-        """Seed all generators from the script's seeds and `place`, which are labels such as the global step."""
+        """Seed the global generators of torch, Python and numpy from the script's own seeds and `place`.
+
+        `place` has labels of a point in the training, such as the global step.
+        """
         self._seed(self._seeds, place)
 
     def seed_alike(self, seed: int, *place: int | str) -> None:
-        """Seed the generators of torch, Python and numpy from `seed`, so that ranks with the same one draw alike.
+        """Seed the generators of torch, Python and numpy so that ranks with equal arguments draw the same numbers.
 
-        place: labels of a point in the training, such as the global step. The script's own seeds do not enter here, and
-        count again at the next call of `seed`.
+        `place` has labels of a point in the training, such as the global step. The script's own seeds are ignored here,
+        but the method `seed` still uses them afterwards.
         """
-        self._seed((seed, seed ^ 1, seed ^ 2), place)  # Python and numpy have the same algorithm
+        self._seed((seed, seed ^ 1, seed ^ 2), place)  # three seeds: Python and numpy have the same algorithm
 
     def _seed(self, seeds: tuple[int, int, int], place: tuple[int | str, ...]) -> None:
-        salt = seed_of(0, "global", *place)  # or after manual_seed(0) this would be `generator(0, position)`
+        salt = seed_of(0, "global", *place)  # "global": or seed 0 would draw as `generator(0, position)` does
         of_torch, of_python, of_numpy = seeds
         torch.default_generator.manual_seed(of_torch ^ salt)
         if self._device is not None:
@@ -66,9 +69,10 @@ def seed_generators(seed: int) -> None:
 
 @contextmanager
 def generators_kept() -> Iterator[None]:
-    """Restores the global generators after the block: without workers, the dataset shares them with the model.
+    """Restores the global random generators of torch, Python and numpy after the block.
 
-    numpy generates normal numbers in pairs, and drops one that it has cached.
+    Without workers, the dataset shares them with the model. One thing is not restored: numpy generates normal numbers
+    in pairs, and drops one that it has cached.
     """
     numpy = sys.modules.get("numpy")
     state, numbers = torch.default_generator.get_state(), random.getstate()

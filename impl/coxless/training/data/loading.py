@@ -28,7 +28,10 @@ class Part(NamedTuple):
 
 
 class Task(NamedTuple):
-    """A request to a worker: load the dataset indices `numbers`, which make up `part`."""
+    """A request to a DataLoader worker: load the dataset indices `numbers`, which make up `part` of a global batch.
+
+    `series` rises whenever prefetching restarts, so that outdated requests can be skipped.
+    """
 
     series: int
     part: Part
@@ -42,13 +45,13 @@ class Loaded(NamedTuple):
     batch: Any = None
     failure: ExceptionWrapper | None = None
     length: int = 0
-    """The number of samples in a stream, if it has ended before."""
+    """The number of samples in an IterableDataset, once it has been read to its end; otherwise 0."""
     checksum: int = 0
-    """The checksum of a stream's whole global batch."""
+    """The checksum of the whole global batch, for an IterableDataset."""
 
 
 class _Outdated(Exception):
-    """Cancels a task whose series has been replaced."""
+    """Cancels the loading of a batch that was requested before prefetching restarted."""
 
 
 class Loading(Dataset[Any]):  # type: ignore[misc]  # torch's types are not followed
@@ -65,7 +68,7 @@ class Loading(Dataset[Any]):  # type: ignore[misc]  # torch's types are not foll
         self._series = RawValue("q", 0)  # shared with the workers
 
     def begin(self, series: int) -> None:
-        """Make the workers skip all batches that were requested under an earlier `series` number than this one."""
+        """Make the DataLoader's workers skip outdated requests: those with an earlier `series` number than this one."""
         self._series.value = series
 
     def __getitem__(self, task: Task) -> Loaded:

@@ -17,7 +17,10 @@ from coxless._internal.pytorch.private import tree_map
 
 
 def micro_batch_count(batch: Any, max_samples: int) -> int:
-    """Return the number of pieces that `micro_batches` yields. Raises what that does."""
+    """Return how many micro-batches of at most `max_samples` samples a batch is cut into.
+
+    Raises TypeError or ValueError if `max_samples` is no int of 1 or more, or the batch cannot be cut.
+    """
     if isinstance(max_samples, bool) or not isinstance(max_samples, int):
         raise TypeError(f"max_samples is {max_samples!r}: it must be an int")
     if max_samples < 1:
@@ -51,7 +54,10 @@ class MicroBatches:
     """A batch cut into micro-batches, each with its weight in the gradient. See `micro_batches`."""
 
     def __init__(self, batch: Any, max_samples: int, weight: Callable[[Any], Any] | None = None) -> None:
-        """Cuts the batch. `weight` returns a piece's weight, by default its length. Those with 0 are left out."""
+        """Cuts the batch along dimension 0 into the fewest micro-batches of at most `max_samples` samples.
+
+        `weight` returns a micro-batch's weight in the gradient, by default its length. Those with 0 are left out.
+        """
         count, length = micro_batch_count(batch, max_samples), _length(batch)
         self._pieces: list[tuple[Any, float]] = []
         self._filler = batch
@@ -67,15 +73,18 @@ class MicroBatches:
         """The fraction of `weight` in the piece that the caller has now; None if it has none."""
 
     def __len__(self) -> int:
-        """The number of pieces."""
+        """The number of micro-batches."""
         return len(self._pieces)
 
     def pad(self, count: int) -> None:
-        """Repeats a piece with weight 0, until there are `count`."""
+        """Appends repeats of the last micro-batch, with gradient weight 0, until there are `count` micro-batches."""
         self._pieces += [(self._filler, 0.0)] * (count - len(self._pieces))
 
     def scaled(self, parameters: Iterable[Tensor]) -> Iterator[Any]:
-        """Yields the pieces. While the caller has one, the gradients of `parameters` are scaled by its share."""
+        """Yields the micro-batches, and scales the gradients that reach `parameters` by each one's share of the weight.
+
+        The scaling lasts until the caller asks for the next micro-batch, or closes the iterator.
+        """
         # A set, so that a tied parameter is scaled once.
         trained = {each for each in parameters if each.requires_grad} if len(self._pieces) > 1 else set()
         for piece, weight in self._pieces:
@@ -130,7 +139,7 @@ def _is_array(node: Any) -> bool:
 
 
 def _is_column(node: Any) -> bool:
-    """Whether it is a list of plain values, as `default_collate` leaves strings."""
+    """Whether `node` is a list or tuple of strings or numbers, which is how `default_collate` batches strings."""
     return type(node) in (list, tuple) and all(isinstance(each, str | bytes | int | float) for each in node)
 
 

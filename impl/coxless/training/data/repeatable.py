@@ -28,12 +28,12 @@ class Repeatable:
         self._writes = self._count() if countable else None
 
     def again(self) -> Any:
-        """Returns the batch; None if it may have changed."""
+        """Returns the kept batch for the retry of a step; None if the loop body may have modified it in place."""
         if self._writes is None or self._writes != self._count():
             return None
         leaves = [leaf.detach() if isinstance(leaf, Tensor) else leaf for leaf in self._leaves]
         return leaves if self._structure is None else tree_unflatten(leaves, self._structure)
 
     def _count(self) -> list[int]:
-        """Returns the version counter of each tensor."""
+        """Returns the version counter of each tensor in the kept batch, which in-place writes increment."""
         return [write_count(leaf) for leaf in self._leaves if isinstance(leaf, Tensor)]

@@ -12,14 +12,14 @@ from torch import Tensor
 def generator(seed: int, *parts: int | str, device: torch.device | str = "cpu") -> torch.Generator:
     """Returns a torch.Generator seeded only by the arguments, so it is the same on every rank and at every retry.
 
-    For dropout or augmentation give the data position and the participant's index as parts. `device` is the device of
-    the tensors that are drawn with it.
+    `parts` are labels that are hashed with `seed`: for dropout or augmentation, give `step.position` and `step.index`.
+    `device` is the device of the tensors that are drawn with the generator.
     """
     return torch.Generator(device).manual_seed(seed_of(seed, *parts))
 
 
 def seed_of(seed: int, *parts: int | str) -> int:
-    """Returns a 63-bit seed that depends only on the arguments, and is the same in every process."""
+    """Returns a 63-bit seed, hashed from `seed` and the labels `parts`. It is the same in every process."""
     name = repr((seed, *parts)).encode()
     return int.from_bytes(hashlib.sha256(name).digest()[:8], "big") >> 1
 
@@ -37,7 +37,10 @@ def batch_at(position: int, *, samples: int, batch_size: int, seed: int = 0) -> 
 
 
 def numbers_in(places: range, *, samples: int, seed: int) -> list[int]:
-    """Returns the dataset indices at offsets `places` of the endless shuffled order that `batch_at` slices."""
+    """Returns the dataset indices at offsets `places` of the training's endless order of samples.
+
+    That order is one random permutation of `range(samples)` for each epoch, determined by `seed`.
+    """
     numbers: list[int] = []
     while missing := len(places) - len(numbers):
         number, offset = divmod(places.stop - missing, samples)
@@ -46,7 +49,10 @@ def numbers_in(places: range, *, samples: int, seed: int) -> list[int]:
 
 
 def places_of(length: int, index: int, size: int, *, first: int = 0) -> range:
-    """Returns the offsets that `shard` gives to rank `index` of `size`, in a batch of `length` starting at `first`."""
+    """Returns the sample offsets of rank number `index` of `size` ranks, in a global batch of `length` samples.
+
+    The batch begins at offset `first`. It is split as `shard` does: consecutive parts that differ by at most 1 sample.
+    """
     each, longer = divmod(length, size)
     first += index * each + min(index, longer)
     return range(first, first + each + (index < longer))

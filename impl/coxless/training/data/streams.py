@@ -21,11 +21,18 @@ class NumberedStream:
     """
 
     def __init__(self, stream: Iterable[Any], *, batch_size: int, seed: int, keep: int) -> None:
-        """Reads nothing yet. The last `keep` global batches are cached."""
+        """Wraps `stream`, without reading it yet.
+
+        Args:
+            stream: An iterable of samples that can be read several times.
+            batch_size: The global batch size.
+            seed: Seeds the random numbers that the stream draws.
+            keep: How many of the last global batches are cached.
+        """
         self.stream, self._batch_size, self._seed = stream, batch_size, seed
         self._kept: deque[tuple[list[Any], int]] = deque(maxlen=keep)
         self._next = 0
-        """The position of the batch that comes next."""
+        """The global step of the batch that is read next."""
         self._samples: Iterator[Any] | None = None
         self._skips = callable(getattr(stream, "skip", None))
         self.length = 0
@@ -36,10 +43,10 @@ class NumberedStream:
         return self.batch(position)[0][place]
 
     def batch(self, position: int) -> tuple[list[Any], int]:
-        """Returns the samples of the global batch of this step, and their checksum."""
+        """Returns the samples of the global batch for global step `position`, and their checksum."""
         if self._samples is None or position < self._next - len(self._kept):
             self._begin(position if self._skips else 0)
-            if self._next and self._draws():  # a skip would give it other random numbers than on the other ranks
+            if self._next and self._draws():  # after a skip, the stream would draw otherwise than on other ranks
                 self._skips = False
                 self._begin(0)
         while self._next <= position:
@@ -59,7 +66,7 @@ class NumberedStream:
 
     def _read(self) -> None:
         seed_generators(seed_of(self._seed, "read", self._next))
-        samples, self._samples = self._samples, None  # it cannot go on after an error
+        samples, self._samples = self._samples, None  # the iterator cannot go on after an error
         assert samples is not None
         batch = list(islice(samples, self._batch_size))
         self._kept.append((batch, checksum(batch)[0]))
@@ -84,7 +91,7 @@ def samples_from(stream: Any, start: int, ended: Callable[[int], None]) -> Itera
     """
     if start:
         rest = iter(stream.skip(start))
-        for first in islice(rest, 1):  # there is none if it ends before
+        for first in islice(rest, 1):  # empty if the stream ends before `start`
             yield first
             yield from rest
             start = 0

@@ -26,7 +26,7 @@ def begin_worker(then: Callable[[int], None] | None, forked: bool, number: int) 
 
     Args:
         then: The user's own `worker_init_fn`, which is called last.
-        forked: Whether the worker has copies of all open files of its rank.
+        forked: Whether the worker was forked, and so has copies of all open files of its rank.
         number: The worker's id.
     """
     # Ctrl-C in a terminal or a notebook reaches all processes. A rank that goes on after it needs its workers.
@@ -48,7 +48,10 @@ def begin_worker(then: Callable[[int], None] | None, forked: bool, number: int) 
 
 
 def _end_with_rank(parent: int) -> None:
-    """Exits this worker soon after its rank has died. The DataLoader's own check takes five seconds or more."""
+    """Exits this DataLoader worker soon after its rank has died. `parent` is the worker's parent process id.
+
+    The DataLoader's own check takes five seconds or more.
+    """
     rank = multiprocessing.parent_process()
     while os.getppid() == parent and (rank is None or rank.is_alive()):
         time.sleep(WATCH_EVERY)
@@ -75,7 +78,7 @@ def _is_connection(number: int) -> bool:
     try:
         if not stat.S_ISSOCK(os.fstat(number).st_mode):
             return False
-    except OSError:  # it was the listing of the folder
+    except OSError:  # the descriptor with which /dev/fd was listed is closed by now
         return False
     found = socket.socket(fileno=number)
     family = found.family

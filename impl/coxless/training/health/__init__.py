@@ -6,7 +6,7 @@
     quarantine.py  how long a faulty rank stays out
     monitor.py     gathers the evidence, and does what verdict.py says
     keep_alive.py  tells the hang detectors that a state transfer makes progress
-    waits.py       when a wait in a collective polls the store, and the log of a long one
+    waits.py       when a wait in a collective polls the store, and the warning about a long wait
     lookout.py     polls the store while the training thread is stuck in a wait for its GPU
 
 By default, a rank is evicted after 5 s of a link that lets no connection through, and after 15 s of one that flaps or
@@ -18,7 +18,7 @@ AttemptsFailedError. These times scale with `heartbeat_timeout`, the first quara
 
 A rank probes the others when a collective has waited for 2 s, and from the second failed attempt on. Where probes fail
 although the process group works, as behind some firewalls, they are not used. Each rank publishes whom it cannot reach
-and which errors arose on it, and `runtime/peers/culprits.py` names those who abstain from the barrier.
+and which errors arose on it, and `runtime/peers/culprits.py` chooses the ranks that evict themselves.
 
 If all other ranks die during a quarantine, the rank's old state counts as a checkpoint does. If the job ends meanwhile,
 the rank ends as one that is restarted too late: with 0, or with UnfinishedJobError if it is rank 0.

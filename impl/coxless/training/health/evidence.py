@@ -9,7 +9,10 @@ from coxless.stores.connection import Connection
 
 
 class Evidence:
-    """Reads and writes health reports and evictions, on the training thread's connection. Use it between advances."""
+    """Reads and writes the ranks' health reports and eviction records in the store.
+
+    It uses the training thread's connection, so call it only between calls of `Crew.advance`.
+    """
 
     def __init__(self, crew: Crew) -> None:
         self._crew, self._driver = crew, driver_of(crew)
@@ -21,7 +24,7 @@ class Evidence:
         return self._crew.member
 
     def publish(self, report: HealthReport) -> None:
-        """Publish this rank's report soon, if it has changed."""
+        """Write this rank's health report to the store in the background, if it differs from the last one."""
         if report != self.published:
             self.published = report
             self._crew.publish(health_of(self.me.rank), encode_note(report))
@@ -39,15 +42,15 @@ class Evidence:
         return {rank: each for rank, each in found.items() if each is not None and each.iteration >= oldest}
 
     def eviction_of(self, rank: int) -> Eviction | None:
-        """Return the record of this rank's last eviction, in any incarnation, or None."""
+        """Return the store's record of the last eviction of `rank`, in any of its processes; None if there is none."""
         return parse_as(Eviction, self._read(keys.eviction(rank)))
 
     def eviction_at(self, member: Member, barrier: int) -> Eviction | None:
-        """Return why the member was evicted at the end of a past iteration, number `barrier`; None if it was not."""
+        """Return the record that evicted `member` at the end of the past iteration `barrier`; None if there is none."""
         return self._driver.ask(lambda _: self._driver.peers.evictions.mark_at(member, barrier))
 
     def step_aside(self, mark: Eviction) -> None:
-        """Record this rank's own eviction in the store, so that the others do not wait for it at the barrier."""
+        """Write `mark`, this rank's own eviction, to the store, so that no rank waits for this one at the barrier."""
 
         def write(connection: Connection) -> None:
             connection.set(keys.eviction(self.me.rank), encode_note(mark))
@@ -56,12 +59,12 @@ class Evidence:
         self._driver.ask(write)
 
     def is_past(self, iteration: Iteration) -> bool:
-        """Whether the crew has decided on a later iteration."""
+        """Return whether the store shows that the crew has moved on to a later iteration than `iteration`."""
         text = self._read(keys.REGISTER)
         return text is not None and parse_record(text).iteration > iteration.number
 
     def is_shrinking(self, iteration: Iteration) -> bool:
-        """Whether a participant is dead, evicted or restarted, so that the next attempt will have other members."""
+        """Return whether a participant of `iteration` is dead, evicted or restarted, so the membership will change."""
         peers, participants = self._driver.peers, {member.rank: member for member in iteration.participants}
         signatures = parse_signatures(iteration.number, self._read(keys.arrived(iteration.number)) or "")
         if any(member.replaces(participants.get(member.rank, member)) for member, _ in signatures):
@@ -69,9 +72,9 @@ class Evidence:
         return self._driver.ask(lambda _: any(peers.suspects(m) for m in participants.values() if m != self.me))
 
     def transfer(self) -> str | None:
-        """Return the progress mark of a long state transfer in the awaited iteration, or None.
+        """Return a text that changes as long as a transfer of the training state between other ranks makes progress.
 
-        It changes with progress.
+        Returns None if no long transfer was reported in the latest iteration that this rank knows of.
         """
         number, _, progress = (self._read(keys.published(TRANSFER)) or "").partition(" ")
         return f"{number} {progress}" if number == str(self._driver.state.record.iteration) else None

@@ -19,7 +19,11 @@ class KeepAlive:
     """
 
     def __init__(self, crew: Any, must_end: Callable[[], str | None], links_work: Callable[[], object]) -> None:
-        """Takes two cheap callbacks: `must_end` returns a reason to stop, or None; `links_work` is told of success."""
+        """Sets up the heartbeats that this rank sends to `crew` during a transfer of the training state.
+
+        Both callbacks run after each collective, and must be cheap. `must_end` returns a reason to abort the transfer,
+        or None. `links_work` tells the health monitor that the network works.
+        """
         self._crew, self._must_end, self._links_work = crew, must_end, links_work
         timing = getattr(crew, "timing", None)
         limits = () if timing is None else (timing.heartbeat_interval, timing.timeout)
@@ -27,10 +31,10 @@ class KeepAlive:
         self._iteration, self._due, self._signs = -1, 0.0, 0
 
     def __call__(self) -> None:
-        """Report that a collective has completed, and send a heartbeat if one is due.
+        """Report that a collective of a state transfer has completed, and send a heartbeat if one is due.
 
         Raises:
-            CollectiveError: This rank has to end.
+            CollectiveError: This process has been asked to end, as by SIGTERM.
         """
         if reason := self._must_end():
             raise CollectiveError(reason)

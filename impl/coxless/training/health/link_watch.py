@@ -22,7 +22,7 @@ _NAMED = 4
 _FORGIVING = 4
 """This many seconds without an outage cancel one second of an earlier outage."""
 _PARTIAL = 3
-"""A link that flaps, or loses only large packets as under congestion, gets this many times a dead one's patience."""
+"""A link that flaps, or loses only large packets as under congestion, is tolerated this many times as long."""
 
 
 class LinkWatch:
@@ -41,12 +41,12 @@ class LinkWatch:
         timeout: float,
         patience: float,
     ) -> None:
-        """Keep the options. `listen` starts to answer probes.
+        """Set up the network probes between this rank and its peers. `listen` starts to answer them.
 
         Args:
-            evidence: Has the addresses of the other ranks.
-            deaths: Has the crew's port, and knows which machines are silent.
-            gloo: The backend is Gloo, whose interface is known.
+            evidence: Reads the addresses of the other ranks from the store.
+            deaths: Owns the TCP port that answers probes, and knows which peers' machines have stopped answering.
+            gloo: Whether the backend is Gloo, whose network interface is known.
             timeout: The seconds after which a probe fails.
             patience: The seconds for which a link may be down before a rank is evicted.
         """
@@ -60,12 +60,12 @@ class LinkWatch:
         self.probed_at = -math.inf
         """When (time.monotonic()) the last probe ended."""
         self._failing_since = self._dead_since = 0.0
-        self._last_outage = (0.0, 0.0)  # how long it counted, and when it ended
+        self._last_outage = (0.0, 0.0)  # its counted length in seconds, and when it ended
         self._peers: dict[Member, HealthReport] = {}
-        self._reachable: dict[Member, bool] = {}  # just after a process group was made
+        self._reachable: dict[Member, bool] = {}  # whether each passed a probe just after a rendezvous
 
     def listen(self) -> None:
-        """Begin to answer probes, if this host can."""
+        """Open the TCP port that answers the other ranks' network probes. A failure to open it is not raised."""
         if self.address is not None:
             return
         try:
@@ -77,16 +77,16 @@ class LinkWatch:
 
     @property
     def cut_for(self) -> float:
-        """The length of the present outage in seconds, or 0. A link that still connects at times counts a third.
+        """For how many seconds this rank's network probes of some peer have been failing; 0 if the last one passed.
 
-        Recent outages are added in that case, so that a flapping link is detected.
+        For a link that flaps or loses only large packets, the time counts a third, but recent outages are added to it.
         """
         dead, failing = self.probed_at - self._dead_since, self.probed_at - self._failing_since
         return max(dead, failing / _PARTIAL) if self.failed else 0.0
 
     @property
     def reason(self) -> str:
-        """A sentence that names the ranks which this one cannot reach, and why."""
+        """A sentence that names the peers which failed this rank's last network probe, and why."""
         more = f"; and {len(self.failed) - _NAMED} more ranks" if len(self.failed) > _NAMED else ""
         return "it cannot reach " + "; ".join(list(self.failed.values())[:_NAMED]) + more
 
@@ -98,9 +98,9 @@ class LinkWatch:
         self.failed = {member.rank: self.failed[member.rank] for member in self._peers if member.rank in self.failed}
 
     def calibrate(self, members: Iterable[Member]) -> None:
-        """Find out which members answer probes, just after a process group has connected to them.
+        """Find out which members answer network probes, just after a process group has connected to them.
 
-        Raises StoreUnreachableError.
+        Those that do not, as behind a firewall, are left out of later probes. Raises StoreUnreachableError.
         """
         self.end_outage()
         addresses = self._addresses(member for member in members if not self._reachable.get(member))
@@ -110,8 +110,9 @@ class LinkWatch:
         self._reachable |= {member: member.rank not in failed for member in addresses}
 
     def probe(self, members: Iterable[Member], *, everybody: bool = False) -> None:
-        """Probe the members for which probes are known to work, or `everybody`, and update `failed`.
+        """Probe the network links to `members`, and record in `failed` which ranks are unreachable.
 
+        Members that probes cannot reach even while the process group works are skipped, unless `everybody` is true.
         Raises StoreUnreachableError.
         """
         trusted = self._gloo or any(self._reachable.values())
@@ -137,7 +138,7 @@ class LinkWatch:
             self._dead_since = self.probed_at
 
     def end_outage(self) -> None:
-        """Record that all links work again, and log that if one was down."""
+        """Record that the network links to all peers work again, and log that if one was down."""
         if self.failed:
             counted = min(self.probed_at - self._failing_since, _PARTIAL * self._patience)
             self._last_outage, self.failed = (counted, time.monotonic()), {}

@@ -19,7 +19,10 @@ from coxless.stores.connection import REPLY_LIMIT, Connection, LazyConnection, q
 
 
 class Lookout:
-    """Detects faults like `Crew.trouble`, for the `Sentinel` thread: on its own connection, without heartbeats."""
+    """Polls the store for a dead rank or a failed iteration, for the thread that aborts NCCL (`Sentinel`).
+
+    Unlike `Crew.trouble`, it uses a connection of its own, and sends no heartbeats.
+    """
 
     def __init__(self, crew: Any) -> None:
         """Watch for faults in `crew`. The connection to its store is opened at first use."""
@@ -38,7 +41,7 @@ class Lookout:
                 return None
 
     def close(self) -> None:
-        """Close the connection, if there is one."""
+        """Close this object's own connection to the store, if it was opened."""
         self._connection.close()
 
     def _ask(self, connection: Connection, iteration: Any) -> str | None:

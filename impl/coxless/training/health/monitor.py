@@ -30,8 +30,9 @@ class Standing(NamedTuple):
     """The facts about a failed attempt that the driver gives to the `Monitor`."""
 
     position: int
+    """This rank's global step."""
     stake: int
-    """How much the job would lose with this rank: see `HealthReport`."""
+    """How much the job would lose with this rank: its state's global step, plus 1 if it must write the results."""
     attempt: int
     """The number of this failed attempt, from 1 on."""
 
@@ -40,7 +41,14 @@ class Monitor:
     """Probes the links while this rank waits in a collective, and takes it out of the crew if it causes failures."""
 
     def __init__(self, crew: Crew, *, gloo: bool, timeout: float, max_attempts: int) -> None:
-        """Starts monitoring. `timeout` is that of a collective in seconds, and `gloo` whether the backend is Gloo."""
+        """Starts to watch this rank's peers for dead processes, broken links and hung loops.
+
+        Args:
+            crew: The ranks that train together.
+            gloo: Whether the backend is Gloo.
+            timeout: The seconds that a collective may take. A rank whose loop hangs for longer is evicted.
+            max_attempts: How many attempts at one step may fail in a row.
+        """
         self._crew, self._timeout, self._most = crew, timeout, max_attempts
         self._heartbeat_timeout = crew.timing.heartbeat_timeout.total_seconds()
         self._tick = min(0.25, self._heartbeat_timeout / 20)
@@ -62,8 +70,8 @@ class Monitor:
         self._stake = 0
         self._probe_due = self._waits_since = 0.0
         self._asked = (0, 0.0)  # in which iteration `trouble` was last called, and when
-        self._probed_in = 0  # an iteration
-        self._failure: CollectiveError | None = None  # of the present iteration
+        self._probed_in = 0  # the last iteration in which a waiting collective probed the links
+        self._failure: CollectiveError | None = None  # the first error of the present iteration
         self._told = False  # whether `trouble` has given the reason for the failure
         self._own_errors, self._failing_since = 0, 0.0
         self.was_in_quarantine = False
@@ -77,10 +85,13 @@ class Monitor:
     # -- a process group
 
     def meets(self, stake: int) -> None:
-        """Prepare for a rendezvous: start to answer probes, and publish this rank's address and `stake`.
+        """Prepare for a rendezvous: start to answer network probes, and publish this rank's address in the store.
+
+        `stake` is how much the job would lose with this rank, roughly the global step of its training state. When one
+        of several ranks must be evicted, those with a higher stake are kept.
 
         Raises:
-            PeerUnreachableError: Gloo has no interface here, and this rank holds no state.
+            PeerUnreachableError: Gloo has no usable network interface here, and this rank lacks the training state.
         """
         iteration, self._connected, self._stake = self._iteration, False, stake
         self._met_at |= dict.fromkeys((member.rank for member in iteration.participants), iteration.number)
@@ -95,7 +106,7 @@ class Monitor:
             self._evidence.publish(self._report()._replace(iteration=0))
 
     def connected(self) -> None:
-        """Record that the process group has connected, and find out which peers answer probes."""
+        """Record that a new process group has connected, and find out which peers answer network probes."""
         self._connected, self.was_in_quarantine = True, False
         if len(self._iteration.participants) > 1:
             self._ever_connected = True
@@ -103,15 +114,15 @@ class Monitor:
                 self._watch.calibrate(self._iteration.participants)
 
     def links_work(self) -> None:
-        """Record that a collective has completed. That ends a suspected outage, and restarts the probe timer."""
+        """Record that a collective has completed. That ends a suspected network outage, and delays the next probe."""
         self._asked = (0, 0.0)
         if self._deaths.silent.isdisjoint(self._iteration.participants):  # a transfer may not involve a silent rank
             self._watch.end_outage()
 
     def trouble(self) -> str | None:
-        """Return why a collective cannot complete, as `Crew.trouble` does, or a link that stays down; else None.
+        """Return why the pending collective cannot complete, such as a dead rank or a link that stays down; else None.
 
-        During a long wait, it probes the links.
+        During a long wait, it probes the network links to the other ranks.
         """
         told = self._crew.trouble() or self._cut()
         self._told = told is not None
@@ -136,9 +147,10 @@ class Monitor:
     # -- a failed attempt
 
     def failed(self, error: CollectiveError) -> None:
-        """Record the first error of this attempt, for `before_vote`. Later ones are ignored.
+        """Record the error that has failed this attempt at a step, to diagnose it before the vote.
 
-        An error that arose on this rank adds to its count of errors in a row. One that a peer caused resets the count.
+        Only the attempt's first error counts. If it arose on this rank, this rank's count of errors in a row rises. If
+        a peer caused it, the count is reset.
         """
         if self._failure is None:
             self._failure = error
@@ -148,11 +160,14 @@ class Monitor:
             self._own_errors = self._own_errors + 1 if own else 0
 
     def before_vote(self, standing: Standing) -> None:
-        """Diagnose a failed attempt, if any. This may wait for a link, or leave the crew for a quarantine.
+        """Diagnose the failure of this attempt at a step, if it has failed, before the ranks vote on it.
+
+        This may block: to wait for a network link, or because this rank evicts itself and stays out for a while.
+        `standing` has this rank's global step and the number of the attempt.
 
         Raises:
-            PeerUnreachableError: This rank causes the failures, and has never been connected.
-            AttemptsFailedError: Its loop body alone keeps raising errors, and the others have gone on.
+            PeerUnreachableError: This rank causes the failures, and has never connected to a peer.
+            AttemptsFailedError: Only this rank's loop body keeps raising errors, and the other ranks have gone on.
         """
         error, self._failure, self._told, self._stake = self._failure, None, False, standing.stake
         iteration = self._iteration
@@ -214,9 +229,11 @@ class Monitor:
             raise cannot_connect(self._crew.rank, f"host {host} listens at the loopback address {address.host}")
 
     def _leave_to_the_others(self, error: CollectiveError, position: int) -> None:
-        """Leave the job with AttemptsFailedError, unless another rank has already left for errors at this step.
+        """Evict this rank, whose loop body keeps raising `error`, and raise AttemptsFailedError.
 
-        An error that moves from rank to rank comes from the script or the data, and has to end the whole job.
+        It returns instead if the other ranks do not go on in time, or if another rank has already left for errors at
+        global step `position`. An error that moves from rank to rank comes from the script or the data, and has to end
+        the whole job.
         """
         marks = (self._evidence.eviction_of(rank) for rank in self._met_at.keys() - {self._crew.rank})
         before = self._iteration.number
@@ -243,7 +260,10 @@ class Monitor:
         return Eviction(str(self._crew.member), self._iteration.number, cause, told, position)
 
     def _abstain(self, mark: Eviction) -> bool:
-        """Evict this rank: skip the barrier for up to a heartbeat timeout. Returns whether the others have advanced."""
+        """Publish `mark`, this rank's own eviction, and return whether the crew then advances without this rank.
+
+        It waits for that for up to a heartbeat timeout, and stays away from the barrier meanwhile.
+        """
         self._evidence.step_aside(mark)
         deadline = time.monotonic() + self._heartbeat_timeout
         while not self._evidence.is_past(self._iteration):
@@ -266,15 +286,15 @@ class Monitor:
             stake=self._stake,
         )
 
-    # -- the others
+    # -- the other ranks
 
     def advance(self, vote: Callable[[], Iteration], *, in_loop: bool) -> Iteration:
-        """Vote, and evict the members whose loops keep this rank waiting for longer than `timeout`.
+        """Call `vote`, and return the next iteration. Meanwhile, evict ranks that hang beyond the collective timeout.
 
         Args:
-            vote: Advances the crew. After a timeout it is called again, if a member can be evicted, or if
-                the members are in a transfer that has made progress.
-            in_loop: Whether the others are in a training loop. If not, an eviction also waits for the advance timeout.
+            vote: Advances the crew. After IterationTimeoutError it is called again, if a member can be evicted, or if a
+                transfer of the training state has made progress.
+            in_loop: Whether the other ranks are in a training loop. If not, none is evicted before `vote` times out.
         """
         evictions, patient = self._evictions, self._evictions.policy
         # After an error in its own loop body this rank is early, and the others are not late.
@@ -305,7 +325,10 @@ class Monitor:
         return iteration
 
     def in_quarantine(self, ranks: Iterable[int]) -> frozenset[int]:
-        """Return those of these absent ranks that have evicted themselves, and so are in quarantine."""
+        """Return those of the absent `ranks` that have evicted themselves, and so stay out of the crew for a while.
+
+        The result is empty if the store is unreachable.
+        """
         with suppress(StoreUnreachableError):
             marks = {rank: self._evidence.eviction_of(rank) for rank in ranks}
             return frozenset(

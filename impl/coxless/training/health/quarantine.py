@@ -19,28 +19,32 @@ logger = logging.getLogger(__name__)
 WINDOW = 3600.0
 """After this many seconds without a quarantine, a rank starts with the shortest delay again."""
 FIRST_CONNECTION = 3
-"""A process that has never connected to a peer gives up at its eviction of this number."""
+"""A process that has never connected to a peer raises PeerUnreachableError once it is evicted this many times."""
 
 
 def delay(earlier: int, timing: Timing) -> float:
-    """Return the least seconds of a quarantine after `earlier` ones: by default 1, doubling up to 5 minutes."""
+    """Return the minimum seconds that an evicted rank stays out of the crew, after `earlier` recent evictions.
+
+    With the default `timing` that is 1 s at first, doubling up to 5 minutes.
+    """
     first, longest = timing.heartbeat_interval.total_seconds() / 5, 10 * timing.heartbeat_timeout.total_seconds()
     return min(longest, first * 2.0 ** min(earlier, 30))
 
 
 class SumCadence(NamedTuple):
-    """Predicts the global steps at which the loop body calls `sum`, and so needs even a rank in quarantine."""
+    """Predicts the global steps at which the loop body calls `trainer.sum`, which needs even a rank in quarantine."""
 
     last: int | None = None
+    """The global step of the last sum; None if there was none."""
     period: int = 0
     """The greatest common divisor of the gaps between the sums so far; 0 after a single one."""
 
     def after(self, position: int) -> "SumCadence":
-        """Return the cadence after one more sum, at this global step."""
+        """Return the prediction, updated with a call of `trainer.sum` at global step `position`."""
         return SumCadence(position, 0 if self.last is None else math.gcd(self.period, position - self.last))
 
     def expects(self, position: int) -> bool:
-        """Whether this global step fits the period of the sums so far."""
+        """Return whether the loop body may call `trainer.sum` at global step `position`, by its period so far."""
         return self.last is not None and (position - self.last) % (self.period or 1) == 0
 
 
@@ -52,7 +56,13 @@ class Quarantine:
         self._earlier, self._released = 0, 0.0
 
     def serve(self, mark: Eviction, *, ever_connected: bool) -> None:
-        """Block for the quarantine that follows the eviction `mark`. It ends early if no other member is left.
+        """Block after this rank's eviction, until a back-off delay is over and its network probes of all members pass.
+
+        It returns early if no other member is left.
+
+        Args:
+            mark: The record of the eviction.
+            ever_connected: Whether this process has ever been in a process group with another rank.
 
         Raises:
             PeerUnreachableError: This process has never connected to a peer, and still cannot.

@@ -8,7 +8,7 @@ from coxless.protocol.notes import HealthReport
 from coxless.runtime.peers.culprits import culprits, cut_links
 
 SUSPICIOUS = 3
-"""From this failed attempt on, a rank without the state leaves the crew even if the culprit is unknown."""
+"""After this many failed attempts, a rank without the training state leaves the crew even if the culprit is unknown."""
 _FIRST_BACKOFF = 0.1
 
 
@@ -27,11 +27,12 @@ class FailedAttempt(NamedTuple):
     rank: int
     ranks: frozenset[int]
     holders: frozenset[int]
+    """The ranks that have the current training state."""
     min_ranks: int
     number: int
     """Its number among the failed attempts in a row with these ranks, counted from 1."""
     seconds: float
-    """The time since the first of those failed."""
+    """The seconds since the first of those attempts failed."""
     last: bool
     """Whether this was the last attempt that `max_attempts` allows."""
     in_body: bool
@@ -39,7 +40,10 @@ class FailedAttempt(NamedTuple):
 
 
 def backoff(failed: int, longest: float) -> float:
-    """Return the seconds to pause after `failed` attempts in a row. After the first, as in a crash, there is none."""
+    """Return the seconds to pause, at most `longest`, after `failed` attempts at a step have failed in a row.
+
+    After the first failure, as in a crash, there is no pause. Then it doubles from 0.1 s.
+    """
     return 0.0 if failed < 2 else min(longest, _FIRST_BACKOFF * 2.0 ** min(failed - 2, 30))
 
 
@@ -49,15 +53,18 @@ def patience_with_links(heartbeat_timeout: float) -> float:
 
 
 def probe_interval(waited: float, participants: int, heartbeat_timeout: float) -> float:
-    """Return the seconds until the next probe of healthy links, after `waited` seconds in a collective.
+    """Return the seconds until the next network probe of healthy links, after `waited` seconds in a collective.
 
-    Each rank probes all others, so the interval grows beyond 64 participants.
+    Each rank probes all others, so the interval grows beyond 64 participants. `heartbeat_timeout` is in seconds.
     """
     return min(max(heartbeat_timeout / 15, waited / 2), heartbeat_timeout / 3) * max(1.0, participants / 64)
 
 
 def verdict(attempt: FailedAttempt, reports: Mapping[int, HealthReport], heartbeat_timeout: float) -> Reaction:
-    """Decide whether this rank retries, waits for a link, or evicts itself, from all ranks' health reports."""
+    """Return whether this rank retries a failed step, waits for a network link, or evicts itself.
+
+    `reports` has the participants' health reports by rank, this rank's included. `heartbeat_timeout` is in seconds.
+    """
     rank, ranks, holders = attempt[:3]
     guilty = culprits(ranks, holders, reports)
     may_go = rank in guilty and len(ranks - guilty) >= attempt.min_ranks

@@ -15,7 +15,7 @@ from coxless.training.group.epoch_group import Watch
 logger = logging.getLogger(__name__)
 
 WORTH = 4
-"""The first poll comes after this many times its own duration, since a rank cannot continue while it polls."""
+"""A wait lasts this many times a store poll's duration before it polls, since a rank cannot continue while it polls."""
 _LONGEST_FOR_A_QUESTION = 2.0
 """The most seconds by which a slow store delays the first poll."""
 _LONGEST_UNWATCHED = 1.0
@@ -30,7 +30,7 @@ def first_poll_after(usual: float, question: float, longest: float) -> float:
     Args:
         usual: The seconds that recent waits have stayed below.
         question: The seconds that one poll takes.
-        longest: The upper bound of the result.
+        longest: The upper bound of the result, in seconds.
     """
     return min(longest, max(usual, min(WORTH * question, _LONGEST_FOR_A_QUESTION)))
 
@@ -39,19 +39,19 @@ class Waits:
     """Watches this rank's waits in collectives. A usual wait reads nothing from the store, unless a peer seems gone."""
 
     def __init__(self, crew: CrewLike, watch: Watch, must_end: Callable[[], bool]) -> None:
-        """Keep the callbacks that a wait in a collective polls.
+        """Keep the callbacks that this rank polls while it waits in a collective.
 
         Args:
-            crew: The ranks that this one waits for.
-            watch: Asks the store why a collective cannot complete.
-            must_end: Whether this process has been asked to end.
+            crew: The ranks that train together.
+            watch: Asks the store, and returns why a collective cannot complete, or None.
+            must_end: Returns whether this process has been asked to end.
         """
         self._crew, self._watch, self._must_end = crew, watch, must_end
         self._questions: deque[float] = deque(maxlen=4)
         self._waited = 0.0
 
     def trouble(self) -> str | None:
-        """Return why a collective cannot complete, or None."""
+        """Poll the store, and return why the pending collective cannot complete; None if it still can."""
         began = time.monotonic()
         try:
             return self._watch()
@@ -59,7 +59,11 @@ class Waits:
             self._questions.append(time.monotonic() - began)
 
     def is_calm(self, waited: float, usual: float) -> bool:
-        """Return whether a wait of `waited` seconds can go on without calling `trouble`. See `first_poll_after`."""
+        """Return whether a collective that has waited `waited` seconds can wait on without polling the store.
+
+        `usual` is the seconds that recent waits have stayed below. The result is False at once if a peer seems gone, or
+        this process has been asked to end. An unusually long wait is logged.
+        """
         crew, longest, before, self._waited = self._crew, _LONGEST_UNWATCHED, self._waited, waited
         with in_call(crew) if isinstance(crew, Crew) else nullcontext():
             if before < WARN_AFTER <= waited and usual < WARN_AFTER:

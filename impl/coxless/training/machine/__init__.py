@@ -3,10 +3,10 @@
     state.py       the phases, the state and the events
     rendezvous.py  the plan that the ranks derive from each other's `Status`
     overwrite.py   whether a rank receives the training state in place
-    restore.py     which checkpoint to load when no rank holds the state
+    restore.py     which checkpoint to load when no rank has the training state
     steps.py       `transition(state, event)`
 
-A phase names the one effect that is due. `coxless.training.driver` performs it, and reports the outcome as an event.
+A phase names the next action (*effect*). `coxless.training.driver` performs it, and reports the outcome as an event.
 So `coxless check training` can search the very function that runs in a job. docs/pictures/training-machine.svg shows
 it: the bold cycle is an update without a fault, the user's code runs in the green phases, and lines join only at dots.
 

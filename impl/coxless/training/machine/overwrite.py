@@ -8,10 +8,11 @@ from coxless.training.machine.state import Replica, State, Status
 def may_overwrite(state: State, rows: Sequence[Status], start_over_until: float) -> bool:
     """Return whether this rank may receive the training state in place, without a second copy.
 
-    If the sender dies half-way, the receiver's state is then torn. So this is allowed only if the job will not need it.
+    If the sender dies half-way, the receiver's own training state is corrupt. So this is allowed only if the job will
+    not need that state.
 
     Args:
-        state: The receiver's machine state, after the rendezvous.
+        state: The state of the receiver's training state machine, after the rendezvous.
         rows: The status of each participant at that rendezvous.
         start_over_until: Up to this global step, a job that has lost its state restarts from the initial weights.
     """
@@ -19,8 +20,8 @@ def may_overwrite(state: State, rows: Sequence[Status], start_over_until: float)
     if state.holds:
         return False
     holders = sum(row.replica == Replica.CURRENT for row in rows)
-    # Holders that wait in a sum all fail when one of them is gone for good.
+    # A second holder is no backup while they wait in a sum: all fail when one of them is gone for good.
     if state.replica is Replica.TORN or (holders > 1 and not state.plan.source.suspended):
         return True
-    # Without a holder, the job goes on from a stale replica, and may begin again from a fresh one.
+    # If the holders die, the job goes on from a stale replica, or up to `start_over_until` from a fresh one.
     return holders > 0 and state.replica is Replica.FRESH and state.plan.source.position > start_over_until

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from coxless.training.machine.state import Kind, Need, Plan, Replica, State, Status, Verdict, Waiting
 
 _LAST_TO_COME = 1 << 62
-"""The `since` of a rank with `State.overruled`, which sorts it last.
+"""The `since` that a rank with `State.overruled` reports, so that it counts as the last rank to have joined.
 
 Its script has already left the loop, so any other rank decides where the loop ends.
 """
@@ -46,8 +46,10 @@ def status(state: State) -> Status:
 def makes_other_call(row: Status, source: Status) -> bool:
     """Return whether the rank with status `row` is in a trainer call that conflicts with that of the `source` rank.
 
-    A rank at an earlier call only has to catch up. One that has the current state and is in a later loop has left its
-    loop alone, and returns to it. Any other rank that is ahead is in a later phase of a job that has fallen back.
+    Trainer calls are the script's loops, `evaluate`, `once`, sums and its exit. `source` is the rank that the others
+    follow. A rank at an earlier call has no conflict: it catches up. Nor has one with the current training state in a
+    later loop: it has left the source's loop alone, and returns to it. Any other rank that is ahead conflicts, since
+    the job has fallen back to an earlier call. So does one whose call has the same number, but another kind.
     """
     goes_back = row.kind == Kind.LOOP and row.replica == Replica.CURRENT
     return row.call >= source.call and (row.kind != source.kind or (row.call > source.call and not goes_back))
@@ -71,12 +73,15 @@ def plan(rows: Sequence[Status]) -> Plan:
 
 
 def _source(rows: Sequence[Status], holders: Sequence[Status]) -> Status:
-    """Return the status of the rank whose training state and place in the script the others adopt."""
+    """Return the status of the rank whose training state and progress in the script the other ranks adopt.
+
+    `rows` has the status of all participants, and `holders` of those with the job's current training state.
+    """
     if not holders:
         return max(rows, key=lambda row: (row.replica != Replica.TORN, row.call, row.position, row.replica, -row.rank))
     # A `break` ends the loop for all ranks if a longest-serving holder (a senior) has executed it, and no other senior
-    # has passed that place. A rank that joined later lacks the variables behind the condition, and a single senior may
-    # break for a local reason.
+    # has run past that `break`. A rank that joined later lacks the variables behind the condition, and a single senior
+    # may break for a local reason.
     since = min(row.since for row in holders)
     seniors = [row for row in holders if row.since == since]
     ahead = max(seniors, key=lambda row: row.call)

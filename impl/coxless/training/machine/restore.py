@@ -1,4 +1,4 @@
-"""Recovery when no rank holds the state: which checkpoint a rank loads, and whether the job has already ended."""
+"""Recovery when no rank has the training state: which checkpoint a rank loads, and whether the job has ended."""
 
 from typing import NamedTuple
 
@@ -9,41 +9,49 @@ class Ending(NamedTuple):
     """A record of where a training loop, or the whole script, has ended. It is published for ranks that come later."""
 
     position: int
+    """The global step at the end."""
     total: int
     """The `total` argument of the last loop. It is above `position` after an early stop."""
     owner: int
     """The rank that writes the results after the loop."""
     roster: frozenset[int]
-    """The ranks that ran the code after the last call."""
+    """The ranks that ran the code after the last trainer call, such as a loop or `evaluate`."""
 
     @property
     def floor(self) -> int:
-        """The lowest global step of a checkpoint with the final weights. After an early stop, no checkpoint has it."""
+        """The lowest global step from which the ended job may resume: its final step.
+
+        After an early stop it is `total + 1`, which rules out all checkpoints, since none has the final weights.
+        """
         return self.position if self.position >= self.total else self.total + 1
 
     def is_owed_by(self, rank: int) -> bool:
-        """Return whether a restart of `rank` must run the code after the loop. Rank 0 always must: it may save."""
+        """Return whether `rank`, if restarted after this ending, must still run the script's code after the loop.
+
+        That is true of the ranks that took part in the ending, and of rank 0, on which a script may save the model.
+        """
         return rank in self.roster or rank == 0
 
     def is_left_by_owner(self, state: State) -> bool:
-        """Whether the first participant that `state` waits for has finished its script, according to this ending.
+        """Return whether this ending shows that the rank which writes the results has finished its script.
 
-        The ending must name the same rank (`owner`) at the same global step.
+        `state` is the caller's training state machine. The ending must name its `owner` and its global step.
         """
         return (self.position, self.owner) == (state.position, state.owner)
 
     def is_final_at(self, position: int, *, final: bool) -> bool:
-        """Whether a checkpoint holds the final state of the scripts that have ended.
+        """Return whether a checkpoint has the training state with which the job has ended.
 
         Args:
             position: The checkpoint's global step.
-            final: Whether it is the state right after the last call: see `Journal.at_last_call`.
+            final: Whether the checkpoint was taken right after a trainer call, such as a loop or `evaluate`. See
+                `Journal.at_last_call`.
         """
         return final and position == self.position
 
 
 def binding(ending: Ending | None, state: State) -> Ending | None:
-    """The job's recorded ending if it applies to this rank, else None.
+    """Return `ending`, the store's record of where the job has ended, if it applies to this rank; else None.
 
     It does not apply if this rank is in a loop with a higher `total`: the script then continues the training.
     """
@@ -51,20 +59,21 @@ def binding(ending: Ending | None, state: State) -> Ending | None:
 
 
 def beyond(state: State, ending: Ending | None) -> int:
-    """The global step that a checkpoint must exceed for this rank to load it.
+    """Return the global step that a checkpoint must exceed for this rank to load it.
 
-    A rank with a fresh or torn replica accepts any step (-1). One with a stale replica needs a later step than its
-    own, or the same step if the job has ended there.
+    That is -1 (any checkpoint) unless the rank has an intact but possibly outdated training state. Then the checkpoint
+    must be later than that state, or may be at the same step if `ending` says that the job has ended there.
     """
     if state.replica is not Replica.STALE:
         return -1
-    # If it kept its own copy of the result, it would end the loop again and elect a second first participant.
+    # A rank that kept its own final state would end the loop again, and elect a second rank to write the results.
     return state.position - (ending is not None and ending.position == state.position)
 
 
 def calls_ahead(state: State, calls: int) -> int:
-    """Return how many trainer calls a checkpoint with `calls` in its journal is ahead of this rank's script.
+    """Return by how many trainer calls (loops, `evaluate`, `once`, sums) a checkpoint is ahead of this rank's script.
 
-    A negative result makes the checkpoint unusable, since a script cannot go back.
+    `calls` is the number of completed calls that the checkpoint records. A negative result makes it unusable, since a
+    script cannot go back. A checkpoint without calls gives 0, unless this rank's training state is partly overwritten.
     """
     return calls - state.call if calls or state.replica is Replica.TORN else 0

@@ -1,4 +1,8 @@
-"""The phases, the state and the events of the training machine."""
+"""The phases, the state and the events of the training state machine.
+
+A *call* is a trainer call in the user's script (see `Kind`). An *attempt* is one run of the loop body. A *holder* is a
+rank with the job's current training state. The *journal* lists the completed calls, for restarted ranks to skip.
+"""
 
 from enum import Enum, IntEnum
 from typing import NamedTuple
@@ -60,7 +64,7 @@ class Ballot(Enum):
 
 
 class Need(Enum):
-    """Which ranks must take part for a collective in the loop body to have the right result."""
+    """Which ranks must take part in the retry of a failed collective in the loop body, for its result to be right."""
 
     ROSTER = "the ranks that began the attempt"
     ANYBODY = "any participants"
@@ -85,7 +89,7 @@ class Failure(Enum):
 
 
 class Status(NamedTuple):
-    """What a rank sends to the others at a rendezvous. All fields are integers; `State` explains most of them."""
+    """What a rank sends to the other ranks at a rendezvous. All fields are integers, most of them from `State`."""
 
     rank: int
     replica: int
@@ -99,13 +103,13 @@ class Status(NamedTuple):
     reach: int
     floor: int
     waits: int
-    """Whether the rank waits for the restart of another one."""
+    """Whether the rank waits for the restart of another rank."""
     suspended: int
     """The number of the failed collective in which its loop body is suspended, counted from 1; otherwise 0."""
     resumable: int
     """Whether the present participants can complete that collective."""
     owns: int
-    """Whether the rank believes that it is `State.owner`."""
+    """Whether the rank believes that it writes the logs and files after the last trainer call (`State.owner`)."""
 
 
 class Verdict(Enum):
@@ -124,13 +128,13 @@ class Plan(NamedTuple):
 
     verdict: Verdict
     source: Status
-    """The status of the rank whose training state and place in the script the others adopt."""
+    """The status of the rank whose training state and progress in the script the other ranks adopt."""
     first: int
     """The longest-serving rank."""
     gap: bool = False
-    """Whether `State.gap` is set on all holders at the source's call: the ranks have not met since the last call."""
+    """Whether this is the first rendezvous after a trainer call: the source and its up-to-date peers have `gap` set."""
     overwrite: bool = False
-    """Whether the script may have made the replicas differ. Those that do then receive the source's."""
+    """Whether the script may have made the ranks' weights differ. Ranks that differ then receive the source's state."""
     juniors: bool = False
     """Whether some ranks joined later than others, so that the variables of their scripts may differ."""
     uneven: bool = False
@@ -138,7 +142,7 @@ class Plan(NamedTuple):
 
 
 class State(NamedTuple):
-    """The state of one rank's training machine. `transition` depends only on this and on the event."""
+    """The state of one rank's training state machine. `transition` depends only on this and on the event."""
 
     rank: int
     waiting: Waiting = Waiting.NEVER
@@ -146,55 +150,56 @@ class State(NamedTuple):
 
     replica: Replica = Replica.FRESH
     position: int = 0
+    """The global step of this rank's training state."""
     dirty: bool = False
-    """An attempt has changed the replica, and is neither applied nor rolled back."""
+    """Whether a run of the loop body has begun, and is neither applied nor rolled back."""
 
     call: int = 0
-    """The number of calls that the script has completed."""
+    """The number of trainer calls (loops, `evaluate`, `once`, sums) that the script has completed."""
     kind: Kind | None = None
-    """The kind of the present call; None between calls."""
+    """The kind of the present trainer call; None between calls."""
     total: int = 0
-    """The position at which that loop ends; 0 in any other call."""
+    """The global step at which the present training loop ends; 0 in any other trainer call."""
     behind: bool = False
-    """The journal has calls that the script has not made yet. Such a rank is no holder."""
+    """Whether the script has yet to skip trainer calls that the job has completed. Such a rank is not up to date."""
     interrupted: bool = False
-    """The last call has ended with an exception."""
+    """Whether the last trainer call has ended with an exception."""
     stopped: bool = False
-    """The last call was a loop that the script has left early."""
+    """Whether the last trainer call was a loop that the script has left by `break`."""
     overruled: bool = False
     """Whether this rank left a loop by `break` and was put back into it, before any other rank passed that `break`."""
     reach: int = 0
     """How many collectives the last loop body at this global step has reached, the one at its end included."""
     gap: bool = False
-    """True from the end of a call until a rendezvous shows that the roster has finished the code after it."""
+    """True from the end of a trainer call until a rendezvous shows that the ranks have finished the code after it."""
     owner: int = -1
-    """The rank that writes logs and files in the code after the last call; -1 if unknown."""
+    """The rank that writes logs and files in the code after the last trainer call; -1 if unknown."""
     roster: frozenset[int] = frozenset()
-    """The ranks that began the present attempt, or ended the last call."""
+    """The ranks that began the present run of the loop body, or ended the last trainer call."""
     need: Need | None = None
-    """Set while the loop body is suspended in a collective."""
+    """While the loop body waits for the retry of a failed collective, the ranks that the retry needs; else None."""
 
     number: int = 0
     """The number of the present iteration."""
     ranks: frozenset[int] = frozenset()
     """The ranks that take part in that iteration."""
     newcomers: frozenset[int] = frozenset()
-    """If no rank holds the state, the ranks that were not in the previous iteration. Otherwise empty."""
+    """If no rank has the current training state, the ranks that were not in the previous iteration. Otherwise empty."""
     since: int = 0
     """The iteration since which this rank has taken part without interruption."""
     listed: bool = False
-    """Whether the crew's last decision lists this rank as a holder of the current state."""
+    """Whether the crew's last decision lists this rank as having the current training state."""
     orphaned: bool = False
-    """The crew lists no holder, and this rank has not looked for a checkpoint yet."""
+    """Whether the crew lists no rank with the current training state, and this rank has yet to seek a checkpoint."""
     floor: int = 0
-    """Without a holder, the job does not go on from a position below this: that would hide lost progress."""
+    """The lowest global step from which the job may resume after losing its state. A lower one hides lost progress."""
     detached: bool = False
     """Whether this rank finishes alone: the training is complete, and the crew is unreachable or has ended."""
     expected: frozenset[int] = frozenset()
     """The ranks worth waiting for: those that have taken part, except after a wait for them has timed out."""
     ballot: Ballot = Ballot.NO
     witnesses: frozenset[int] = frozenset()
-    """A committed vote takes effect only if these ranks take part in the next iteration."""
+    """The ranks that must take part in the next iteration too, for this rank's committed vote to take effect."""
     grouped: bool = False
     """Whether the process group can be reused: it has served an update, and the membership is unchanged."""
     plan: Plan | None = None
@@ -212,7 +217,7 @@ class State(NamedTuple):
 
     @property
     def first(self) -> bool:
-        """Whether this was the longest-serving rank at the last rendezvous."""
+        """Whether this rank had been in the job longest at the last rendezvous, and so writes the logs and files."""
         return self.plan is not None and self.plan.first == self.rank
 
 
@@ -230,6 +235,7 @@ class Continued(NamedTuple):
     """Event: the script asks for the loop's next item, so the loop body or the code after a decision has ended."""
 
     reach: int = 0
+    """How many collectives the loop body has reached: see `State.reach`."""
 
 
 class Left(NamedTuple):
@@ -237,6 +243,7 @@ class Left(NamedTuple):
 
     by_error: bool
     reach: int = 0
+    """How many collectives the loop body has run."""
 
 
 class Suspended(NamedTuple):
@@ -244,9 +251,10 @@ class Suspended(NamedTuple):
 
     need: Need
     reach: int
+    """The number of that collective in the loop body, counted from 1."""
 
 
-# --- Events that report the outcome of an effect
+# --- Events that report the outcome of a phase's action
 
 
 class Decided(NamedTuple):
@@ -257,6 +265,7 @@ class Decided(NamedTuple):
     stayed: frozenset[int]
     """The ranks whose same process also took part in the previous iteration."""
     holders: frozenset[int]
+    """The ranks that have the job's current training state."""
     committed: bool
     rejoined: bool
     same_epoch: bool
@@ -283,15 +292,19 @@ class Waited(NamedTuple):
 
 
 class Behind(NamedTuple):
-    """Event: this rank has received or loaded a journal of trainer calls that its script has not made yet."""
+    """Event: this rank has received or loaded a list of completed trainer calls, which its script has yet to skip.
+
+    With `detached`, the job has already ended, so this rank finishes its script alone.
+    """
 
     detached: bool = False
 
 
 class Skipped(NamedTuple):
-    """Event: a trainer call that the job had already completed was skipped, with its result from the journal.
+    """Event: a trainer call that the job had already completed was skipped, and has returned its recorded result.
 
-    `owner` is set only if that was the journal's last call, and the state at its end was loaded.
+    `owner`, the rank that writes logs and files, is set only if that was the job's last completed call, and the
+    training state at its end was loaded.
     """
 
     call: int
@@ -308,7 +321,10 @@ class CaughtUp(NamedTuple):
 
 
 class Began(NamedTuple):
-    """Event: the rollback snapshot is taken. `roster` has the ranks that share the batch, as before a suspension."""
+    """Event: the rollback snapshot is taken, and the loop body can run.
+
+    `roster` has the ranks that share the batch. If this rank replays a body that others wait in, it is their roster.
+    """
 
     roster: frozenset[int]
 
@@ -316,7 +332,8 @@ class Began(NamedTuple):
 class Reduced(NamedTuple):
     """Event: the gradients are all-reduced.
 
-    `early` means that the loop body went on after `step.average()`, where the first rank may have written files.
+    `early` means that the loop body went on after `step.average()`, where the longest-serving rank may have written
+    files.
     """
 
     early: bool
@@ -325,11 +342,14 @@ class Reduced(NamedTuple):
 
 
 class Loading(NamedTuple):
-    """Event, in any phase: the training state is about to be overwritten, and counts as torn until `Loaded`."""
+    """Event, in any phase: the training state is about to be overwritten, and is unusable until `Loaded`."""
 
 
 class Loaded(NamedTuple):
-    """Event: a training state was loaded. With `holds` it counts as current: the script loads it on every holder."""
+    """Event: a training state of global step `position` was loaded.
+
+    With `holds` it counts as the job's current state, since the script loads it on every up-to-date rank.
+    """
 
     position: int
     holds: bool = False
@@ -342,7 +362,7 @@ class Applied(NamedTuple):
 
 
 class Done(NamedTuple):
-    """Event: an effect without a result has succeeded."""
+    """Event: the action of the present phase has succeeded, and has no result."""
 
 
 class Failed(NamedTuple):
@@ -350,7 +370,10 @@ class Failed(NamedTuple):
 
 
 class Raised(NamedTuple):
-    """Event: an exception has ended the effect. `unreachable`: the store or the other ranks timed out, or are gone."""
+    """Event: an exception has ended the action of the present phase.
+
+    `unreachable` means that the store or the other ranks have timed out, or are gone.
+    """
 
     unreachable: bool = False
 

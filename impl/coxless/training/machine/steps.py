@@ -1,4 +1,4 @@
-"""The transition function of the training machine."""
+"""The transition function of the training state machine. state.py explains the terms."""
 
 from collections.abc import Callable
 from typing import Any
@@ -45,22 +45,26 @@ def transition(state: State, event: Event) -> State:
 
 
 def may_save(state: State) -> bool:
-    """Whether this rank is the one to save a checkpoint now."""
-    if state.kind is Kind.CLOSE and state.gap:  # the first may be the one that is missing
+    """Return whether this rank should save the training state now: it has the current one, and has served longest.
+
+    While the script exits, one more rank saves, since the longest-serving one may have died after the loop.
+    """
+    if state.kind is Kind.CLOSE and state.gap:  # the rank that writes the files may be the missing one
         return state.holds and (state.first or state.rank == min(state.roster - {state.owner}, default=None))
     return state.holds and state.first
 
 
 def may_checkpoint(state: State) -> bool:
-    """Return whether this rank may checkpoint its present state: as `may_save`, but not right after a trainer call.
+    """Return whether this rank is the one that saves the training state, and may write it as a checkpoint now.
 
-    A job that resumes from a checkpoint skips the code before it, so all ranks must have finished that code.
+    It may not in the code right after a trainer call, such as a loop or `evaluate`. A job that resumes from a
+    checkpoint skips the code before it, so all ranks must have finished that code.
     """
     return may_save(state) and not state.gap
 
 
 def has_result(state: State) -> bool:
-    """Whether this rank holds the result of a finished loop: it has just applied the last update, or left by `break`.
+    """Return whether this rank has a loop's final training state, just after the last update or after a `break`.
 
     From then on the job must not restart from scratch.
     """
@@ -68,15 +72,19 @@ def has_result(state: State) -> bool:
 
 
 def heir(state: State) -> int:
-    """Return the rank that writes the results after this rank has loaded a final checkpoint.
+    """Return the rank that writes the results, after this rank has loaded a checkpoint from the end of a trainer call.
 
-    A newly joined rank picks the lowest newcomer, since older ranks may be past that code. Others pick themselves.
+    A rank that has just joined picks the lowest such rank, since older ranks may be past the code that writes. Any
+    other rank picks itself.
     """
     return min(state.newcomers) if state.rank in state.newcomers else state.rank
 
 
 def counts(state: State, decided: Decided) -> bool:
-    """Return whether this rank's vote takes effect: the iteration committed, with this rank and all its witnesses."""
+    """Return whether this rank's vote takes effect, given the crew's decision `decided`.
+
+    The iteration must have committed with this rank in it, and all `state.witnesses` must be in the next iteration too.
+    """
     return decided.committed and not decided.rejoined and state.witnesses <= decided.stayed
 
 
@@ -105,17 +113,20 @@ def _due(state: State) -> Phase:
 
 
 def _settle(state: State) -> State:
-    """Hand a decided attempt back to the loop. After an interrupt the script may be in another call, which goes on."""
+    """Return the state after a step was committed or rejected: in a training loop, control goes back to the script.
+
+    After an interrupt the script may be in another trainer call, which then goes on with its next phase.
+    """
     return state._replace(phase=Phase.SETTLED) if state.kind is Kind.LOOP else _next(state)
 
 
 def _abandon(state: State) -> State:
-    """Give up this iteration: vote no, and do not reuse the process group."""
+    """Return the state in which this rank votes no in this iteration, and does not reuse the process group."""
     return state._replace(ballot=Ballot.NO, grouped=False)
 
 
 def _give_up(state: State) -> State:
-    """Resume a suspended loop body without the result of its collective. The attempt fails."""
+    """Return the state in which a loop body that waits for a failed collective goes on without it. The step fails."""
     return _abandon(state)._replace(phase=Phase.COMPUTE, need=None)
 
 
@@ -216,11 +227,11 @@ def _met(state: State, event: Met) -> State:
         case Verdict.GO if state.kind is Kind.CLOSE and (not owners if state.owner in state.ranks else plan.gap):
             return _fail(state, Failure.FIRST_LOST)
         case Verdict.GO if state.kind is Kind.CLOSE:
-            owner = state.owner if mine.owns else min(owners, default=state.owner)  # each rank publishes it
+            owner = state.owner if mine.owns else min(owners, default=state.owner)  # each rank publishes the owner
             return state._replace(phase=Phase.SYNC, gap=False, owner=owner)
         case Verdict.GO:
-            # The inputs of a sum come from the code before it, so the gap stays open until the sum is done. It also
-            # stays open on a rank that is a loop ahead, until that has the source's state: the source may die first.
+            # The inputs of a sum come from the code before it, so `gap` stays set until the sum is done. It also stays
+            # set on a rank that is a loop ahead, until that rank has the source's state: the source may die first.
             gap = state.gap and (state.kind is Kind.SUM or state.call > plan.source.call)
             return state._replace(phase=Phase.SYNC, gap=gap)
     return _next(state)
@@ -240,7 +251,10 @@ def _waited(state: State, event: Waited) -> State:
 
 
 def _gone_back(state: State) -> State:
-    """Return the state after loading the source rank's: if this rank had left the source's loop, it is back in it."""
+    """Return the state once this rank has the training state of the rendezvous's source rank.
+
+    If this rank had left the training loop that the source is still in, it is back in that loop.
+    """
     assert state.plan is not None
     source = state.plan.source
     if state.call == source.call:
@@ -285,7 +299,7 @@ def _worked(state: State, _: Done) -> State:
     first = state.plan.first
     if state.kind is Kind.CLOSE:
         return state._replace(phase=Phase.VOTE, ballot=Ballot.WORK, witnesses=state.ranks)
-    if state.kind is not Kind.SUM:  # the roster stays: its inputs to the next sum may exist already
+    if state.kind is not Kind.SUM:  # a sum keeps the roster, whose inputs to the next sum may exist already
         state = state._replace(roster=state.ranks, owner=first)
     # Only the first participant writes files, so only its vote confirms that they are written.
     witnesses = frozenset([first] if state.kind in (Kind.LOOP, Kind.ONCE) else [])
@@ -318,7 +332,7 @@ def _restored(state: State, event: Restored) -> State:
 
 
 def _behind(state: State, event: Behind) -> State:
-    # The script will run on the crew's weights with the rest of its own state.
+    # Torn, since the script will run on the crew's weights mixed with the rest of this rank's own training state.
     state = state._replace(behind=True, detached=event.detached, replica=Replica.TORN, orphaned=False, overruled=False)
     return _next(state) if state.need is None else _give_up(state)
 

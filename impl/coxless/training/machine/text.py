@@ -1,4 +1,4 @@
-"""The text format of the machine's events in a recording: the event's name, then its fields in order.
+"""The text format of the training state machine's events in a recording: the event's name, then its fields in order.
 
 Sets of ranks are written as ranges, so a line stays short in a large job.
 """
@@ -19,7 +19,7 @@ _ADDED = {"Reduced": "0"}
 
 
 def words_of(event: Event) -> str:
-    """Format an event as text, such as "Began 0-3,5"."""
+    """Format an event of the training state machine as its name and its fields, such as "Began 0-3,5"."""
     name = type(event).__name__
     words = [form.write(value) for form, value in zip(_FIELDS[name], event, strict=True)]
     if name in _ADDED and words[-1] == _ADDED[name]:
@@ -28,7 +28,10 @@ def words_of(event: Event) -> str:
 
 
 def event_of(name: str, *words: str) -> Event:
-    """Parse an event from the words that `words_of` wrote. Raises ValueError or KeyError if they are malformed."""
+    """Parse an event of the training state machine from its name and its fields, as `words_of` wrote them.
+
+    Raises ValueError or KeyError if they are malformed.
+    """
     if name in _ADDED and len(words) == len(_FIELDS[name]) - 1:
         words = (*words, _ADDED[name])
     event: Event = _EVENTS[name](*(form.read(word) for form, word in zip(_FIELDS[name], words, strict=True)))
@@ -61,7 +64,7 @@ def _read_number(word: str) -> float:
 
 
 def _write_rows(rows: tuple[Status, ...]) -> str:
-    """Format the statuses of a rendezvous. Ranks with equal status share one entry."""
+    """Format the ranks' statuses at a rendezvous as "ranks:fields;...". Ranks with equal status share one entry."""
     alike: dict[tuple[int, ...], set[int]] = {}
     for row in rows:
         alike.setdefault(row[1:], set()).add(row.rank)
