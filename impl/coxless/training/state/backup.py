@@ -38,7 +38,7 @@ def backup_of(tensor: Tensor) -> Tensor:
 
 
 def shares_memory(tensor: Tensor, backup: Tensor) -> bool:
-    """Whether a tensor is still untouched since its copy-on-write clone `backup` was made."""
+    """Whether `tensor` still shares memory with its copy-on-write clone `backup`, so that neither was written to."""
     plain = type(backup) is Tensor and backup.is_cpu and backup.layout is torch.strided and tensor.is_cpu
     return plain and address_of(tensor) == address_of(backup) and tensor.storage_offset() == backup.storage_offset()
 
@@ -49,7 +49,10 @@ def differs(tensor: Tensor, backup: Tensor) -> bool:
 
 
 def end_copy_on_write(tensors: Iterable[Tensor]) -> None:
-    """Makes tensors own their memory again once their clones are dropped. Torch cannot do so in a parallel kernel."""
+    """Takes CPU tensors out of copy-on-write mode. Call it after their clones are dropped, so that nothing is copied.
+
+    Otherwise the next write would have to do it, which torch cannot do in a parallel kernel.
+    """
     for tensor in tensors:
         if tensor.is_cpu and tensor.layout is torch.strided:
             tensor.data_ptr()
@@ -64,26 +67,29 @@ class ParameterBackup:
     """A backup of parameter values, from which a failed step is rolled back."""
 
     def __init__(self, parameters: Iterable[Tensor], *, copies_on_device: bool) -> None:
-        """Backs the parameters up now. Those on the CPU always get a copy.
+        """Backs the parameters up now. Those on the CPU always get a copy, which is copy-on-write if possible.
 
-        Without `copies_on_device`, those on a device get only a checksum, so a change is noticed but cannot be undone.
+        Without `copies_on_device`, plain ones on a GPU get only a checksum: a change is noticed, but cannot be undone.
         """
         self._copies: list[tuple[Tensor, Tensor, Tensor]] = []  # the parameter, its memory, its backup
         self._checksums: list[tuple[Tensor, _Checksum]] = []
         for each in parameters:
             plain = each.detach()
-            is_wrapper = hasattr(each, "__tensor_flatten__")  # such as a quantized weight, which has no view as words
+            is_wrapper = hasattr(each, "__tensor_flatten__")  # such as a quantized weight, which has no integer view
             if each.is_cpu or copies_on_device or is_wrapper or each.itemsize not in _WORDS:
                 self._copies.append((each, plain, backup_of(plain)))
             else:
                 self._checksums.append((each, _Checksum(_sum_of_words(plain), version_of(each))))
 
     def has_counted_writes(self) -> bool:
-        """Whether torch has counted a write into a parameter that has only a checksum. Does not wait for the device."""
+        """Whether torch's version counter shows a write to a parameter that was backed up by a checksum only.
+
+        Does not synchronize with the GPU.
+        """
         return any(version_of(each) != checksum.version for each, checksum in self._checksums)
 
     def is_complete(self) -> bool:
-        """Whether each parameter is unchanged or has a copy. Waits for the device."""
+        """Whether `restore` can undo all changes: each parameter has a copy or is unchanged. Waits for the GPU."""
         same = [(_sum_of_words(each.detach()).to(then.device) == then) for each, (then, _) in self._checksums]
         return not same or bool(torch.stack([each.to(same[0].device) for each in same]).all())
 
@@ -92,7 +98,7 @@ class ParameterBackup:
         return any(differs(each, backup) for each, _, backup in self._copies)
 
     def restore(self) -> None:
-        """Gives the parameters their earlier values."""
+        """Restores the changed parameters from their copies. Those that have only a checksum stay as they are."""
         for each, memory, backup in self._copies:
             if not differs(each, backup):
                 continue
@@ -102,18 +108,24 @@ class ParameterBackup:
                 each.data = backup.clone()
 
     def put_into(self, state: dict[str, Any], parameters: Mapping[str, Tensor]) -> None:
-        """Replaces the changed parameters in a state dict by their backups. `parameters` has them by their keys."""
+        """Replaces each changed parameter in the state dict `state` by its backup copy.
+
+        `parameters` maps the keys of `state` to the live parameters.
+        """
         changed = {id(each): backup for each, _, backup in self._copies if differs(each, backup)}
         state.update({name: changed[id(each)] for name, each in parameters.items() if id(each) in changed})
 
     def release(self) -> None:
-        """Drops the copies, so that the next write into a parameter copies nothing."""
+        """Drops the backup, so that the next write to a parameter does not trigger a copy-on-write."""
         held = [memory for _, memory, _ in self._copies]
         self._copies, self._checksums = [], []
         end_copy_on_write(held)
 
 
 def _sum_of_words(tensor: Tensor) -> Tensor:
-    """A checksum in one kernel, which stays on the device. It is meant for replaced weights, not for bit flips."""
+    """Returns a checksum: the sum of the elements' bits read as integers, as a scalar on the tensor's device.
+
+    It takes one kernel, and is meant to detect replaced weights, not bit flips.
+    """
     words = tensor.view(_WORDS.get(tensor.itemsize, torch.uint8))
     return words.sum(dtype=torch.int64 if tensor.itemsize == 8 else torch.int32)

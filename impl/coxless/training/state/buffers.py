@@ -22,7 +22,7 @@ from coxless.training.state.copies import Copies
 
 
 def named_owners(model: nn.Module) -> Iterator[tuple[str, nn.Module, str]]:
-    """Yields each buffer once, as its full name, its module, and its name in that module. None is skipped."""
+    """Yields each buffer once, as (full name, module, name in that module). Buffers that are None are skipped."""
     seen: set[int] = set()
     for prefix, module in model.named_modules():
         for name, buffer in buffers_of(module).items():
@@ -32,7 +32,7 @@ def named_owners(model: nn.Module) -> Iterator[tuple[str, nn.Module, str]]:
 
 
 def all_owners(model: nn.Module) -> list[tuple[str, nn.Module, str]]:
-    """Lists each buffer's full name, module and name in that module, including None and each name of a shared one."""
+    """Lists (full name, module, name in that module) for each buffer, even if it is None or repeats a shared tensor."""
     return [
         (f"{prefix}.{name}" if prefix else name, module, name)
         for prefix, module in model.named_modules()
@@ -65,7 +65,7 @@ class Snapshot:
     """A copy of a model's buffers, made at construction and at each `take`."""
 
     def __init__(self, contents: Contents, names: Collection[str] | None = None) -> None:
-        """Copies the buffers now: all of them, or those in `names`."""
+        """Copies the buffers of the model `contents.model` now: all of them, or those in `names`."""
         self._contents, self.names = contents, names
         self._looks: Mapping[str, object] | None = None
         self.take()
@@ -97,7 +97,10 @@ class Snapshot:
         self._then, self._now = Copies(small, device), Copies(small, device)
 
     def changed(self) -> set[str]:
-        """Returns the names of the buffers that differ from the snapshot; all, if the layout of any has changed."""
+        """Returns the names of the model's buffers that differ from the snapshot.
+
+        Returns all names if a buffer was added or removed, or has another dtype, shape or device.
+        """
         held = self._held()
         if dict(zip(held, map(_LOOK, held.values()), strict=True)) != self._looks:
             return set(held)
@@ -106,7 +109,7 @@ class Snapshot:
         return changed.union(name for name in self._large if not same_bits(held[name], self._copies[name]))
 
     def values(self) -> dict[str, Tensor]:
-        """Returns the kept values by name. The next `take` overwrites them."""
+        """Returns the snapshot's copies of the model's buffers, by name. The next `take` overwrites them."""
         return {**dict(zip(self._small, self._then.each, strict=True)), **self._copies}
 
     def put_into(self, *states: dict[str, Any]) -> None:

@@ -1,6 +1,6 @@
-"""Fast lookup of a model's parameters and buffers by name. It is repeated in each step, since a body may change them.
+"""Fast lookup of a model's parameters and buffers by name. Each step repeats it, since a loop body may change them.
 
-A model can have thousands of modules. So this goes through them in a few calls, without a loop in Python.
+A model can have thousands of modules, so the lookup uses a few bulk calls instead of a loop in Python.
 """
 
 from __future__ import annotations
@@ -26,20 +26,23 @@ class Contents:
         self._names: dict[str, tuple[list[tuple[str, ...]], list[str]]] = {}
 
     def modules(self) -> list[nn.Module]:
-        """Returns the modules, each once for each of its names."""
+        """Returns the model and all its submodules. A shared module appears once for each of its names."""
         self._find_modules()
         return self._modules
 
     def parameters(self) -> dict[str, nn.Parameter]:
-        """Returns the parameters, each under all its names."""
+        """Returns the model's parameters by full name. A shared one appears under each of its names."""
         return self._held(PARAMETERS)
 
     def buffers(self) -> dict[str, Tensor]:
-        """Returns the buffers, each under all its names."""
+        """Returns the model's buffers by full name. A shared one appears under each of its names."""
         return self._held(BUFFERS)
 
     def _held(self, kind: str) -> dict[str, Any]:
-        """Returns the tensors in each module's dictionary `kind` (parameters or buffers) by full name, without None."""
+        """Returns the model's parameters or buffers by full name, leaving out those that are None.
+
+        `kind` is the attribute in which each module keeps them: PARAMETERS or BUFFERS.
+        """
         self._find_modules()
         held = _dictionaries(self._modules, kind)
         if not any(held):

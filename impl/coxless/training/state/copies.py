@@ -1,6 +1,6 @@
 """Copies of many tensors in one flat buffer.
 
-For small tensors a call of torch takes longer than the copying. Here one call copies all, and one compares all.
+For a small tensor, torch's call overhead exceeds the copying. Here one call copies all tensors, and one compares all.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from torch import Tensor
 from coxless._internal.pytorch.private import copy_each
 
 _ALIGNED = 16
-"""Bytes: a view of another type has to begin at a multiple of its size."""
+"""The alignment of each copy in bytes. A view with another dtype has to begin at a multiple of its element size."""
 _WORD = torch.int64
 
 
@@ -36,7 +36,7 @@ class Copies:
 
     @torch.no_grad()  # type: ignore[untyped-decorator]  # torch's types are not followed
     def fill(self, tensors: Sequence[Tensor]) -> None:
-        """Copies tensors into the buffer. They must have the dtypes and shapes that it was made for."""
+        """Copies `tensors` into the flat buffer. Their dtypes and shapes must be those given to the constructor."""
         if self.each:
             copy_each(self.each, list(tensors))
 

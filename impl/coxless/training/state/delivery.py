@@ -18,7 +18,10 @@ class Delivery:
     """A reusable broadcast of some of a model's buffers, packed into one flat tensor."""
 
     def __init__(self, contents: Contents, names: Sequence[str], device: torch.device) -> None:
-        """Allocates that tensor on `device` for the buffers `names`. They are looked up anew at each use."""
+        """Allocates a flat tensor on the backend's `device`, for broadcasting the model buffers `names`.
+
+        The buffers are looked up anew in `contents`, the view of the model, at each use.
+        """
         self._contents, self._names = contents, names
         buffers = self._buffers()
         self._copies = Copies(buffers, buffers[0].device if buffers else device)
@@ -27,9 +30,10 @@ class Delivery:
         self._sent = memory if memory.device == device else torch.zeros_like(memory, device=device)
 
     def start(self, group: EpochGroup, source: int, *, fits: bool = True) -> None:
-        """Starts the asynchronous broadcast from the rank with group index `source`.
+        """Starts the asynchronous broadcast of the chosen model buffers from the rank with group index `source`.
 
-        Pass `fits=False` if the buffers' dtypes or shapes have changed: the same number of bytes is sent, as a dummy.
+        Pass `fits=False` if their dtypes or shapes have changed since construction: the original number of bytes is
+        then sent, as a dummy.
         """
         if fits and group.index == source:
             self._copies.fill(self._buffers())
@@ -38,7 +42,7 @@ class Delivery:
         group.start_broadcast(self._sent, source)
 
     def values(self) -> dict[str, Tensor]:
-        """Returns the received buffers by name. The next `start` overwrites them."""
+        """Returns the model buffers that the broadcast has delivered, by name. The next broadcast overwrites them."""
         if self._sent is not self._copies.memory:
             self._copies.memory.copy_(self._sent)
         return dict(zip(self._names, self._copies.each, strict=True))

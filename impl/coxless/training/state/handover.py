@@ -1,7 +1,7 @@
-"""Hands the training state over to joining ranks, and refuses ranks whose model or data differs.
+"""Sends the training state to joining ranks, and refuses ranks whose model or data differs.
 
-A failed transfer ends the joining rank, never one that holds the state. A sender that cannot send reports that and
-continues, and so does every rank except the one that could not load the state.
+A failed transfer ends the joining rank, never one that has the training state. A sender that cannot send reports that
+and continues, and so does every rank except the one that could not load the state.
 """
 
 from __future__ import annotations
@@ -42,9 +42,10 @@ def refuse_odd_ones(
     *,
     device: torch.device,
 ) -> None:
-    """Fails the ranks `odd`, whose model or optimizer differs from that of `reference`. Both are group indices.
+    """Raises an error on all ranks if there are any in `odd`, whose model or optimizer differs from `reference`'s.
 
-    They get a StateMismatchError that lists the differences, and all others CollectiveError. Without any, it returns.
+    `odd` and `reference` are indices in the process group, all of whose ranks must call this. The ranks in `odd` get a
+    StateMismatchError that lists the differences, and all others a CollectiveError.
     """
     if not odd:
         return
@@ -54,7 +55,7 @@ def refuse_odd_ones(
     other = rank_of(iteration, reference)
     if group.index not in odd:
         raise CollectiveError(f"{ranks_of(iteration, odd)} trains something else than rank {other}, and was told so")
-    # The `carried` part arrives with the state, so it counts only if this rank holds that, or has just received it.
+    # A load overwrites the `carried` part, so it counts only if this rank has the training state, or just received it.
     holds = iteration.holders[group.index] or mine["agreed"] == theirs["agreed"]
     halves_ = [half for half in mine if half == "agreed" or holds]
     told = "; ".join(filter(None, (differences(mine[half], theirs[half]) for half in halves_)))
@@ -68,18 +69,18 @@ def refuse_odd_ones(
 def refuse_other_samples(
     group: EpochGroup, iteration: IterationLike, mine: str, said: Sequence[float], advice: str, *, device: torch.device
 ) -> None:
-    """Fails the ranks whose data differs from the majority's, with both descriptions. Returns if all agree.
+    """Raises on all ranks if some rank's training data differs from the majority's. All ranks must call it.
 
     Args:
-        group: The participants.
-        iteration: The present one, which maps group indices to ranks.
-        mine: A description of this rank's data.
-        said: Each rank's hash or length of its data; 0 if unknown.
+        group: The participants' process group.
+        iteration: The current iteration, which maps group indices to ranks.
+        mine: A description of this rank's data, for the error message.
+        said: The number to compare for each group index, such as a hash or the length of its dataset; 0 if unknown.
         advice: The remedy, for the end of the error message.
         device: The device on which the backend takes tensors.
 
     Raises:
-        StateMismatchError: On the ranks that differ.
+        StateMismatchError: On the ranks that differ. It describes their data and the majority's.
         CollectiveError: On all others.
     """
     if len({*said} - {0.0}) < 2:
@@ -112,17 +113,17 @@ def hand_over(
     """Sends the training state from `source` to the receivers, and returns once all have loaded and verified it.
 
     Args:
-        group: The participants.
-        iteration: The present one, which maps group indices to ranks.
+        group: The participants' process group. All of them must call this.
+        iteration: The current iteration, which maps group indices to ranks.
         source: The sender's group index.
-        give: Returns the state, on the source and the holders.
-        take: Loads a state, and returns this rank's state afterwards; None if this rank needs none.
+        give: Returns the state dict to send. Called only on `source` and `holders`.
+        take: Loads a received state dict, and returns this rank's state dict afterwards. None if this rank needs none.
         device: The device on which the backend takes tensors.
         receivers: The receivers' group indices. By default all but the source.
-        holders: The group indices of the ranks that may help to send.
-        base: See `synchronize`.
-        replicated: See `synchronize`.
-        home: See `synchronize`.
+        holders: The group indices of the ranks that have the same training state, and may help to send.
+        base: The tensors that this receiver has already. The parts of them that equal the sender's are not sent.
+        replicated: Says by its path in the state dict whether a tensor is equal on all holders, so any may send it.
+        home: The device for new tensors, by default `device`. Those on the CPU at the sender stay on the CPU.
 
     Raises:
         StateTransferError: On a rank that could not load the state. It must not continue.
@@ -171,14 +172,17 @@ def hand_over(
 
 
 def _take(take: Callable[[dict[str, Any]], dict[str, Any]], came: object) -> Exception | None:
-    """Loads a received state with `take`, and checks that loading has not changed it. Returns the error, or None."""
+    """Loads the received state dict `came` with `take`, and returns the error, or None on success.
+
+    `take` returns this rank's state dict after the load. It is an error if that differs from `came`.
+    """
     if not isinstance(came, dict):
         return CorruptStateError("what came is not the state of a training")
     try:
         sent = {part: Received(value) for part, value in came.items() if part != ON_DEVICE}
         own = take(came)
         other = [part for part in sent if not sent[part].equals(own.get(part))]
-    except Exception as error:  # noqa: BLE001  (raised by the caller, once the others know)
+    except Exception as error:  # noqa: BLE001  (raised by the caller, once the other ranks know)
         return error
     told = f"what was loaded is not what was sent, in {', '.join(other)}: does its load_state_dict change it?"
     return StateTransferError(told) if other else None

@@ -20,7 +20,7 @@ _ROW_MAJOR = "row_major"
 
 
 def state_of(thing: Any) -> dict[str, Any]:
-    """Return `thing.state_dict()`, and for an optimizer what `load_state` needs to restore its strides."""
+    """Return `thing.state_dict()`. For an optimizer, add what `load_state` needs to restore its tensors' strides."""
     if isinstance(thing, Optimizers):
         return {str(number): state_of(each) for number, each in enumerate(thing.each)}
     state: dict[str, Any] = thing.state_dict()
@@ -38,7 +38,8 @@ def load_state(thing: Any, state: dict[str, Any], *, keep_dtypes: bool) -> None:
     Args:
         thing: One or several optimizers, or anything else that has a state dict.
         state: From `state_of`, or from `thing.state_dict()`.
-        keep_dtypes: Undo torch's cast. Pass False if the parameters had other dtypes when the state was saved.
+        keep_dtypes: Keep the saved dtypes of the optimizer's state, which torch casts to those of the parameters. Pass
+            False if the parameters had other dtypes when the state was saved.
     """
     if isinstance(thing, Optimizers):
         for number, each in enumerate(thing.each):
@@ -55,7 +56,10 @@ def load_state(thing: Any, state: dict[str, Any], *, keep_dtypes: bool) -> None:
 
 
 def _optimizer_tensors(thing: object) -> Iterator[tuple[int, Tensor, str, Tensor]]:
-    """Each tensor of an optimizer's state: its parameter's index in the state dict, the parameter, key and value."""
+    """Yield (parameter index, parameter, key, tensor) for each dense tensor in the state of the optimizer `thing`.
+
+    The index is the one that the optimizer's state dict uses. Yields nothing if `thing` is not an optimizer.
+    """
     if not isinstance(thing, Optimizer):
         return
     for index, parameter in enumerate(chain.from_iterable(group["params"] for group in thing.param_groups)):

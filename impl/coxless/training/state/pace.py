@@ -1,6 +1,6 @@
 """Splits a state transfer into collectives whose size adapts to the speed of the link.
 
-So none of them times out, and there is progress to log. All ranks take part in each, and agree on its size.
+That way no collective times out, and there is progress to log. All ranks take part in each, and agree on its size.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ SLOWEST_LINK = 64 << 10
 LONGEST_COLLECTIVE = 16.0
 """In seconds. A collective timeout above this does not make the collectives any larger."""
 _FIRST_RUN, _LONGEST_RUN = 2, 16
-"""The number of collectives between two agreements on their size. It doubles each time."""
+"""The first and the largest number of collectives between two agreements on their size. It doubles each time."""
 
 
 class Pace:
-    """Runs one rank's collectives of a transfer. It keeps two of them pending, so that the link never idles."""
+    """Runs a state transfer as collectives of adaptive size. Two are kept pending, so that the link never idles."""
 
     def __init__(
         self,
@@ -35,7 +35,15 @@ class Pace:
         quantum: int = FIRST_QUANTUM,
         wants: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Starts with collectives of `quantum` bytes. `wants` returns whether this rank still needs data."""
+        """Prepares this rank's side of a state transfer that is split into collectives of adaptive size.
+
+        Args:
+            group: The process group.
+            device: The device on which the backend takes tensors.
+            progress: Has the transfer's total size, and logs its progress.
+            quantum: The most bytes in each of the first collectives.
+            wants: Returns whether this rank still needs data. If no rank does, `is_wanted` becomes False.
+        """
         self.quantum = quantum
         """The most bytes in the next collective."""
         self.is_wanted = True
@@ -46,12 +54,12 @@ class Pace:
         self._arrived: Callable[[], object] | None = None
 
     def carry(self, nbytes: int, start: Callable[[slice], object], arrived: Callable[[], object]) -> None:
-        """Transfers `nbytes` bytes, in collectives of at most `quantum` bytes each.
+        """Transfers `nbytes` bytes, in collectives of at most `self.quantum` bytes. The last may still be pending.
 
         Args:
             nbytes: The number of bytes.
-            start: Starts the collective for a slice of them.
-            arrived: Called when all of them are there, which is within the next `carry` or `finish` at the latest.
+            start: Starts the asynchronous collective for a slice of these bytes.
+            arrived: Called after all these bytes have arrived, during the next `carry` or `finish`.
         """
         first = 0
         while first < nbytes:
@@ -67,7 +75,7 @@ class Pace:
         self._arrived = arrived
 
     def finish(self) -> None:
-        """Waits for all started collectives, and calls the last `arrived` callback."""
+        """Waits for all started collectives, and calls the `arrived` callback that the last `carry` was given."""
         began = time.monotonic()
         self._group.finish()
         self._slowest = max(self._slowest, time.monotonic() - began)
@@ -81,7 +89,10 @@ class Pace:
             arrived()
 
     def _agree(self) -> None:
-        """Agrees on the size of the next collectives, by how long the last ones took."""
+        """Agrees with all ranks on the size of the next collectives, and on whether any rank still needs data.
+
+        The size follows from how long the slowest of the last collectives took.
+        """
         self.finish()
         share = self._slowest / min(self._group.timeout, LONGEST_COLLECTIVE)
         rows, _ = exchange_rows(self._group, [share, self._wants()], device=self._device)
@@ -92,7 +103,7 @@ class Pace:
 
 
 def first_quantum(timeout: float) -> int:
-    """Returns the size of the first collective in bytes, which a very slow link carries within `timeout` seconds."""
+    """Returns the bytes in a transfer's first collective: few enough for a very slow link in `timeout` seconds."""
     return min(max(int(timeout * SLOWEST_LINK), SMALLEST_QUANTUM), FIRST_QUANTUM)
 
 
@@ -100,7 +111,7 @@ def next_quantum(quantum: int, carried: int, share: float) -> int:
     """Returns the size of the next collectives in bytes, so that each takes about an eighth of its time limit.
 
     Args:
-        quantum: The size limit of the last collectives.
+        quantum: The size limit of the last collectives, in bytes.
         carried: The bytes in the largest of them.
         share: The duration of the slowest, as a fraction of the time limit.
     """

@@ -1,7 +1,7 @@
-"""Model buffers that all ranks adopt after the loop body, while the body still sees each rank's own.
+"""Broadcast model buffers that all ranks adopt after the loop body, while the body still sees each rank's own.
 
-Without a fault, `step.first` is the lowest rank, whose buffers count. After a fault it can be another one. What that
-rank saves with `model.state_dict()` has to be the same, so there its state dicts show the lowest rank's buffers.
+Without a fault, `step.first` is true on the lowest rank, whose buffers are broadcast. After a fault it can be true on
+another rank. That rank has to save the same with `model.state_dict()`, so hooks there put in the lowest rank's buffers.
 """
 
 from __future__ import annotations
@@ -18,11 +18,14 @@ from coxless.training.state.buffers import Snapshot, all_owners, put_buffers
 from coxless.training.state.contents import Contents
 
 _shown: WeakKeyDictionary[nn.Module, list[tuple[PendingBuffers, str, str]]] = WeakKeyDictionary()
-"""For each hooked module its buffers, with their names in the model and in the module. A deep copy of it has none."""
+"""Each hooked module's pending buffers, named in the model and in the module. A deep copy of a module has no entry."""
 
 
 class PendingBuffers:
-    """The lowest rank's buffers at `step.average()`. Each is valid until the loop body changes this rank's own."""
+    """The model buffers that the lowest rank has broadcast at `step.average()`, not yet written into this rank's model.
+
+    Each is valid until the loop body changes this rank's own buffer of that name.
+    """
 
     def __init__(self, contents: Contents, values: Mapping[str, Tensor], own: Snapshot | None = None) -> None:
         """Keeps the module buffers that the lowest rank has broadcast, without writing them into the model yet.
@@ -30,18 +33,24 @@ class PendingBuffers:
         Args:
             contents: Gives access to this rank's model and its buffers.
             values: The broadcast buffers, by name.
-            own: A snapshot of this rank's buffers, if there is one already.
+            own: A snapshot of this rank's buffers, to detect later changes. By default one is taken now.
         """
         self._contents, self._own = contents, (own or Snapshot(contents, values)).values() if values else {}
         self.values = {name: values[name] for name in self._own}
         self._hooks: dict[nn.Module, RemovableHandle] = {}
 
     def applies(self, name: str, own: Tensor | None) -> bool:
-        """Whether the pending value of buffer `name` is still valid: this rank's buffer `own` has not changed since."""
+        """Whether the value that was broadcast for buffer `name` should still replace `own`, this rank's buffer.
+
+        False if `own` is None, or has changed since the broadcast.
+        """
         return own is not None and same_bits(own, self._own[name])
 
     def show(self) -> None:
-        """Installs hooks, so that `state_dict` of the model and of its modules returns the pending values."""
+        """Installs hooks, so that `state_dict` returns the buffers that another rank has broadcast, not this rank's.
+
+        This holds for the model and its submodules. The model's buffers themselves stay as they are.
+        """
         for name, module, own in all_owners(self._contents.model) if self.values and not self._hooks else ():
             if name in self.values:
                 if module not in self._hooks:
@@ -49,14 +58,17 @@ class PendingBuffers:
                 _shown[module].append((self, name, own))
 
     def hide(self) -> None:
-        """Removes the hooks of `show`."""
+        """Removes the hooks that `show` has installed, so that `state_dict` returns this rank's own buffers again."""
         while self._hooks:
             module, hook = self._hooks.popitem()
             hook.remove()
             _shown.pop(module, None)
 
     def take(self) -> None:
-        """Writes the pending values into the model's buffers, except those that this rank has changed since."""
+        """Writes the broadcast buffers into the model, except those that this rank has changed since the broadcast.
+
+        Also removes the `state_dict` hooks that `show` has installed.
+        """
         self.hide()
         held = self._contents.buffers()
         values = {name: each for name, each in self.values.items() if self.applies(name, held.get(name))}

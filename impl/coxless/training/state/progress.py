@@ -16,25 +16,25 @@ LARGE = 4 << 30
 LONG = 3.0
 """Seconds. A transfer that ends sooner is not logged, unless it is large."""
 SHORTEST_PAUSE, LONGEST_PAUSE = 5.0, 300.0
-"""Seconds between two lines. Within these limits it is half of the time so far."""
+"""Seconds between two log lines. Within these limits the pause is half of the time so far."""
 SENDING = "{} of the state go from {} to {}"
 COMPARING = "{} of the state on {} are compared with those on {}"
 
 
 class Parties(NamedTuple):
-    """Who sends and who receives, by their indices in the group."""
+    """The senders and the receivers of a transfer, by their indices in the process group."""
 
     sources: Sequence[int]
     receivers: Sequence[int]
     ranks: Sequence[int] | None = None
-    """Of all participants, if they are known."""
+    """The global rank for each group index; None if not known."""
 
     def logs(self, index: int) -> bool:
         """Whether the rank with this group index logs the transfer: the first sender and the first receiver do."""
         return bool(self.receivers) and index in (self.sources[0], self.receivers[0])
 
     def named(self, indices: Sequence[int]) -> str:
-        """Return the ranks of these participants in words, such as "ranks 0, 1"."""
+        """Return the ranks with these group indices in words, such as "ranks 0, 1", for a log message."""
         word, numbers = ("participant", indices) if self.ranks is None else ("rank", [self.ranks[at] for at in indices])
         return f"{word}{'s' * (len(numbers) > 1)} {listed([*map(str, sorted(numbers))])}"
 
@@ -43,13 +43,13 @@ class Progress:
     """Logs the progress of one phase of a transfer. It uses warnings, since a script may not configure logging."""
 
     def __init__(self, what: str, total: int, parties: Parties, index: int) -> None:
-        """Starts the clock of the phase, and logs at once if it is large.
+        """Starts timing one phase of a state transfer, and logs at once if `total` is large.
 
         Args:
-            what: SENDING or COMPARING.
+            what: The phase, as the template of its log message: SENDING or COMPARING.
             total: The bytes to send or compare.
             parties: The senders and the receivers.
-            index: This rank's index in the group.
+            index: This rank's index in the process group.
         """
         self.total = total
         self._what, self._parties, self._logs = what, parties, parties.logs(index)
@@ -57,7 +57,10 @@ class Progress:
         self.note(0)
 
     def note(self, done: int) -> None:
-        """Reports that `done` bytes are finished. Logs that if a line is due, or at the end of a logged phase."""
+        """Logs that `done` bytes are finished so far, if a log line is due.
+
+        The end is always logged if an earlier line was.
+        """
         seconds = time.monotonic() - self._began
         if self._logs and (seconds >= self._due or (self._has_spoken and done == self.total)):
             parties = self._parties

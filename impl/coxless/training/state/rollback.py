@@ -1,4 +1,4 @@
-"""The snapshot from which a failed step is rolled back: everything that a loop body can change, but gradients."""
+"""The snapshot from which a failed step is rolled back: everything that a loop body can change, except gradients."""
 
 from __future__ import annotations
 
@@ -22,17 +22,18 @@ from coxless.training.state.training_state import Stateful, TrainingState
 logger = logging.getLogger(__name__)
 
 SMALL = 1 << 20
-"""An object with more bytes of tensors is copied in each step only once a write to it was seen."""
+"""In bytes. An object whose tensors are larger is copied in each step only after a write to it was seen."""
 FROZEN_BODY = 64 << 20
-"""If the frozen parameters have more bytes, only those are copied to which a write was seen."""
+"""In bytes. If the frozen parameters are larger in total, only those are copied to which a write was seen."""
 DEVICE_WEIGHTS = 64 << 20
-"""If the trained parameters on a GPU have more bytes, they are copied only once a write was seen."""
+"""In bytes. If the trained parameters on a GPU are larger in total, they are copied only after a write was seen."""
 HYPERPARAMETERS = ("lr", "weight_decay", "momentum", "betas")
 """The entries of a parameter group that scripts set, and that the ranks compare."""
 _READ_PER_STEP = 4 << 20
-"""The average bytes of uncopied tensors that are hashed per step, to find writes that torch does not count."""
+"""The average bytes of uncopied tensors that are hashed per step, to find writes that version counters miss."""
 _FIRST_STEPS, _LONGEST_PERIOD = 4, 256
-"""Uncopied tensors are hashed in each of the first steps, and at least once a period; on a GPU, only then."""
+"""Uncopied tensors are hashed in each of the first `_FIRST_STEPS` steps, and then at least every `_LONGEST_PERIOD`
+steps. On a GPU they are hashed no more often than that."""
 _MODE, _IS_TRAINED, _IS_CPU, _BYTES = map(attrgetter, ("training", "requires_grad", "is_cpu", "nbytes"))
 _NOT_PUT_BACK = (
     "a step failed that had changed %s, which is too much to be put back; the next one changes it again. Change it "
@@ -44,20 +45,27 @@ class Part(Protocol):
     """A part of the training state that a loop body may change, and that can be rolled back."""
 
     def snapshot(self) -> None:
-        """Save its present value."""
+        """Save the present value of this part of the training state, for `roll_back`."""
 
     def roll_back(self) -> None:
-        """Restore the saved value."""
+        """Restore this part of the training state to the value that `snapshot` has saved."""
 
     def put_into(self, state: dict[str, Any]) -> None:
-        """Write the saved value into a state dict, for a transfer or a checkpoint."""
+        """Write the value that `snapshot` has saved into the training state dict, for a transfer or a checkpoint."""
 
 
 class StepSnapshot:
-    """A snapshot of the training state before a loop body: weights, buffers, hyperparameters, modes and objects."""
+    """A snapshot of the training state before a loop body.
+
+    It covers weights, buffers, hyperparameters, train/eval modes, and what `DataParallel.keep` and `register` added.
+    """
 
     def __init__(self, state: TrainingState, *, copies_averages: bool = False) -> None:
-        """Takes no snapshot yet. `copies_averages` always copies registered objects up to twice the model's size."""
+        """Prepare to snapshot and roll back `state`, without taking a snapshot yet.
+
+        A large registered object, such as an EMA, is normally copied only after a write to it was seen. With
+        `copies_averages`, each one of up to twice the model's size is copied in every step.
+        """
         self._state, self._copies_averages = state, copies_averages
         self.buffers = _Buffers(state)
         self.hyperparameters = _Hyperparameters(state)
@@ -72,36 +80,47 @@ class StepSnapshot:
         """The number of rollbacks so far."""
 
     def snapshot(self) -> None:
-        """Take the snapshot, replacing the previous one."""
+        """Take a snapshot of the training state, replacing the previous one."""
         for name in self._state.registered.keys() - self._registered.keys():
             told = f"what is registered as {name!r}"
             self._registered[name] = _Object(told, self._state.registered[name], "registered", name)
             self._objects.append(self._registered[name])
             if self._copies_averages:  # the step reads as many bytes anyway
                 self._registered[name].free = 2 * sum(each.nbytes for each in self._state.weights())
-        # Restore the weights first: after a swap with an EMA, the EMA has their memory.
+        # The weights are restored first: after a swap with an EMA, the EMA has their memory.
         self._parts = [self.weights, self.buffers, self.hyperparameters, self._modes, *self._objects]
         for part in self._parts:
             part.snapshot()
 
     def release(self) -> None:
-        """Drop the copy-on-write clones once the step is decided, or the optimizer's writes would trigger copies."""
+        """Drop the snapshot's copy-on-write clones, so that the optimizer's writes trigger no copies.
+
+        Call it once the step is decided, and no rollback can follow.
+        """
         self.weights.release()
         for part in self._objects:
             part.release()
 
     def is_complete(self) -> bool:
-        """Whether `put_into` can reproduce the state from before the step. It hashes all tensors without a copy."""
+        """Whether the snapshot can reproduce the whole state dict from before the loop body, as `put_into` needs.
+
+        False if a parameter object was replaced, or a tensor that was too large to copy has changed. This hashes all
+        such uncopied tensors.
+        """
         return self.weights.is_complete() and all(part.is_complete() for part in self._objects)
 
     def can_roll_back(self) -> bool:
-        """Whether each tensor is unchanged or has a copy. It hashes all tensors without a copy."""
+        """Whether a rollback would undo all writes: each tensor has a copy or is unchanged since the snapshot.
+
+        This hashes all tensors that have no copy.
+        """
         return self.weights.can_roll_back() and all(part.is_complete() for part in self._objects)
 
     def changes(self, *, lasting: bool) -> set[str]:
-        """Describe the changes that a rollback would undo, of the kinds that scripts often make only once.
+        """Return descriptions, for a warning, of what a rollback would undo and a script often changes only once.
 
-        Weights and modes count only with `lasting`: a loop body that was cut short may have been about to restore them.
+        Hyperparameters always count. Weights and train/eval modes count only with `lasting`, which means that the loop
+        body ran to its end: one that was cut short may have been about to restore them.
         """
         found = {"a hyperparameter, such as the learning rate": self.hyperparameters.changed()}
         if lasting:
@@ -120,28 +139,38 @@ class StepSnapshot:
             part.put_into(state)
 
     def note_writes(self) -> None:
-        """After the loop body, find the large parts that it has written to. They are copied from the next step on."""
+        """Find the large, uncopied tensors that the loop body has written to, so that later snapshots copy them."""
         self.weights.note_writes()
         for part in self._objects:
             part.note_writes()
 
     def forget_digests(self) -> None:
-        """Forget the checksums of uncopied tensors after a load, which must not count as a write by the script."""
+        """Forget the checksums by which writes to large, uncopied tensors are detected.
+
+        Call it after loading a state dict, so that the load does not count as a write by the script.
+        """
         for part in self._objects:
             part.forget_digests()
 
     def secure(self) -> None:
-        """Copy the large, uncopied parts now, before user code runs whose writes may have to be rolled back."""
+        """Add to the snapshot copies of the large tensors that it has only checksums of, if they are still unchanged.
+
+        Call it before user code runs whose writes may have to be rolled back. It leaves out the trained parameters, and
+        frozen ones above `FROZEN_BODY` bytes.
+        """
         frozen = [] if self._frozen.independent else [self._frozen]
         for part in (*frozen, self._values, *self._registered.values()):
             part.secure()
 
     def settings(self) -> dict[str, Any]:
-        """Return the present hyperparameters and kept values, which the script has to set equally on all ranks."""
+        """Return the optimizer's hyperparameters and the `DataParallel.keep` values, which must match on all ranks."""
         return {"hyperparameters": self.hyperparameters.now(), "values": self._state.values.state_dict()}
 
     def settings_digest(self) -> int:
-        """Return a 32-bit checksum of `settings`. It omits the values of tensors, which would need a device sync."""
+        """Return a 32-bit checksum of the optimizer hyperparameters and the `DataParallel.keep` values.
+
+        It omits the contents of tensors, which would need a device sync.
+        """
         groups, values = self._state.optimizer.param_groups, self._state.values.state_dict()
         plain = [
             value for group in groups for value in map(group.get, HYPERPARAMETERS) if not isinstance(value, Tensor)
@@ -149,7 +178,7 @@ class StepSnapshot:
         return zlib.crc32(f"{plain}{pack(values)[0] if values else ''}".encode())
 
     def take_settings(self, settings: dict[str, Any]) -> None:
-        """Adopt the hyperparameters and kept values that `settings` has returned on another rank."""
+        """Adopt the optimizer hyperparameters and `DataParallel.keep` values from another rank's `settings()`."""
         self.hyperparameters.assign(settings["hyperparameters"])
         self._state.values.load_state_dict(settings["values"])
 
@@ -170,7 +199,7 @@ class _Weights:
         self.named, self._steps = self._state.contents.parameters(), self._steps + 1
         parameters = [*self.named.values(), *self._state.parameters()]
         held = dict(zip(map(id, parameters), parameters, strict=True))
-        for frozen in filterfalse(_IS_TRAINED, self.named.values()):  # `_Frozen` has those
+        for frozen in filterfalse(_IS_TRAINED, self.named.values()):  # `_FrozenObject` snapshots those
             held.pop(id(frozen), None)
         size = sum(map(_BYTES, filterfalse(_IS_CPU, held.values())))
         self._backup = ParameterBackup(held.values(), copies_on_device=self._is_written or size <= DEVICE_WEIGHTS)
@@ -180,11 +209,11 @@ class _Weights:
 
     def note_writes(self) -> None:
         self._is_written |= self._backup.has_counted_writes()
-        if self._steps <= _FIRST_STEPS:  # torch counts no write through `.data`
+        if self._steps <= _FIRST_STEPS:  # version counters miss a write through `.data`, so compare checksums
             self.can_roll_back()
 
     def can_roll_back(self) -> bool:
-        """Whether each parameter is unchanged or has a copy. If not, all get a copy from the next step on."""
+        """Whether each trained parameter has a backup copy or is unchanged. If not, later snapshots copy them all."""
         complete = self._backup.is_complete()
         self._is_written |= not complete
         return complete
@@ -248,13 +277,14 @@ class _Buffers:
 class _Hyperparameters:
     def __init__(self, state: TrainingState) -> None:
         self._optimizer = state.optimizer
-        self._entries: list[dict[str, Any]] = []  # a schedule-free optimizer notes there what it did to the weights
+        # All options of each parameter group, since a schedule-free optimizer notes there what it did to the weights.
+        self._entries: list[dict[str, Any]] = []
 
     def now(self) -> list[dict[str, Any]]:
         return list(map(_hyperparameters_of, self._optimizer.param_groups))
 
     def assign(self, values: list[dict[str, Any]]) -> None:
-        for group, kept in zip(self._optimizer.param_groups, values, strict=False):  # one may have been added since
+        for group, kept in zip(self._optimizer.param_groups, values, strict=False):  # a group may have been added
             for name, value in kept.items():
                 if isinstance(value, Tensor) and isinstance(group.get(name), Tensor):
                     group[name].detach().copy_(value)  # a compiled step reads this very tensor
@@ -292,7 +322,7 @@ class _Frozen:
         self._contents, self._weights = state.contents, weights
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the frozen parameters by name. Call it just after the weights' snapshot, which looks them up."""
+        """Return the frozen parameters by name. Call it just after `_Weights.snapshot`, whose lookup it reuses."""
         return {name: each.detach() for name, each in self._weights.named.items() if not each.requires_grad}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -306,11 +336,11 @@ class _Object:
     """The snapshot of an object with a state dict. Large tensors are not copied until a write to them is seen.
 
     On the CPU they get copy-on-write clones. A rollback hashes those without a clone in full, so it notices each change
-    that it cannot undo. All other checks only serve to start copying a tensor before a step fails.
+    that it cannot undo. All other checks for writes only serve to start copying a tensor before a step fails.
     """
 
     independent = False
-    """Whether the other entries are restored when one cannot be."""
+    """Whether a rollback restores the other entries of the state dict when one of them cannot be restored."""
 
     def __init__(self, told: str, thing: Stateful, section: str, name: str | None = None) -> None:
         self._told, self._thing, self._section, self._name = told, thing, section, name
@@ -319,7 +349,7 @@ class _Object:
         """Up to this many bytes, the object is always copied."""
         self._kept: dict[str, Any] | None = None
         self._shared: dict[object, WatchedTensor] = {}  # the tensors that are not copied, by `key_of`
-        self._clones: dict[int, tuple[Tensor, Tensor]] = {}  # by id: such a tensor of `_kept`, and its clone
+        self._clones: dict[int, tuple[Tensor, Tensor]] = {}  # by id: an uncopied tensor of `_kept`, and its clone
         self._uncloned: list[WatchedTensor] = []
         self._steps = 0
 
@@ -363,7 +393,10 @@ class _Object:
             end_copy_on_write(held)
 
     def _earlier(self) -> dict[int, Tensor]:
-        """Return the clones of the tensors that may have been written, by the id of the original."""
+        """Return the copy-on-write clones of the tensors that may have been written since the snapshot.
+
+        The keys are the `id`s of the original tensors, as in the memo of `deepcopy`.
+        """
         return {key: clone for key, (tensor, clone) in self._clones.items() if not shares_memory(tensor, clone)}
 
     def is_complete(self) -> bool:
@@ -372,9 +405,10 @@ class _Object:
         return not written
 
     def _written_between_steps(self, earlier: dict[object, WatchedTensor]) -> list[WatchedTensor]:
-        """Return the tensors to copy from now on: those with an uncounted write, or with a write in every step.
+        """Return those of `earlier`, the last snapshot's uncopied tensors, that must be copied from now on.
 
-        For the latter, a copy costs less than a new checksum.
+        These had a write that the version counter missed, or writes in two steps in a row. For the latter, a copy costs
+        less than a new checksum.
         """
         tensors = [each.tensor for each in earlier.values()]
         period = sum(each.nbytes for each in tensors) // _READ_PER_STEP if tensors[0].is_cpu else _LONGEST_PERIOD
@@ -468,7 +502,7 @@ class _FrozenObject(_Object):
 
 
 class _Values(_Object):
-    """The snapshot of the kept values.
+    """The snapshot of the values from `DataParallel.keep`.
 
     Each is handled by itself, so a large one does not block a counter's rollback.
     """
@@ -480,7 +514,10 @@ class _Values(_Object):
 
 
 def _needing_no_copy(tensors: list[Tensor]) -> list[Tensor]:
-    """Leaves out CPU tensors that cannot get a copy-on-write clone, such as those that were read from a checkpoint."""
+    """Return those of these large tensors that a snapshot need not copy at once.
+
+    That is all but the plain CPU tensors that cannot get a copy-on-write clone, such as those read from a checkpoint.
+    """
     return [
         each for each in tensors if not each.is_cpu or not can_be_watched(each) or each.untyped_storage().resizable()
     ]

@@ -18,7 +18,7 @@ class Optimizers:
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
-        """The groups of all, in order."""
+        """The parameter groups of all optimizers, in order."""
         return [group for optimizer in self.each for group in optimizer.param_groups]
 
     @property
@@ -63,7 +63,7 @@ def optimizers_of(optimizer: Optimizer | Optimizers) -> tuple[Optimizer, ...]:
 
 
 def states_of(optimizer: Optimizer | Optimizers) -> list[object]:
-    """The dictionary `state` of each optimizer."""
+    """Returns the `state` attribute of each optimizer: its dictionary of per-parameter state."""
     return [each.state for each in optimizers_of(optimizer)]
 
 

@@ -1,4 +1,4 @@
-"""The structure of a training: names, dtypes and shapes, without values.
+"""The structure of a rank's model and optimizer: names, dtypes and shapes, without values.
 
 Ranks whose structures differ must not exchange anything else.
 """
@@ -32,18 +32,24 @@ class Structure(NamedTuple):
     """What must match before a state can be loaded: the parameters' dtypes and shapes, and the classes of the
     optimizer, the scheduler and the registered objects."""
     carried: Words
-    """What a loaded state brings along, and must match on all ranks that hold it: which parameters are frozen, the
-    parameter groups, and the dtypes and shapes of the buffers, which may grow."""
+    """What a load can change, and so must match only on the ranks that have the training state: which parameters are
+    frozen, the parameter groups, and the dtypes and shapes of the buffers, which may grow."""
     settings: Words
     """The options for communication, such as the bucket size. Another run may choose others."""
 
     @property
     def agreed(self) -> Words:
-        """The entries that must match on all ranks before they exchange anything else: `fixed` and `settings`."""
+        """The entries that must match on all ranks before they exchange anything else.
+
+        These are the parameters' dtypes and shapes, the classes (both in `fixed`), and the communication options.
+        """
         return {**self.fixed, **self.settings}
 
     def digests(self) -> tuple[int, int]:
-        """Returns a 64-bit hash of `agreed`, and one of `carried`."""
+        """Returns two 64-bit hashes: of what must match before a state is loaded, and of what a load can change.
+
+        These are the entries of `agreed` and of `carried`.
+        """
         return _digest(self.agreed), _digest(self.carried)
 
 
@@ -54,7 +60,10 @@ def structure_of(
     registered: Mapping[str, object],
     settings: Mapping[str, object],
 ) -> Structure:
-    """Describes the parameters, buffers, optimizer, scheduler, registered objects and options as a `Structure`."""
+    """Describes the parameters, buffers, optimizer and scheduler as text without values, for the ranks to compare.
+
+    `registered` has the objects from `DataParallel.register` by name, and `settings` the communication options.
+    """
     parameters = _named_parameters(model, optimizer)
     names = {id(parameter): name for name, parameter in parameters.items()}
     fixed = {f"parameter {name!r}": f"{_dtype(p)} {tuple(p.shape)}{_cut(p)}" for name, p in parameters.items()}
@@ -76,14 +85,15 @@ _LOOK = attrgetter("requires_grad", "dtype", "shape")
 def cheap_key(
     buffers: Mapping[str, Tensor], optimizer: Optimizer, registered: Mapping[str, object]
 ) -> tuple[object, ...]:
-    """Returns a cheap cache key for `structure_of`. It covers only the parameters that the optimizer has.
+    """Returns a cheap cache key for `structure_of`, which describes the names, dtypes and shapes of a training state.
 
-    `buffers` has the model's buffers, each under all its names.
+    The key covers only the parameters that the optimizer has. `buffers` has the model's buffers, each under all its
+    names, and `registered` the objects from `DataParallel.register`.
     """
     groups = [group["params"] for group in optimizer.param_groups]
     parameters = list(chain.from_iterable(groups))
     held = list(map(id, buffers.values()))
-    places = dict(zip(reversed(held), reversed(range(len(held))), strict=True))  # where each one is for the first time
+    places = dict(zip(reversed(held), reversed(range(len(held))), strict=True))  # each buffer's first index, by id
     return (
         *(list(map(len, groups)), list(map(id, parameters)), list(map(_LOOK, parameters))),
         *(list(buffers), list(map(_LOOK, buffers.values())), list(map(places.__getitem__, held))),
@@ -97,7 +107,10 @@ def parameter_names(model: nn.Module, optimizer: Optimizer) -> dict[int, str]:
 
 
 def _named_parameters(model: nn.Module, optimizer: Optimizer) -> dict[str, nn.Parameter]:
-    """Returns all parameters by name, in a single walk through the modules, since all ranks wait meanwhile."""
+    """Returns the parameters of the model and of the optimizer by name.
+
+    It walks through the modules only once, since all ranks wait meanwhile.
+    """
     own = dict(model.named_parameters())
     return own | _beyond(own.values(), optimizer)
 
@@ -118,7 +131,11 @@ def _beyond(parameters: Iterable[nn.Parameter], optimizer: Optimizer) -> dict[st
 
 
 def differences(mine: Words, theirs: Words) -> str:
-    """Describes the first few entries in which two parts of a `Structure` differ, for an error message."""
+    """Describes the first few differences between this rank's set-up and another's, for an error message.
+
+    Both arguments map an item, such as "parameter 'w'", to its description. Returns "" if they are equal and in the
+    same order.
+    """
     found = [
         f"{what} is {mine.get(what, 'missing')} here and {theirs.get(what, 'missing')} there"
         for what in dict.fromkeys((*theirs, *mine))

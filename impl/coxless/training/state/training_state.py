@@ -41,14 +41,14 @@ class Stateful(Protocol):
     """An object with `state_dict` and `load_state_dict`, which `DataParallel.register` accepts."""
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns its state: numbers, strings, tensors, and containers of them."""
+        """Returns the object's state: numbers, strings, tensors, and containers of them."""
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> Any:
         """Loads a state that `state_dict` has returned."""
 
 
 class TrainingState:
-    """One rank's model, optimizer, scheduler, global step, kept values and registered objects."""
+    """One rank's model, optimizer, scheduler, global step, and what `DataParallel.keep` and `register` have added."""
 
     def __init__(
         self,
@@ -58,7 +58,10 @@ class TrainingState:
         scaler: Scaler | None = None,
         settings: Mapping[str, object] = MappingProxyType({}),
     ) -> None:
-        """Starts at step 0. `settings` are options for communication by name, which must be equal on all ranks."""
+        """Wraps the model, optimizer, scheduler and gradient scaler as a training state at global step 0.
+
+        `settings` has the communication options by name, such as the bucket size. They must be equal on all ranks.
+        """
         self.model = model
         self.optimizer: Any = optimizer
         self.scheduler: Any = scheduler
@@ -68,13 +71,13 @@ class TrainingState:
         self.position = 0
         """The global step: the number of updates applied so far."""
         self.stamp = ""
-        """Names the last update. A job that falls back makes a position again, under another name."""
+        """The ID of the last update. A global step that is repeated from an earlier state gets another ID."""
         self.siblings = Alone()
         self.values = Values()
         self.seed: int | None = None
-        """Seeds the random numbers that the optimizer draws. It is torch's seed on the rank that began the job."""
+        """The seed of the RNGs during the optimizer's step: torch's initial seed on the rank that began the job."""
         self.reported: Mapping[str, Any] = {}
-        """What the ranks have reported in the last update: see `totals_of`. It is replaced, never changed."""
+        """The last update's `step.report` numbers, combined by `totals_of`. It is replaced, never changed in place."""
         self.samples = ""
         """A description of the last update's data source."""
         self._earlier = ""
@@ -87,7 +90,7 @@ class TrainingState:
         """Says when the ranks compare which part of their weights."""
 
     def parameters(self) -> list[nn.Parameter]:
-        """Returns this rank's tensors of `optimized`: of a sharded model, its shards."""
+        """Returns the optimizer's parameters, including frozen ones. Of a sharded model, returns this rank's shards."""
         return self.optimized()
 
     def optimized(self) -> list[nn.Parameter]:
@@ -95,15 +98,15 @@ class TrainingState:
         return [parameter for group in self.optimizer.param_groups for parameter in group["params"]]
 
     def reshard(self) -> None:
-        """Frees the parameters that a sharded model has gathered."""
+        """Frees the full parameters that FSDP has all-gathered. Does nothing if the model is not sharded."""
 
     def register(self, name: str, thing: Stateful) -> None:
-        """Adds an object to the state."""
+        """Adds `thing` to the training state under `name`, so that it is rolled back, transferred and checkpointed."""
         self.registered[name] = thing
 
     @property
     def device(self) -> torch.device:
-        """Where the model lies: the device of its first parameter that is not on the CPU, else the CPU."""
+        """The model's device: that of its first parameter which is not on the CPU, or else the CPU."""
         return next((each.device for each in self.model.parameters() if not each.is_cpu), torch.device("cpu"))
 
     def buffers_now(self) -> Snapshot:
@@ -115,7 +118,10 @@ class TrainingState:
         return self._buffers
 
     def note_data_source(self, samples: str) -> None:
-        """Records the description of this step's data source, and warns if a loaded state had another one."""
+        """Records `samples`, a description of this step's dataset. An empty one is ignored.
+
+        Warns if the training state was just loaded, and had been trained with another dataset.
+        """
         if not samples:
             return
         earlier, self._earlier, self.samples = self._earlier, "", samples
@@ -132,8 +138,8 @@ class TrainingState:
         """Steps the optimizer and the scheduler with the present gradients, and advances the global step.
 
         Args:
-            total: The sum of the ranks' weights in the average. With 0, neither of them steps.
-            metric: What ReduceLROnPlateau gets.
+            total: The sum of the ranks' weights in the gradient average. With 0, optimizer and scheduler do not step.
+            metric: The argument for `ReduceLROnPlateau.step`. With None, such a scheduler does not step.
             positions: How much the global step advances.
         """
         if total > 0:
@@ -155,7 +161,7 @@ class TrainingState:
         return self.model.state_dict()  # type: ignore[no-any-return]
 
     def load_model(self, state: Mapping[str, Any], **options: bool) -> None:
-        """Loads a result of `model_state`."""
+        """Loads a state dict from `model_state` into the model. `options` go to the model's `load_state_dict`."""
         self.model.load_state_dict(state, **options)
 
     def state_dict(self) -> dict[str, Any]:
@@ -184,14 +190,20 @@ class TrainingState:
         return state
 
     def _placeless(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Returns the parts of a state whose tensors may have no counterpart here from which to take the device."""
+        """Returns the buffers, the registered objects' states and the `DataParallel.keep` values of a state dict.
+
+        Their tensors may have no counterpart on this rank, so a load cannot infer which device they belong on.
+        """
         parameters = {name for name, _ in self.model.named_parameters(remove_duplicate=False)}
         held = {**state["model"], **state.get("buffers", {})}
         buffers = {name: each for name, each in held.items() if name not in parameters and isinstance(each, Tensor)}
         return {"buffers": buffers, "registered": state.get("registered", {}), "values": state.get("values", {})}
 
     def _placed(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Returns the parts from `_placeless`, with each tensor on the kind of device that it was saved from."""
+        """Returns the buffers, registered objects' states and `keep` values of a state dict, on their right devices.
+
+        A tensor that was saved from a GPU moves to the model's device.
+        """
         parts, device = self._placeless(state), self.device
         if device.type == "cpu":
             return parts
@@ -243,7 +255,11 @@ class TrainingState:
         self.invalidate_structure()
 
     def _add_buffers(self, state: Mapping[str, Any], held: Mapping[str, Any]) -> None:
-        """Registers the buffers that only `state` has, such as a table that a forward pass creates on demand."""
+        """Registers in the model, as None, the buffers that only the state dict `state` has.
+
+        An example is a table that a forward pass creates on demand. `held` has the model's entries of `state` by name,
+        including non-persistent buffers.
+        """
         known = {*self.model.state_dict(), *state.get("trained", held), *(name for name, *_ in all_owners(self.model))}
         modules = dict(self.model.named_modules())
         for name, value in held.items():
@@ -252,7 +268,7 @@ class TrainingState:
                 modules[prefix].register_buffer(last, None, persistent=name in state["model"])
 
     def _add_groups(self, state: Mapping[str, Any]) -> None:
-        """Adds the parameter groups that only `state` has, if the model has all their parameters."""
+        """Adds to the optimizer each parameter group that only `state` has, if the model has all its parameters."""
         named = dict(self.model.named_parameters())
         groups = iter(state.get("groups", []))
         several = isinstance(self.optimizer, Optimizers)
@@ -268,7 +284,10 @@ class TrainingState:
         return [[names[id(p)] for p in group["params"]] for group in self.optimizer.param_groups]
 
     def _check_groups(self, groups: list[list[str]] | None) -> None:
-        """Raises StateMismatchError unless the parameter groups match `groups`: optimizers save state by index."""
+        """Raises StateMismatchError unless the optimizer's parameter groups have the parameter names in `groups`.
+
+        The order counts, since optimizers save their state by index. None skips the check.
+        """
         own = self._groups()
         for number, (here, there) in enumerate(zip_longest(own, own if groups is None else groups)):
             if here != there:
@@ -280,15 +299,19 @@ class TrainingState:
     # -- structure and checksums
 
     def structure(self) -> Structure:
-        """Returns the names, dtypes and shapes by which the ranks compare their set-up."""
+        """Returns a description of the model and optimizer (names, dtypes, shapes) that the ranks compare."""
         return self._described()[1]
 
     def fingerprints(self) -> tuple[int, int]:
-        """Returns the two hashes of `Structure.digests`. They are cached while the structure stays the same."""
+        """Returns two 64-bit hashes of the set-up of model and optimizer, for the ranks to compare. They are cached.
+
+        The first covers what must match before a load: parameter dtypes and shapes, classes, communication options.
+        The second covers what a load can change: which parameters are frozen, parameter groups, buffer shapes.
+        """
         return self._described()[2]
 
     def invalidate_structure(self) -> None:
-        """Drops the cached structure, so that it is computed anew at its next use.
+        """Drops the cached description of model and optimizer, so that `structure` and `fingerprints` compute it anew.
 
         The cache's key, `cheap_key`, misses changes of parameters that the optimizer does not have.
         """
@@ -315,14 +338,14 @@ class TrainingState:
         return weights_digest(self.weights(), by_torch=self.schedule.by_torch)
 
     def sampled_digest(self) -> int:
-        """Returns `weights_digest` for a small model. Of a large one it hashes a few MiB, some from each tensor."""
+        """Returns a 64-bit checksum of the parameters and buffers: of a large model, only of each tensor's start."""
         return sampled_digest(self.weights(), by_torch=self.schedule.by_torch)
 
     def due_digest(self, every: int, *, whole: bool = False) -> int:
         """Returns a checksum of the weights that the ranks compare in this step, or 0 if they compare none.
 
-        `every` is the number of steps between two comparisons. A large model is compared one slice at a time, unless
-        `whole` is set.
+        Each weight is compared once in `every` global steps. For a large model that work is spread over those steps,
+        in slices of each tensor. `whole` forces a comparison of all of a large model now.
         """
         if not (whole or self.schedule.slices(every)):
             return 0
@@ -332,9 +355,9 @@ class TrainingState:
         return weights_digest(weights, slices, by_torch=self.schedule.by_torch) if slices else 0
 
     def first_nan(self, slices: int = WHOLE) -> str | None:
-        """Returns the name of a trained parameter with a NaN in these slices, or None.
+        """Returns the name of a trained parameter that contains a NaN, or None. Infinity is legal, as in masks.
 
-        Infinity is legal, as in masks.
+        `slices` is a bit mask that selects which eighths of each tensor are searched, by default all.
         """
         trained = [parameter for parameter in self.optimized() if parameter.requires_grad]
         # `isnan` needs a byte for each element. A sum needs none, and is finite only if all values are.
@@ -343,9 +366,10 @@ class TrainingState:
         return None if found is None else parameter_names(self.model, self.optimizer)[id(found)]
 
     def check(self) -> None:
-        """Raise TypeError if the state cannot be serialized.
+        """Raises TypeError if the training state cannot be serialized.
 
-        The check is skipped unless the structure or the number of the optimizer's state entries has changed.
+        Skipped unless the cached description of the model (names, dtypes, shapes) or the number of the optimizer's
+        state entries has changed since the last call.
         """
         entries = self.optimizer.state.values()
         known = self.fingerprints() if self._structure is None else self._structure[2]

@@ -31,7 +31,7 @@ LONGEST_REASON = 2000
 """The most bytes of the message that says why a state cannot be sent."""
 _STATE, _REFUSED = 1, 2
 _PREFIX = struct.Struct("<qq")
-"""The kind of a text, and its length."""
+"""What precedes a broadcast text: its kind (`_STATE` or `_REFUSED`), and its length in bytes."""
 _FIRST_BYTES = 8 << 10
 """The size of the first collective. A new TCP connection sends this much without waiting for an acknowledgement."""
 
@@ -98,7 +98,10 @@ def broadcast_state(
 
 
 def broadcast_header(group: EpochGroup, header: bytes, source: int, device: torch.device | str) -> str:
-    """Broadcasts the header of a state from `source`. Raises StateTransferError if that has called `refuse_state`."""
+    """Broadcasts `header`, the JSON that describes a state dict, from group index `source`, and returns it as text.
+
+    The other ranks pass b"". They raise StateTransferError if the source has called `refuse_state` instead.
+    """
     kind, text = _broadcast_text(group, _STATE, header, source, device)
     if kind == _REFUSED:
         raise StateTransferError(f"the state cannot be sent: {text}")
@@ -106,14 +109,21 @@ def broadcast_header(group: EpochGroup, header: bytes, source: int, device: torc
 
 
 def refuse_state(group: EpochGroup, reason: str, source: int, *, device: torch.device | str = "cpu") -> None:
-    """Broadcasts `reason` in place of a header, so that the receivers learn that this rank cannot send its state."""
+    """Tells the ranks that wait in `broadcast_header` that this rank cannot send its state dict, and the `reason`.
+
+    `source` is this rank's index in the process group.
+    """
     _broadcast_text(group, _REFUSED, reason.encode(errors="replace")[:LONGEST_REASON], source, device)
 
 
 def _broadcast_text(
     group: EpochGroup, kind: int, text: bytes, source: int, device: torch.device | str
 ) -> tuple[int, str]:
-    """Broadcasts a text and its kind. A short text fits into the first collective, which carries its length."""
+    """Broadcasts `kind` and `text` from group index `source`, and returns both, with the text decoded.
+
+    `kind` is `_STATE` for a state dict's header, or `_REFUSED` for the reason why none is sent. A short text fits into
+    the first collective, which carries its length.
+    """
     whole = _PREFIX.pack(kind, len(text)) + text
     first = _broadcast_block(group, whole[:_FIRST_BYTES], _FIRST_BYTES, source, device)
     kind, size = _PREFIX.unpack_from(first)
@@ -138,9 +148,9 @@ def _broadcast_block(group: EpochGroup, data: bytes, size: int, source: int, dev
 def _broadcast_bytes(
     group: EpochGroup, tensors: Sequence[Tensor] | None, source: int, device: torch.device | str, total: int
 ) -> None:
-    """Broadcasts the concatenated bytes of the tensors into them, in chunks that ignore their boundaries.
+    """Broadcasts the contents of `tensors`, `total` bytes in all, from group index `source` into the receivers' ones.
 
-    A receiver whose `tensors` is None discards the data.
+    The chunks ignore the tensors' boundaries. A receiver whose `tensors` is None discards the data.
     """
     sending = group.index == source
     views = [] if tensors is None else [view for view in map(bytes_of, tensors) if view.numel()]
@@ -168,7 +178,7 @@ def _fill(parts: Sequence[Tensor], flat: Tensor) -> None:
 
 
 def _parts(views: Iterable[Tensor], start: int, size: int) -> Iterator[Tensor]:
-    """Yields the parts of the concatenated views that lie in the `size` bytes from offset `start`."""
+    """Yields the slices of the byte tensors `views` that cover bytes `start:start + size` of their concatenation."""
     offset = 0
     for view in views:
         first, last = max(start - offset, 0), min(start + size - offset, view.numel())

@@ -20,7 +20,7 @@ STAGED_BYTES = 32 << 20
 
 
 class Base:
-    """The tensors that a receiver has before a delta transfer. Nothing else may write to them while this lives."""
+    """The tensors that a receiver has before a delta transfer. Nothing else may write to them while this is in use."""
 
     def __init__(
         self,
@@ -28,12 +28,12 @@ class Base:
         writable: Callable[[Path], bool] = lambda path: False,
         before_write: Callable[[], object] | None = None,
     ) -> None:
-        """Indexes the tensors of `tree`. Raises TypeError if it cannot be serialized.
+        """Indexes the tensors that a receiver has before a transfer. Raises TypeError if `tree` cannot be serialized.
 
         Args:
-            tree: The receiver's state. Each tensor is compared with the one at the same path in the sender's.
-            writable: Says by its path whether a tensor may become part of the result. The others are copied.
-            before_write: Called once, before the first in-place write. With None, each tensor is copied instead.
+            tree: The receiver's state dict. Each tensor is compared with the one at the same path in the sender's.
+            writable: Says by its path whether a tensor may be reused in the received state. The others are copied.
+            before_write: Called once, before the first in-place write. With None, nothing is written in place.
         """
         self.tensors = tensors_by_path(tree)
         self.writable, self.before_write = writable, before_write
@@ -41,7 +41,7 @@ class Base:
         self._checksums: dict[tuple[Path, int], int] = {}
 
     def hash_ahead(self) -> None:
-        """Compute all checksums in advance, so that the other ranks do not wait for that during the transfer."""
+        """Compute and cache the checksums of the receiver's tensors, so that no rank waits for them in the transfer."""
         first: dict[object, Path] = {}
         for path, tensor in self.tensors.items():
             if first.setdefault(identity(tensor), path) == path:
@@ -49,7 +49,10 @@ class Base:
                     self.checksum(path, piece)
 
     def checksum(self, path: Path, piece: Piece) -> int:
-        """Return the checksum of a piece of the tensor at `path`. It is cached, so later writes do not change it."""
+        """Return the checksum of `piece`, a chunk of the receiver's tensor at `path` in its state dict.
+
+        The checksum is cached, so later writes to the tensor do not change it.
+        """
         if (key := (path, piece.number)) not in self._checksums:
             self._checksums[key] = checksum(self.tensors[path][piece.place])
         return self._checksums[key]
@@ -59,7 +62,10 @@ class Assembly:
     """Builds the sender's state on a receiver, from the tensors that it has and the pieces that arrive."""
 
     def __init__(self, manifest: Manifest, base: Base, home: torch.device | str) -> None:
-        """Plans which tensors of `base` are reused. New ones go to the device `home`, unless sent from the CPU."""
+        """Plans which of the receiver's tensors (`base`) are reused for the sender's state, which `manifest` lists.
+
+        New tensors go to the device `home`, unless the sender has them on the CPU.
+        """
         self._manifest, self._base, self._home = manifest, base, home
         sent = manifest.sent()
         own = {at: base.tensors[entry.path] for at, entry in sent.items() if entry.fits(base.tensors.get(entry.path))}
@@ -71,17 +77,23 @@ class Assembly:
         self._targets: dict[int, Tensor] = {}
 
     def new_sizes(self) -> Iterable[int]:
-        """Return the size in bytes of each tensor that may need a new allocation."""
+        """Return the size in bytes of each incoming tensor that is not received in place, and so may need memory."""
         in_place = self._writable if self._in_place else ()
         return (entry.nbytes for at, entry in self._manifest.sent().items() if at not in in_place)
 
     def own_checksum(self, piece: Piece) -> int | None:
-        """Return the checksum of the receiver's own version of a piece; None if it has no matching tensor."""
+        """Return the checksum of the receiver's own data for `piece`, a chunk of one of the sender's tensors.
+
+        Return None if the receiver has no usable tensor with the same path, dtype and shape.
+        """
         path = self._manifest.entries[piece.tensor].path
         return self._base.checksum(path, piece) if piece.tensor in self._own else None
 
     def put(self, piece: Piece, came: Tensor, expected: int) -> None:
-        """Write a piece's received bytes into its tensor. Raises DamagedStateError if their checksum is wrong."""
+        """Write the received bytes `came` into `piece`, a chunk of one of the state's tensors.
+
+        Raises DamagedStateError, before any write, if their checksum is not `expected`.
+        """
         if checksum(came) != expected:
             raise DamagedStateError("the state did not arrive as it was sent: its digest is another one")
         view = self._target(piece.tensor, whole=not piece.place)[piece.place]
@@ -90,7 +102,7 @@ class Assembly:
         view.copy_(came.view(view.dtype).view(view.shape))
 
     def tree(self) -> Any:
-        """Return the assembled state. Call it once all pieces have arrived."""
+        """Return the sender's state dict, built from received and reused tensors. Call it once all data has arrived."""
         whole = {
             at: self._own[at] if at in self._writable and at not in self._targets else self._target(at, whole=False)
             for at in self._manifest.sent()
@@ -98,7 +110,10 @@ class Assembly:
         return unpack(self._manifest.shape, [whole[entry.same_as] for entry in self._manifest.entries])
 
     def _target(self, at: int, *, whole: bool) -> Tensor:
-        """Return the tensor into which entry `at` is received. A new one gets the old values, unless `whole` is set."""
+        """Return the tensor that receives the data of the manifest's entry number `at`: the receiver's, or a new one.
+
+        A new tensor starts as a copy of the receiver's, if any, unless `whole` says that all of it will be overwritten.
+        """
         if at in self._targets:
             return self._targets[at]
         if self._in_place and at in self._writable:

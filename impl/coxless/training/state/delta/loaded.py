@@ -19,8 +19,8 @@ _HEAD_BYTES = 4 << 10
 class Received:
     """A record of a part of a received state, made before it is loaded, to compare with afterwards.
 
-    A tensor that was received in place is compared only by its beginning. That shows a load which changes it, without
-    a second pass over all of the state.
+    A tensor that was received in place is compared only by its first 4 KiB. That detects a load which changes it,
+    without a second pass over all of the state.
     """
 
     def __init__(self, tree: object) -> None:
@@ -28,7 +28,10 @@ class Received:
         self._heads = {path: _head(tensor) for path, tensor in self._tensors.items()}
 
     def equals(self, tree: object) -> bool:
-        """Whether `tree` equals the recorded state. Devices, strides and the order of dictionary keys do not count."""
+        """Whether the nested state dict `tree` equals the received one that this object has recorded.
+
+        Devices, strides and the order of dictionary keys do not count.
+        """
         nodes, tensors = _taken_apart(tree)
         return nodes == self._nodes and all(
             _head(own) == self._heads[path] and _same(own, self._tensors[path]) for path, own in tensors.items()

@@ -17,7 +17,7 @@ from coxless.errors import CorruptStateError
 from coxless.training.state.pace import LARGEST_QUANTUM, SMALLEST_QUANTUM
 
 Path = tuple[Any, ...]
-"""The keys and indices that lead to a leaf."""
+"""The keys and indices that lead to a leaf of a nested state dict."""
 
 
 class Entry(NamedTuple):
@@ -38,7 +38,7 @@ class Entry(NamedTuple):
         return math.prod(self.shape) * int(self.dtype.itemsize)
 
     def fits(self, tensor: Tensor | None) -> bool:
-        """Whether a tensor has this dtype and shape."""
+        """Whether `tensor` is not None, and has the dtype and shape that this manifest entry describes."""
         return tensor is not None and (tensor.dtype, tuple(tensor.shape)) == (self.dtype, self.shape)
 
 
@@ -61,13 +61,21 @@ class Manifest(NamedTuple):
         return sum(entry.nbytes for entry in self.sent().values())
 
     def pieces(self) -> Iterator[Piece]:
-        """Yield the pieces into which the state's tensors are cut for hashing and sending."""
+        """Yield the chunks, of at most `PIECE_BYTES` each, into which the tensors are cut for hashing and sending."""
         for at, entry in self.sent().items():
             yield from cut(at, entry.dtype, entry.shape, pieces.PIECE_BYTES)
 
 
 def announcement(tree: object, replicated: Callable[[Path], bool], quantum: int) -> tuple[bytes, list[Tensor]]:
-    """Return the manifest of `tree` as JSON for `read`, and its tensors. Raises TypeError if it cannot be packed."""
+    """Return the manifest of the state dict `tree` as JSON, and its tensors in the manifest's order.
+
+    The manifest describes the structure without the tensors' bytes. Raises TypeError if `tree` cannot be serialized.
+
+    Args:
+        tree: The nested state dict to send.
+        replicated: Says by its path whether a tensor is equal on all senders.
+        quantum: The most bytes in the transfer's first collective.
+    """
     shape, tensors = pack(tree)
     first: dict[object, int] = {}
     rows = [
@@ -78,7 +86,7 @@ def announcement(tree: object, replicated: Callable[[Path], bool], quantum: int)
 
 
 def read(text: str) -> Manifest:
-    """Parse a manifest. Raises CorruptStateError for a text that `announcement` has not written."""
+    """Parse the JSON from `announcement`, which describes a state dict. Raises CorruptStateError if it is malformed."""
     try:
         told = json.loads(text)
         shape, quantum = told["shape"], told["quantum"]
@@ -96,13 +104,16 @@ def read(text: str) -> Manifest:
 
 
 def tensors_by_path(tree: object) -> dict[Path, Tensor]:
-    """Return the tensors of a nested state by their paths. Raises TypeError if it cannot be packed."""
+    """Return the tensors of a nested state dict by their key paths. Raises TypeError if it cannot be serialized."""
     shape, tensors = pack(tree)
     return dict(zip(_paths(shape), tensors, strict=True))
 
 
 def outline(shape: str) -> Iterator[tuple[Path, Any]]:
-    """Yield the path and the node for each node of a packed structure: a container's kind, or a leaf's JSON."""
+    """Yield (key path, node) for each container and leaf of `shape`, a state dict's structure as JSON from `pack`.
+
+    For a container the node is its kind, such as `("list",)`. For a leaf it is the parsed JSON: a dict for a tensor.
+    """
     return _walk(json.loads(shape), ())
 
 

@@ -18,21 +18,25 @@ class Reserve:
     """Host memory that a restarted rank allocates and touches before it joins, while no peer waits for it."""
 
     def __init__(self, sizes: Iterable[int] = (), gradients: Iterable[int] = ()) -> None:
-        """Allocates and touches the memory.
+        """Allocates host memory for a coming state transfer, and touches each page to take its page fault now.
 
         Args:
-            sizes: The size in bytes of each tensor that it expects to receive.
-            gradients: The size of each gradient of the first step. Autograd allocates these itself, so their memory is
-                only held until this object is dropped. Autograd is then likely to reuse it.
+            sizes: The size in bytes of each tensor that this rank expects to receive.
+            gradients: The size in bytes of each gradient of the first step. Autograd allocates these itself, so their
+                memory is only held until this object is dropped. Autograd is then likely to reuse it.
         """
-        # First, since glibc gives back only the top of its heap; and larger, since it needs slack to align a tensor.
+        # The gradients' blocks come first, since glibc gives back only the top of its heap. They are a page larger,
+        # since glibc needs slack to align a tensor.
         self._held = [_touched(size + mmap.PAGESIZE) for size in gradients]
         self._rooms: dict[int, list[Tensor]] = defaultdict(list)
         for size in sizes:
             self._rooms[size].append(_touched(size))
 
     def take(self, shape: Sequence[int], dtype: torch.dtype, device: torch.device | str) -> Tensor:
-        """Return an uninitialized tensor like `torch.empty`, from the reserve if it has a block of that size."""
+        """Return an uninitialized tensor like `torch.empty`. On the CPU, use up a preallocated block of equal size.
+
+        Without such a block, the tensor is newly allocated.
+        """
         nbytes, on_cpu = math.prod(shape) * dtype.itemsize, torch.device(device).type == "cpu"
         if on_cpu and (rooms := self._rooms.get(nbytes)):
             return torch.empty(0, dtype=dtype, device="cpu").set_(rooms.pop().untyped_storage(), 0, tuple(shape))
@@ -41,7 +45,7 @@ class Reserve:
         return torch.empty(tuple(shape), dtype=dtype, device=device)
 
     def keep_only(self, sizes: Iterable[int]) -> None:
-        """Free all reserved blocks, except one for each of these sizes in bytes."""
+        """Free the blocks that were preallocated for received tensors, except one for each of these sizes in bytes."""
         rooms, self._rooms = self._rooms, defaultdict(list)
         for size in sizes:
             if rooms.get(size):

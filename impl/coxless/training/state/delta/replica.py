@@ -30,7 +30,11 @@ _SIZE = re.compile(r"(\d{1,15})x(\d{1,6})")
 
 
 def base_of(state: TrainingState) -> Base:
-    """Return this rank's state as a transfer's `Base`. Only what a load would overwrite or drop is writable."""
+    """Return this rank's present tensors, which a delta transfer compares with the sender's and reuses.
+
+    Only those that a load would overwrite or drop anyway may be written to. The result is empty if the state dict
+    cannot be made or serialized.
+    """
     modules = {name for name, thing in state.registered.items() if isinstance(thing, nn.Module)}
 
     def writable(path: Path) -> bool:
@@ -46,9 +50,9 @@ def base_of(state: TrainingState) -> Base:
 
 
 def replicated_in(state: TrainingState) -> Callable[[Path], bool]:
-    """Return a predicate for the tensors that are equal on all holders: parameters and optimizer state.
+    """Return a predicate that says by its state dict path whether a tensor is equal on all up-to-date ranks.
 
-    Buffers and registered objects may differ between ranks.
+    It is true for the model's parameters and the optimizer's state. Buffers and registered objects may differ.
     """
     names: set[str] = set()
 
@@ -76,7 +80,10 @@ class SizeHints:
         self._crew, self._told, self._due = crew, "", 1
 
     def publish(self, state: TrainingState) -> None:
-        """Publish the sizes if they have changed. They are checked only each time the global step has doubled."""
+        """Publish in the store the sizes of the optimizer's large CPU tensors, for a restarted rank to preallocate.
+
+        They are checked only each time the global step has doubled, and published only if they have changed.
+        """
         if state.position < self._due:
             return
         self._due = 2 * state.position
@@ -88,7 +95,10 @@ class SizeHints:
                 self._told = text
 
     def read(self) -> Counter[int]:
-        """Return the number of tensors for each published size; nothing if they exceed half of the host's memory."""
+        """Return the sizes of the optimizer's large tensors that a rank has published, as {bytes: number of tensors}.
+
+        The result is empty if none can be read from the store, or if they exceed half of this host's memory.
+        """
         try:
             text = self._crew.published(OPTIMIZER_SIZES) or ""
         except CoxlessError:
@@ -101,7 +111,11 @@ class SizeHints:
 
 
 def prepared(state: TrainingState, hints: SizeHints) -> Base | None:
-    """Hash a joining rank's state, and reserve memory for what it lacks. Return that `Base`; None if it is small."""
+    """Prepare a joining rank for a delta transfer: hash its tensors, and preallocate memory for those that it lacks.
+
+    `hints` gives the sizes of the optimizer's tensors on the other ranks. Return the `base` for `synchronize`, or None
+    if the state is so small that nothing needs preparing.
+    """
     base, expected = base_of(state), hints.read()
     if not expected and sum(tensor.nbytes for tensor in base.tensors.values()) <= bases.STAGED_BYTES:
         return None

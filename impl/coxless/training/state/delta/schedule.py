@@ -19,7 +19,7 @@ WINDOW_BYTES = 256 << 20
 
 
 class Message(NamedTuple):
-    """Pieces of the state that go from one rank to another in one buffer. Both ranks are group indices."""
+    """Pieces (chunks of tensors) that go from one rank to another in one buffer. Both ranks are group indices."""
 
     source: int
     receiver: int
@@ -28,7 +28,7 @@ class Message(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        """The total size of the pieces in bytes."""
+        """The size of the message's tensor data in bytes."""
         return sum(piece.nbytes for piece in self.pieces)
 
 
@@ -45,7 +45,11 @@ def batches(sizes: Iterable[int], most: int) -> Iterator[slice]:
 
 
 def deal(window: Sequence[Piece], sources: Sequence[int], replicated: Sequence[bool]) -> list[int]:
-    """Returns the sender of each piece: the least loaded source, or the first if its tensor is not replicated."""
+    """Returns the group index of the rank that hashes and sends each tensor chunk in `window`.
+
+    `replicated` says for each tensor number whether all `sources` have the same values. If so, the chunk goes to the
+    source with the fewest bytes so far, and otherwise to the first source.
+    """
     load = dict.fromkeys(sources, 0)
     dealt = []
     for piece in window:
@@ -62,9 +66,10 @@ def messages(
     wanted: Sequence[Sequence[int]],
     most: int,
 ) -> list[Message]:
-    """Groups the pieces into messages of at most `most` bytes, ordered so that the senders take turns.
+    """Groups the tensor chunks in `window` into messages of at most `most` bytes, ordered so that senders take turns.
 
-    For each piece of `window`, `dealt` has its sender, `checksums` its checksum, and `wanted` its receivers.
+    For each chunk, `dealt` has its sender, `checksums` its checksum, and `wanted` the receivers that lack it. Senders
+    and receivers are group indices.
     """
     routes: dict[tuple[int, int], list[int]] = {}
     for at, (source, receivers) in enumerate(zip(dealt, wanted, strict=True)):
@@ -80,9 +85,9 @@ def messages(
 
 
 def next_exchange(queue: deque[Message], quantum: int) -> list[Message]:
-    """Pops the messages for one all-to-all, sorted by sender: at most one from each, up to `quantum` bytes.
+    """Pops the messages for the next collective: at most one from each sender, and `quantum` bytes in all.
 
-    The first message is taken even if it is larger.
+    They are returned sorted by sender. The first message of the queue is taken even if it is larger.
     """
     taken = [queue.popleft()]
     room = quantum - taken[0].nbytes

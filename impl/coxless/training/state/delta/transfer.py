@@ -1,6 +1,6 @@
 """The delta transfer itself: compares checksums, and sends each receiver the pieces of the state that differ.
 
-A receiver hashes its tensors before it is admitted. The sources hash theirs anew each time, because a write through
+A receiver hashes its tensors before it joins the crew. The sources hash theirs each time, because a write through
 `.data` leaves no trace. Hashing happens on the host, so a model on a GPU passes through it piece by piece. The pieces
 that differ go to that receiver alone, by all-to-all; with NCCL, or many receivers, they are broadcast. Each is verified
 in a staging buffer, and then copied into place.
@@ -36,7 +36,7 @@ class UnsendableStateError(CollectiveError):
 
 
 class UnreceivedStateError(StateTransferError):
-    """Raised on a receiver that could not store what arrived, as `__cause__` explains. The group is intact."""
+    """Raised on a receiver that could not store what arrived, as `__cause__` explains. The process group is intact."""
 
 
 def synchronize(
@@ -51,28 +51,28 @@ def synchronize(
     home: torch.device | None = None,
     ranks: Sequence[int] | None = None,
 ) -> Any:
-    """Sends each receiver the pieces of a state that it lacks. All participants call it.
+    """Sends each receiver the tensor chunks of a state dict that differ from its own. All participants call it.
 
     The first source and the first receiver log the progress of a transfer that is long or large.
 
     Args:
-        group: The participants.
-        give: Returns the state, on a source.
+        group: The participants' process group.
+        give: Returns the state dict to send. Called only on sources.
         sources: The senders' group indices. The first one's state is sent, and the others help with a large one.
         receivers: The receivers' group indices.
         base: The tensors that this receiver has already.
-        replicated: Says which tensors are the same on all sources.
+        replicated: Says by its path in the state dict whether a tensor is equal on all sources, so any may send it.
         device: The device on which the backend takes tensors.
         home: The device for new tensors, by default `device`. Those on the CPU at the sender stay on the CPU.
         ranks: The global rank for each group index, for the log.
 
     Returns:
-        The state on a receiver, else None. Its tensors may be the writable ones of `base`.
+        The state dict on a receiver, and None on other ranks. It may reuse the tensors that `base` marks as writable.
 
     Raises:
         CollectiveError: A collective has failed. On a sender that cannot serialize, it is UnsendableStateError.
         StateTransferError: The first sender cannot send. On a receiver that fails, it is UnreceivedStateError.
-        CorruptStateError: The manifest is malformed.
+        CorruptStateError: The first sender's description of the state is malformed.
     """
     manifest, tensors = _announce(group, give, sources[0], replicated, device)
     if manifest.nbytes > bases.STAGED_BYTES and len(sources) > 1:
@@ -120,11 +120,19 @@ def _recruit(
     sources: Sequence[int],
     device: torch.device | str,
 ) -> tuple[list[int], Mapping[int, Tensor]]:
-    """Returns the sources that can help, since they have all replicated tensors, and this rank's such tensors."""
+    """Agrees with all ranks on which `sources` can share the sending of the state that `manifest` describes.
+
+    The first source always can. Another can if its state dict, from `give`, has all tensors marked as replicated, with
+    the right dtypes and shapes.
+
+    Returns:
+        The group indices of those sources, and this rank's replicated tensors by their index in the manifest. The
+        tensors are empty unless this rank is one of `sources[1:]`.
+    """
     tensors: dict[int, Tensor] = {}
     able = group.index == sources[0]
     if group.index in sources[1:]:
-        with suppress(Exception):  # the first source can do without this one
+        with suppress(Exception):  # the first source can do without this rank's help
             own = tensors_by_path(give())
             tensors = {at: own[entry.path] for at, entry in manifest.sent().items() if entry.replicated}
             able = all(manifest.entries[at].fits(tensor) for at, tensor in tensors.items())
@@ -140,7 +148,11 @@ def _messages(
     parties: Parties,
     device: torch.device | str,
 ) -> list[Message]:
-    """Compares the whole state, window by window, and returns what has to be sent."""
+    """Compares the senders' and receivers' checksums of all tensor chunks, and returns messages for those that differ.
+
+    All ranks call it, and get the same list. `tensors` has a sender's tensors by their index in the manifest.
+    `receiver` is None on a rank that receives nothing. `parties` has the senders' and receivers' group indices.
+    """
     everything = list(manifest.pieces()) if parties.receivers else []
     is_replicated = [entry.replicated for entry in manifest.entries]
     messages, done, progress = list[Message](), 0, Progress(COMPARING, manifest.nbytes, parties, group.index)
@@ -164,17 +176,21 @@ def _compare(
     receivers: Sequence[int],
     device: torch.device | str,
 ) -> tuple[list[int], list[list[int]]]:
-    """Exchanges the checksums of some pieces. Returns the senders' checksums, and the receivers that lack each.
+    """Exchanges the checksums of some tensor chunks among all ranks, to find which receiver lacks which chunk.
 
     Args:
-        group: The participants.
-        sums: The checksums of the pieces that this rank sends, and 0 for the others.
-        held: The checksums of this receiver's own pieces; None on other ranks.
+        group: The participants' process group.
+        sums: For each chunk its checksum if this rank sends it, or else 0.
+        held: For each chunk the checksum of this receiver's own data; None on a rank that receives nothing.
         receivers: The receivers' group indices.
         device: The device on which the backend takes tensors.
+
+    Returns:
+        Two lists with an item for each chunk: the sender's checksum, and the group indices of the receivers that lack
+        the chunk. These are `[EVERYBODY]` if it has to be broadcast.
     """
     nothing = [0] * len(sums)
-    if len(receivers) > schedule.MOST_RECEIVERS:  # a row for each would be too much, so they take a second round
+    if len(receivers) > schedule.MOST_RECEIVERS:  # too many for a row each, so a second all-reduce counts them
         (sums,) = _sum(group, [sums], device)
         lacks = nothing if held is None else [own != theirs for own, theirs in zip(held, sums, strict=True)]
         return sums, [[EVERYBODY] if count else [] for count in _sum(group, [lacks], device)[0]]
@@ -188,7 +204,10 @@ def _compare(
 
 
 def _sum(group: EpochGroup, rows: Sequence[Sequence[int]], device: torch.device | str) -> list[list[int]]:
-    """All-reduces a table of integers. A small group uses `DirectSum`, which takes fewer rounds than Gloo's ring."""
+    """Returns the elementwise sum of the table `rows` over all ranks, by an all-reduce.
+
+    A small process group uses `DirectSum`, which takes fewer rounds than Gloo's ring.
+    """
     total = torch.tensor(rows, dtype=torch.int64).to(device)
     if (direct := group.direct_sum(total.view(-1))) is None:
         group.start_all_reduce(total)
@@ -214,9 +233,9 @@ class _Receiver:
         return self._base.reserve
 
     def checksums(self, window: Sequence[Piece]) -> list[int]:
-        """Returns the checksums of this rank's own pieces.
+        """Returns the checksum of this rank's own data for each tensor chunk in `window`, or 0 if it has no such data.
 
-        A missing one gets 0, which is as unlikely as a collision.
+        A sender's checksum is as unlikely to be 0 as to collide.
         """
         return [self._assembly.own_checksum(piece) or 0 for piece in window]
 
@@ -224,7 +243,7 @@ class _Receiver:
         first = 0
         for piece, expected in (pair for each in messages for pair in zip(each.pieces, each.checksums, strict=True)):
             came, first = body[first : first + piece.nbytes], first + piece.nbytes
-            # Else it is meant for another receiver.
+            # A piece that this rank has already was broadcast for another receiver.
             if self._failure is None and self._assembly.own_checksum(piece) != expected:
                 try:
                     self._assembly.put(piece, came, expected)

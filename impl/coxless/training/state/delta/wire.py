@@ -31,13 +31,23 @@ class Wire:
     """One rank's sending and receiving of the messages of a delta transfer, with its staging buffers."""
 
     def __init__(self, group: EpochGroup, device: torch.device | str, room: int, reserve: Reserve) -> None:
-        """Allocates nothing yet. Each staging buffer has `room` bytes, the size of the largest exchange."""
+        """Prepares to send and receive the messages of a delta transfer, without allocating staging buffers yet.
+
+        Each will have `room` bytes, the most in one collective, and be taken from `reserve`, the preallocated memory.
+        """
         self._group, self._device, self._room, self._reserve = group, device, room, reserve
         self._buffers: deque[Tensor] = deque()
         self._nothing = torch.empty(0, dtype=torch.uint8, device=device)
 
     def carry(self, messages: Iterable[Message], tensors: Mapping[int, Tensor], deliver: Deliver, pace: Pace) -> None:
-        """Send this rank's messages from `tensors`, and pass those that it receives to `deliver`. All ranks call it."""
+        """Send and receive the `messages` of a delta transfer. All ranks call it with the same messages.
+
+        Args:
+            messages: Which tensor chunks go from which rank to which.
+            tensors: The tensors that this rank sends from, by their index in the manifest.
+            deliver: Gets the messages that this rank has received, and their concatenated bytes.
+            pace: Sizes and runs the collectives. The transfer stops early once no rank needs more data.
+        """
         queue = deque(messages)
         while queue and pace.is_wanted:
             exchange = schedule.next_exchange(queue, pace.quantum)
@@ -52,7 +62,11 @@ class Wire:
         return message.receiver in (self._group.index, EVERYBODY) and message.source != self._group.index
 
     def _start(self, exchange: Sequence[Message], sent: Tensor | None, buffer: Tensor, part: slice) -> None:
-        """Start the collective for the bytes `part` of an exchange. Only a single message is ever split into parts."""
+        """Start the broadcast or all-to-all for the byte range `part` of the messages in `exchange`.
+
+        `sent` has the bytes that this rank sends, or is None. `buffer` receives this rank's incoming bytes. Only an
+        exchange of a single message is ever split into several ranges.
+        """
         group = self._group
         output, input = buffer[part], self._nothing if sent is None else sent[part]
         if exchange[0].receiver == EVERYBODY:
