@@ -1,7 +1,7 @@
 """Exchanges a fixed-size row of numbers between the ranks, so that they can check that they train the same model.
 
-Gloo aborts a process that receives more bytes than it expects, and that may be the healthy one. So this check precedes
-each collective whose size depends on the model. Afterwards all ranks have every row, bit for bit.
+Gloo aborts a process that receives more bytes than it expects, even if the sender has the wrong model. So this check
+precedes each collective whose size depends on the model. Afterwards all ranks have every row, bit for bit.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ _HALF = 1 << 32
 def exchange_rows(
     group: EpochGroup, row: Sequence[float], flags: Sequence[bool] = (), *, device: torch.device | str = "cpu"
 ) -> tuple[list[list[float]], list[int]]:
-    """All-gathers `row` and sums `flags` in one collective. Returns each rank's row, and each flag's count.
+    """All-gathers `row` and sums `flags` in one collective, whose tensor is on `device`.
 
-    All ranks must give equally many numbers and flags. Integers below 2**53 are exact. Raises `CollectiveError`.
+    Returns the ranks' rows in group order, and for each flag the number of ranks that have set it. All ranks must give
+    equally many numbers and flags. Integers below 2**53 are exact. Raises `CollectiveError`.
     """
     width = len(row)
     table = torch.zeros(group.size * width + len(flags), dtype=torch.float64)
@@ -54,7 +55,6 @@ def odd_ones(values: Sequence[Hashable], indices: Sequence[int]) -> tuple[int, l
     Returns:
         The index of one participant with the most frequent value, and the indices of those with another. In a tie, the
         earliest of `indices` wins.
-        frequent, the first participant is right.
     """
     counts = Counter(values[index] for index in indices)
     most = max(counts.values())

@@ -24,7 +24,7 @@ _SMALL = 8192
 class Bucket:
     """A flat buffer for all-reducing the gradients of some parameters, with space for a few extra numbers.
 
-    Until `take`, each parameter keeps this rank's own gradient. So the loop body never reads a partial sum, and the
+    Until `take`, each parameter keeps this rank's local gradient. So the loop body never reads a partial sum, and the
     gradients can be sent again. After `take`, a gradient is a view of the buffer, if dtype and strides match. The
     buffer is row-major, so the ranks need not agree on a memory layout.
     """
@@ -38,13 +38,13 @@ class Bucket:
         extra: int = 0,
         lend: Callable[[int, torch.dtype, torch.device], Tensor] | None = None,
     ) -> None:
-        """Allocate the buffer.
+        """Allocate a flat buffer in which the gradients of `parameters` are all-reduced together.
 
         Args:
             parameters: All of one dtype, on one device.
             like: A tensor with the dtype and the device of the gradients.
-            dtype: The dtype in which they are sent, if it is not their own. Complex gradients keep theirs.
-            extra: The number of additional elements at the end of the buffer.
+            dtype: The dtype in which the gradients are sent, if it is not their own. Complex gradients keep theirs.
+            extra: The number of additional elements at the end of the buffer, for metadata.
             lend: Allocates the buffer, given its length, dtype and device. By default torch does.
         """
         self.parameters = list(parameters)
@@ -60,7 +60,7 @@ class Bucket:
         self._views = [part.view(p.shape) for part, p in zip(parts, parameters, strict=True)]
         self._present: list[bool] = []
         self._sent: list[tuple[Tensor | None, int]] = []  # each gradient that `watching` has seen, and its version
-        self._marked = True  # whether all of them could be made copy-on-write
+        self._marked = True  # whether all gradients in `_sent` could be made copy-on-write
         self._streams: dict[int, Any] = {}  # by the id of a parameter, the stream that has accumulated its gradient
         self._direct: DirectSum | None = None
         self.started = False
@@ -70,9 +70,10 @@ class Bucket:
         return len(self.parameters)
 
     def look(self, weight: float) -> list[bool]:
-        """Notes and returns for each parameter whether this rank contributes a gradient; with `weight` 0, none.
+        """Records and returns, for each parameter, whether this rank contributes a gradient to the all-reduce.
 
-        Raises TypeError for a sparse gradient.
+        `weight` is this rank's weight in the gradient average: with 0 it contributes none. Once the all-reduce has
+        started, this returns the recorded answer. Raises TypeError for a sparse gradient.
         """
         if not self.started:
             self._present = [has_gradient(parameter, weight) for parameter in self.parameters]
@@ -80,7 +81,10 @@ class Bucket:
 
     @torch.no_grad()  # type: ignore[untyped-decorator]  # torch's types are not followed
     def start(self, group: EpochGroup, scale: float) -> None:
-        """Starts the asynchronous all-reduce of the gradients that `look` has found, each multiplied by `scale`."""
+        """Copies the gradients, multiplied by `scale`, into the buffer, and starts its asynchronous all-reduce.
+
+        Call `look` first, which records the gradients that this rank contributes. The others are sent as zeros.
+        """
         # Scaled before the sum, which keeps half precision from overflowing.
         if self._small and all(self._present):
             copy_each(self._views, [parameter.grad for parameter in self.parameters])
@@ -104,7 +108,10 @@ class Bucket:
         self._send(group)
 
     def sum_directly(self, group: EpochGroup) -> None:
-        """Switches a small bucket to `DirectSum`, which is faster but needs more memory. All ranks must call this."""
+        """Switches this bucket, if it is small, to a one-round all-reduce (`DirectSum`) in place of Gloo's ring.
+
+        That is faster, but needs more memory. It sends nothing yet. All ranks must call this.
+        """
         self._direct = group.direct_sum(self._flat)
 
     def _send(self, group: EpochGroup) -> None:
@@ -114,13 +121,20 @@ class Bucket:
             group.start_direct(self._direct)
 
     def note_stream(self, parameter: Tensor) -> None:
-        """Notes the stream of a gradient. Call it in the parameter's hook, which autograd runs on that stream."""
+        """Records the current GPU stream as the one that computes the gradient of `parameter`.
+
+        Call it in the parameter's gradient hook, which autograd runs on that stream.
+        """
         if not parameter.is_cpu:
             self._streams[id(parameter)] = _current_stream(parameter.device)
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """A context for reading the gradients during a backward pass. Afterwards `disturbed` detects changes."""
+        """A context in which to copy the gradients during a backward pass, so that `disturbed` detects later writes.
+
+        On entry it records their version counters, and makes the current GPU stream wait for the gradients' streams.
+        On exit it makes them copy-on-write.
+        """
         gradients = [parameter.grad for parameter in self.parameters]
         # Note the versions before the gradients are read, since another thread may accumulate meanwhile.
         self._sent = [(gradient, -1 if gradient is None else write_count(gradient)) for gradient in gradients]
@@ -134,19 +148,25 @@ class Bucket:
         self._marked = all(marks)
 
     def disturbed(self) -> bool:
-        """Whether a gradient may have changed since `watching`."""
+        """Whether a gradient may have been replaced or written since it was sent, in the `watching` context."""
         return any(
             parameter.grad is not sent or (sent is not None and _written(sent, version))
             for parameter, (sent, version) in zip(self.parameters, self._sent, strict=True)
         )
 
     def disturbed_only_by_writes(self) -> bool:
-        """Whether `disturbed` is exact. It has false alarms if gradients share a storage, as for stacked weights."""
+        """Whether `disturbed`, the check for gradients that changed after they were sent, gives no false alarms.
+
+        It gives some if a gradient cannot be made copy-on-write, or shares its storage, as for stacked weights.
+        """
         sent = [gradient for gradient, _ in self._sent if gradient is not None]
         return self._marked and all(gradient.nbytes == gradient.untyped_storage().nbytes() for gradient in sent)
 
     def take(self, flags: Iterable[bool]) -> None:
-        """Makes the all-reduced sums the gradients, as views if possible. A parameter with a false flag gets None."""
+        """Sets each parameter's `.grad` to its all-reduced sum, a view of the buffer if possible; resets the bucket.
+
+        `flags` says for each parameter whether any rank had a gradient. If none had, `.grad` becomes None.
+        """
         self.reset()
         # One at a time, so that each replaced gradient is freed before the next is converted.
         sums = self._views if self._flat.dtype == self._dtype else (view.to(self._dtype) for view in self._views)
@@ -154,9 +174,9 @@ class Bucket:
             parameter.grad = with_strides_of(parameter, gradient) if flag else None
 
     def copy_out(self, flags: Sequence[bool]) -> None:
-        """Copies the all-reduced sums into the gradients, and keeps them here.
+        """Copies each all-reduced sum into its parameter's `.grad`, and resets the bucket. The buffer keeps the sums.
 
-        A false flag gives None, as in `take`.
+        `flags` says for each parameter whether any rank had a gradient. If none had, `.grad` becomes None.
         """
         self.reset()
         for parameter, flag in zip(self.parameters, flags, strict=True):
@@ -195,7 +215,7 @@ class Bucket:
 
 
 def bucket_dtype(like: Tensor, dtype: torch.dtype | None) -> torch.dtype:
-    """Returns the dtype in which gradients like `like` are sent: `dtype` if given, unless they are complex."""
+    """Returns the dtype in which to all-reduce the gradient of `like`: `dtype`, or its own if None or it is complex."""
     return dtype if dtype is not None and like.is_floating_point() else like.dtype
 
 
@@ -208,9 +228,10 @@ def _current_stream(device: torch.device) -> Any:
 def _mark(gradient: Tensor, stream: Any) -> bool:
     """Make the storage of a gradient copy-on-write, and return whether that has worked.
 
-    A write through `.data` or numpy leaves the version as it is, but ends that state.
+    This reveals a write through `.data` or numpy, which ends copy-on-write but leaves the version counter as it is.
 
-    `stream` is the gradient's, or None for the current one. torch 2.16 marks a tensor only on its own stream.
+    `stream` is the gradient's GPU stream, or None for the current one. torch 2.16 makes a tensor copy-on-write only on
+    its own stream.
     """
     try:
         if stream is None:
@@ -224,19 +245,19 @@ def _mark(gradient: Tensor, stream: Any) -> bool:
 
 
 def _written(gradient: Tensor, version: int) -> bool:
-    """Whether a gradient may have changed since it had this version, and `_mark` made it copy-on-write."""
+    """Whether a gradient that was made copy-on-write may have been written since its version counter was `version`."""
     return write_count(gradient) != version or not is_copy_on_write(gradient)
 
 
 def with_strides_of(parameter: Tensor, tensor: Tensor) -> Tensor:
-    """The tensor, or a copy of it, in the memory layout of a parameter. Fused optimizers rely on that layout."""
+    """Returns `tensor` with the strides of `parameter`, as a copy if they differ. Fused optimizers need that layout."""
     if tensor.stride() == parameter.stride():
         return tensor
     return torch.empty_like(parameter, dtype=tensor.dtype, device=tensor.device).copy_(tensor)
 
 
 def has_gradient(parameter: Tensor, weight: float) -> bool:
-    """Whether this rank contributes a gradient of `parameter`: it has one, and the rank's `weight` is not 0.
+    """Whether this rank contributes a gradient of `parameter`: it has one, and its `weight` in the average is not 0.
 
     Raises TypeError for a sparse gradient.
     """
@@ -252,7 +273,10 @@ def has_gradient(parameter: Tensor, weight: float) -> bool:
 
 
 def buckets(tensors: Sequence[Tensor], limit: int) -> Iterator[list[Tensor]]:
-    """Groups consecutive tensors of one dtype and device into lists of at most `limit` bytes, or of one tensor."""
+    """Groups consecutive tensors of one dtype and device into lists of at most `limit` bytes.
+
+    A tensor that is larger than `limit` gets a list of its own.
+    """
     bucket: list[Tensor] = []
     size = 0
     for tensor in tensors:

@@ -52,16 +52,19 @@ class CrewLike(Protocol):
 
     @property
     def iteration(self) -> Any:
-        """The latest iteration."""
+        """The latest iteration that this rank takes part in; None before the first."""
 
     def advance(self, ok: bool = True, *, holds: bool | None = None) -> Any:
-        """Votes, and returns the next iteration."""
+        """Votes on whether this rank's step has worked (`ok`), waits for the others, and returns the next iteration.
+
+        `holds` says whether this rank has the current training state. By default it has if `ok`, or if it had before.
+        """
 
     def trouble(self) -> str | None:
         """Returns the reason why the present iteration cannot complete, such as a dead rank; otherwise None."""
 
     def waited(self, seconds: float) -> None:
-        """Records that this rank has waited `seconds` for the others."""
+        """Records, for the metrics, that this rank has waited `seconds` for other ranks outside of `advance`."""
 
     def publish(self, name: str, value: str) -> None:
         """Writes a named text to the store, for other ranks to read."""

@@ -33,18 +33,18 @@ class CurrentGroup:
         lookout: Watch | None = None,
         is_calm: IsCalm = lambda waited, usual: False,
     ) -> None:
-        """Keeps the options. `meet` creates the first group.
+        """Keeps the options for the crew's process groups, without creating one yet: `meet` does that.
 
         Args:
             crew: The ranks that form the groups.
-            backend: See `open_group`.
+            backend: "gloo", "nccl", or a function that creates a backend from store, rank, size and timeout.
             timeout: How long a collective may take.
-            watch: Returns the reason to abort a collective, or None.
-            lookout: As `watch`, but called from another thread: see `EpochGroup`.
-            is_calm: See `open_group`.
+            watch: Returns the reason to abort a collective, or None. The thread that waits for one polls it.
+            lookout: As `watch`, but polled by a watchdog thread while no thread waits. Unused with Gloo.
+            is_calm: Takes the seconds waited and the seconds of a usual wait. If it returns True, `watch` is skipped.
         """
         self.group: EpochGroup | None = None
-        """None before the first `meet`, and after `part`."""
+        """The present process group. None before the first `meet`, and after `part`."""
         self.met: IterationLike | None = None
         """The iteration of the last `meet`, even if that failed."""
         self._crew = crew
@@ -60,7 +60,10 @@ class CurrentGroup:
         self._spares = Spares()
 
     def meet(self, iteration: IterationLike, device: torch.device | None = None) -> EpochGroup:
-        """Creates the process group of an iteration's participants, by `open_group`. Raises CollectiveError."""
+        """Runs the rendezvous of an iteration's participants, and returns their new process group.
+
+        `device` is where a backend other than Gloo takes tensors; None detects it. Raises CollectiveError.
+        """
         self.met = iteration
         # The last survivor needs no backend, and must not wait for one.
         needless, self._tried = self._tried and len(iteration.participants) == 1, True
@@ -81,7 +84,10 @@ class CurrentGroup:
         return self.group
 
     def part(self, successor: IterationLike) -> None:
-        """Closes the group, and deletes its store keys in the background. `successor` says which ranks remain."""
+        """Closes the present process group, and deletes this rank's rendezvous keys from the store in the background.
+
+        `successor` is the next iteration. The first rank that remains in it also deletes the keys of departed ranks.
+        """
         if self.group is not None:
             self.group.close()
         self.group, met, self.met = None, self.met, None
@@ -90,12 +96,12 @@ class CurrentGroup:
         name, gone = _meeting(met) + self._lane, {met.index}
         remaining = [index for index, member in enumerate(met.participants) if member in successor.participants]
         if remaining and remaining[0] == met.index:
-            # The first that remains also deletes the keys of those that have gone.
+            # The first rank that remains also deletes the keys of the ranks that have gone.
             gone |= set(range(len(met.participants))) - set(remaining)
         self._background.call(lambda: self._cleaner.delete(name, gone, backend=self._backend))
 
     def flush(self, timeout: float) -> None:
-        """Waits up to `timeout` seconds until the keys of dropped groups are deleted."""
+        """Waits up to `timeout` seconds until the store keys of closed process groups are deleted."""
         self._background.flush(timeout=timeout)
 
 
@@ -136,6 +142,7 @@ class Cleaner:
 def _meeting(iteration: IterationLike) -> str:
     """Return the name of an iteration's rendezvous in the store.
 
-    The epoch alone is not enough: another call of `steps` meets in the same one, and must not find old addresses.
+    It includes the iteration's number: another call of `DataParallel.steps` can rendezvous in the same membership
+    epoch, and must not find old addresses.
     """
     return f"{iteration.epoch}:{iteration.number}"

@@ -14,7 +14,10 @@ MOST_PARTICIPANTS = 8
 
 
 def suits(tensor: Tensor, size: int) -> bool:
-    """Whether `size` ranks should all-reduce this tensor with `DirectSum`. All ranks get the same answer."""
+    """Whether the tensor and the group of `size` ranks are small enough for the one-round all-reduce (`DirectSum`).
+
+    It is false for a single rank. All ranks get the same answer.
+    """
     return bool(1 < size <= MOST_PARTICIPANTS and size * tensor.nbytes <= MOST_BYTES)
 
 
@@ -22,9 +25,9 @@ class DirectSum:
     """The send and receive buffers for the one-round all-reduce of a flat tensor. They are reused in each step."""
 
     def __init__(self, tensor: Tensor, index: int, size: int) -> None:
-        """Allocates the buffers for the rank with this `index`, in a group of `size` ranks."""
+        """Allocates the send and receive buffers to all-reduce the flat `tensor`, on rank `index` of `size` ranks."""
         self._tensor = tensor
-        # On the CPU wherever the tensor lies, so that all round in the same way.
+        # The sum is computed on the CPU, whatever the tensor's device, so that all ranks round in the same way.
         rows = torch.empty(size - 1, len(tensor), dtype=tensor.dtype, device="cpu")
         self._copies = None if size == 2 and tensor.is_cpu else torch.empty_like(rows)
         sent = tensor[None] if self._copies is None else self._copies
@@ -36,14 +39,15 @@ class DirectSum:
         """The split sizes of the all-to-all: one row for each other rank, and none for this one."""
 
     def fill(self) -> None:
-        """Copies the tensor into each row of the send buffer."""
+        """Copies this rank's tensor into the send buffer, once for each other rank. Call it before the all-to-all."""
         if self._copies is not None:
             self._copies.copy_(self._tensor)
 
     def add(self) -> None:
-        """Replaces the tensor by the sum over all participants.
+        """Replaces this rank's tensor by the sum over all ranks. Call it once the all-to-all has delivered theirs.
 
-        It adds one row after the other. The order of `torch.sum` depends on the processor, and so do its last bits.
+        It adds them one by one, in group order. The order of `torch.sum` depends on the processor, and so do its last
+        bits.
         """
         for row in self._between:
             self._first.add_(row)

@@ -5,7 +5,8 @@ So no wait blocks in the backend for long. It regularly asks the crew whether th
 rank that gets an error closes the group, and its closed sockets release the ranks that still wait.
 
 Any other backend is taken for NCCL, which reports no death at all, and has to be aborted (`sentinel.py`). After an
-abort its collectives complete with stale numbers, on the other ranks too. So a result counts only once it is confirmed.
+abort its collectives complete with wrong results, on the other ranks too. So a result is valid only after a further
+all-reduce has shown that no rank aborted (`EpochGroup.confirm`), or after all ranks have voted for the step.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ logger = logging.getLogger(__name__)
 
 Watch = Callable[[], "str | None"]
 IsCalm = Callable[[float, float], bool]
-"""Takes how long (s) a wait has lasted, and how long a usual one may. Returns whether `Watch` can be skipped."""
+"""Takes the seconds waited so far, and the seconds of a usual wait. Returns whether to skip the poll for faults."""
 MakeBackend = Callable[[Store, int, int, timedelta], Any]
 
 
@@ -57,7 +58,7 @@ def make_gloo(store: Store, rank: int, size: int, timeout: timedelta) -> Any:
     sealed = SealedStore(store, size)
     with batch_threads():
         group = dist.ProcessGroupGloo(sealed, rank, size, timeout)
-    weakref.finalize(group, _forget, sealed).atexit = False  # keeps it alive as long as the group
+    weakref.finalize(group, _forget, sealed).atexit = False  # keeps `sealed` alive as long as the group
     if size > 1:
         keep_gloo_alive(sealed.addresses.values())
     return group
@@ -77,7 +78,7 @@ BACKENDS: dict[str, MakeBackend] = {"gloo": make_gloo, "nccl": make_nccl}
 class EpochGroup:
     """An abortable process group for one membership epoch: a span of iterations with the same participants.
 
-    It has `size` participants, and `index` is this rank's place among them.
+    It has `size` participants, and `index` is this rank's index among them.
 
     Every collective either completes, or raises `CollectiveError` and leaves the group closed. Several can be started
     before the first is waited for. All participants have to start the same ones in the same order.
@@ -96,17 +97,20 @@ class EpochGroup:
         lookout: Watch | None = None,
         name: str = "",
     ) -> None:
-        """Wrap a connected backend. The arguments from `timeout` on matter only if it is not Gloo.
+        """Wrap a connected backend as an abortable process group.
+
+        The arguments from `timeout` on matter only if the backend is not Gloo.
 
         Args:
-            backend: Has `allreduce` and `broadcast` as torch's backends do, and `abort` if it needs that.
+            backend: Has `allreduce` and `broadcast` as torch's backends do, and `abort` if it needs that. None in a
+                group of one rank.
             index: This rank's index in the group.
             size: The number of participants.
             watch: Says why a collective cannot complete, or None. Called regularly by the thread that waits for one.
             background: Keeps abandoned collectives alive until they end.
             timeout: How long a collective may take.
             device: The device on which the backend takes tensors.
-            lookout: As `watch`, for another thread, while work is pending and nobody waits for it.
+            lookout: As `watch`, but called by a watchdog thread while a collective is pending and nobody waits for it.
             name: The name of the rendezvous, the same on all participants.
         """
         self.index = index
@@ -130,8 +134,7 @@ class EpochGroup:
         self._park = partial(_park, self._pending, background, self._sentinel)
         if backend is not None:
             background.start()  # no thread can be started any more when the process ends
-            # A group that is dropped with pending work would block until its timeout, at the end of the process as
-            # well.
+            # Dropping a backend with pending collectives would block until its timeout, also when the process exits.
             weakref.finalize(self, self._park)
 
     @property
@@ -165,7 +168,7 @@ class EpochGroup:
         self.finish()
 
     def start_all_reduce(self, tensor: torch.Tensor) -> None:
-        """Starts an asynchronous `all_reduce`. Do not touch `tensor` until `finish` returns."""
+        """Starts an asynchronous in-place sum of `tensor` over all ranks. Do not touch it until `finish` returns."""
         self._start_in_place(lambda backend, sent: backend.allreduce([sent]), _as_real(tensor))
 
     def direct_sum(self, tensor: torch.Tensor) -> DirectSum | None:
@@ -177,7 +180,10 @@ class EpochGroup:
         return DirectSum(tensor, self.index, self.size) if gloo and suits(tensor, self.size) else None
 
     def start_direct(self, direct: DirectSum) -> None:
-        """Starts the asynchronous all-reduce that `direct_sum` prepared. The rules of `start_all_reduce` apply."""
+        """Starts the asynchronous one-round all-reduce that `direct_sum` has prepared for a tensor.
+
+        Do not touch that tensor until `finish` returns. It then has the sum over all ranks.
+        """
         direct.fill()
         came, rows = direct.came, direct.rows
         self._start(lambda backend: backend.alltoall_base(came, direct.sent, rows, rows), came, direct.add)
@@ -185,16 +191,19 @@ class EpochGroup:
     def start_all_to_all(
         self, output: torch.Tensor, input: torch.Tensor, incoming: list[int], outgoing: list[int]
     ) -> None:
-        """Starts a flat all-to-all: sends `outgoing[i]` elements to participant i, and receives `incoming[i]`."""
+        """Starts an asynchronous all-to-all of flat tensors, for which `finish` waits.
+
+        It sends `outgoing[i]` elements of `input` to participant i, and receives `incoming[i]` from it into `output`.
+        """
         self._start(lambda backend: backend.alltoall_base(output, input, incoming, outgoing), output)
 
     def broadcast(self, tensor: torch.Tensor, source: int) -> None:
-        """Replaces `tensor` by that of participant `source`."""
+        """Replaces `tensor` by that of the participant with group index `source`."""
         self.start_broadcast(tensor, source)
         self.finish()
 
     def start_broadcast(self, tensor: torch.Tensor, source: int) -> None:
-        """Starts an asynchronous `broadcast`. Do not touch `tensor` until `finish` returns."""
+        """Starts an asynchronous broadcast from group index `source`. Do not touch `tensor` until `finish` returns."""
         options = dist.BroadcastOptions()
         options.rootRank, options.rootTensor = source, 0
         self._start_in_place(lambda backend, sent: backend.broadcast([sent], options), _as_real(tensor))
@@ -217,12 +226,15 @@ class EpochGroup:
         self.finish()
 
     def finish(self) -> None:
-        """Waits until all started collectives have completed and their results are confirmed as valid."""
+        """Waits for all started collectives. Raises CollectiveError if one fails, or if any rank has aborted one."""
         self.finish_unconfirmed()
         self.confirm()
 
     def finish_earlier(self) -> None:
-        """Like `finish`, but with Gloo it does not wait for the most recently started collective."""
+        """Waits for all started collectives but the latest, which stays in flight. Raises CollectiveError on a failure.
+
+        With a backend other than Gloo, it waits for the latest too.
+        """
         self.finish_unconfirmed(pending=int(self._sentinel is None))
         self.confirm()
 
@@ -243,8 +255,8 @@ class EpochGroup:
     def confirm(self) -> None:
         """Raises CollectiveError if a rank has aborted an earlier collective, whose result may then be wrong.
 
-        All participants must call it. It does nothing with Gloo. With NCCL it all-reduces a fresh random number, which
-        each rank sends only after its own collectives have completed. A wrong sum reveals an abort.
+        All participants must call it. It does nothing with Gloo. With NCCL it all-reduces a fresh pseudo-random number,
+        which each rank sends only after its own collectives have completed. A wrong sum reveals an abort.
         """
         if not self._unconfirmed:
             return
@@ -262,7 +274,10 @@ class EpochGroup:
             )
 
     def voted(self) -> None:
-        """Marks the results so far as valid, without `confirm`. Call it when all ranks have voted for the step."""
+        """Marks the results of the completed collectives as valid. Call it when all ranks have voted for the step.
+
+        The vote shows that no rank has aborted one, which saves the all-reduce by which `confirm` checks that.
+        """
         self._unconfirmed = False
 
     def abort(self, reason: str) -> None:
@@ -283,7 +298,11 @@ class EpochGroup:
             drop_gloo(owned, self._background, abort=abort)
 
     def _connect(self, *, guess: bool) -> None:
-        """Runs a first collective, in which a backend such as NCCL connects. With `guess`, it tries the CPU first."""
+        """Runs a first collective, in which a backend such as NCCL connects. It does nothing with Gloo.
+
+        Set `guess` if the backend's device is not known: a CPU tensor is then tried first, and the device that works is
+        kept. Raises ValueError if the backend refuses each device.
+        """
         if self._sentinel is None:
             return
         device, cpu = self._device, torch.device("cpu")
@@ -301,7 +320,10 @@ class EpochGroup:
         )
 
     def _start_in_place(self, launch: Callable[[Any, torch.Tensor], Any], tensor: torch.Tensor) -> None:
-        """Starts an in-place collective. NCCL needs a contiguous tensor on its device, so any other goes by a copy."""
+        """Starts an in-place collective on `tensor` by calling `launch(backend, tensor)`, which returns torch's `Work`.
+
+        NCCL needs a contiguous tensor on its device. Any other is sent as a copy, and copied back on completion.
+        """
         device = (self._device or tensor.device) if tensor.is_cpu else tensor.device
         if self._sentinel is None or (tensor.is_contiguous() and tensor.device == device):
             self._start(lambda backend: launch(backend, tensor), tensor)
@@ -316,7 +338,7 @@ class EpochGroup:
             raise CollectiveError(Elsewhere("the process group of this epoch is closed"))
         if self.size == 1:
             return
-        self.confirm()  # stale numbers may have led this rank to another collective than the others
+        self.confirm()  # after a wrong result, this rank might start a different collective than the other ranks
         self._launch(launch, tensor, then)
 
     def _launch(
@@ -394,7 +416,7 @@ class _Pending(NamedTuple):
     backend: Any
     tensor: torch.Tensor
     then: Callable[[], object]
-    """Called once it has completed."""
+    """Called once the collective has completed."""
 
 
 def _park(pending: deque[_Pending], background: Background, sentinel: Sentinel | None) -> None:
@@ -423,16 +445,30 @@ def open_group(
 ) -> EpochGroup:
     """Creates an abortable process group of `size` ranks, which rendezvous in `store` under the name `epoch`.
 
-    The rendezvous blocks inside the backend until all have come, and, on a store that is stopped, until it resumes. It
-    runs on a thread and a connection of its own, so that it can be abandoned when `watch` reports a problem, or after
-    `timeout`. Use each name once: its keys keep the addresses of the ranks that used it. `device` and `lookout`: see
-    `EpochGroup`. The connection comes from `spares`, and goes back there when Gloo has connected. While
-    `is_calm(seconds waited, seconds of a usual wait)` is true, a wait does not call `watch`.
+    The rendezvous blocks inside the backend until all ranks have come, and, on a store that is stopped, until the store
+    resumes. So it runs on a thread and a connection of its own, and is abandoned when `watch` reports a problem, or
+    after `timeout`.
 
-    A group of one needs no backend. One other than "gloo" is tried out all the same, and a failure is logged.
+    A group of one rank needs no backend. A backend other than "gloo" is tried all the same, and a failure is logged.
 
-    Raises `CollectiveError`; CorruptStoreError for a key that no participant wrote; ValueError for an unknown backend,
-    or one that refuses the device.
+    Args:
+        store: The store in which the ranks exchange their addresses.
+        epoch: The name of the rendezvous. Use each name once: its keys keep the addresses of the ranks that used it.
+        index: This rank's index in the group.
+        size: The number of ranks.
+        watch: Returns why the rendezvous or a collective cannot complete, or None. The thread that waits polls it.
+        background: Keeps abandoned collectives alive until they end.
+        backend: "gloo", "nccl", or a function that creates a backend from store, rank, size and timeout.
+        timeout: How long the rendezvous, and each collective, may take.
+        device: The device on which a backend other than Gloo takes tensors. None tries the CPU, then the current GPU.
+        lookout: As `watch`, but polled by a watchdog thread while nobody waits for a collective. Unused with Gloo.
+        spares: A cache of idle store connections. The rendezvous takes one, and puts it back once Gloo has connected.
+        is_calm: Takes the seconds waited and the seconds of a usual wait. While it returns True, `watch` is not called.
+
+    Raises:
+        CollectiveError: The rendezvous has failed, or was abandoned.
+        CorruptStoreError: A key of the rendezvous has a value that no participant wrote.
+        ValueError: The backend is unknown, or refuses the device.
     """
     backend = ALIASES.get(backend, backend) if isinstance(backend, str) else backend
     if isinstance(backend, str) and backend not in BACKENDS:
@@ -496,7 +532,7 @@ def open_group(
         while made:
             made.pop().close()
         return EpochGroup(None, index, size, watch=watch, background=background)
-    made[0]._watch, made[0]._is_calm = watch, is_calm  # only now, since they may be called only from this thread
+    made[0]._watch, made[0]._is_calm = watch, is_calm  # set late: the rendezvous thread must not call them
     return made.pop()
 
 

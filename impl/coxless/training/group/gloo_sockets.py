@@ -41,7 +41,7 @@ def keep_gloo_alive(published: Iterable[bytes]) -> None:
 
 
 def _packed(family: int, address: tuple[Any, ...]) -> bytes:
-    """Return the address as in C's `sockaddr`, which Gloo publishes as it is: family, port, and IP address."""
+    """Return a Python socket address as the bytes of C's `sockaddr`, the form that Gloo publishes: family, port, IP."""
     flow = bytes(4) if family == socket.AF_INET6 else b""
     host = socket.inet_pton(family, address[0].partition("%")[0])
     return struct.pack("=H", family) + struct.pack("!H", address[1]) + flow + host

@@ -82,10 +82,10 @@ def checked_weight(weight: float) -> float:
 
 
 def all_finite(gradients: Iterable[Tensor | None]) -> bool:
-    """Whether no gradient has a NaN or an infinity. Finite gradients nearly always cost one device sync."""
+    """Whether no gradient has a NaN or an infinity. If none has, the check nearly always costs only one device sync."""
     dense = [sparse_parts(each)[1] if each.is_sparse else each for each in gradients if each is not None]
-    # Small tensors are joined, which saves calls.
+    # Small tensors are concatenated, which saves calls.
     sums = [(part[0] if len(part) == 1 else flattened(part)).sum() for part in buckets(dense, _JOINED_BYTES)]
     totals = torch.stack([x.to(sums[0].device) for x in sums]).tolist() if len(sums) > 1 else map(Tensor.item, sums)
-    # A sum is finite only if all its values are. One that is not may only have overflowed.
+    # A finite sum proves that all its values are finite. A sum that is not finite may merely have overflowed.
     return all(map(cmath.isfinite, totals)) or all(each.isfinite().all() for each in dense)

@@ -36,7 +36,7 @@ def prepare_environment(timeout: timedelta) -> None:
     set_default(os.environ, "TORCH_NCCL_NONBLOCKING_TIMEOUT", str(math.ceil(timeout.total_seconds())))
     # Connect all links in the rendezvous, and none in a later collective on the training thread.
     set_default(os.environ, "NCCL_RUNTIME_CONNECT", "0")
-    # NVIDIA's own in-process restart requires this, and sums that the switch makes may differ from run to run.
+    # NVIDIA's own in-process restart requires this, and sums computed in the NVLink switch may differ from run to run.
     set_default(os.environ, "NCCL_NVLS_ENABLE", "0")
 
 

@@ -23,10 +23,10 @@ logger = logging.getLogger(__name__)
 _Parked = tuple[Work, tuple[object, ...]]
 
 POLL_INTERVAL = 0.02
-"""Seconds between polls of abandoned collectives. Peers may stay blocked until the group of one is dropped."""
+"""Seconds between polls of abandoned collectives. Peers may stay blocked until the process group is dropped."""
 IDLE = 1.0
-"""The longest wait for a job, in seconds, while no collective is held."""
-FIRST_NAP, LONGEST_NAP = 50e-6, 1e-3  # seconds between two looks at pending work; grows by half each time
+"""The background thread's longest wait for a job, in seconds, while it keeps no abandoned collective."""
+FIRST_NAP, LONGEST_NAP = 50e-6, 1e-3  # seconds between two polls of a collective; grows by half each time
 LAST_WORK = 1.0
 """Seconds to wait for aborted collectives to end."""
 _UNUSED_TAG = 0x7FFF0000
@@ -71,7 +71,7 @@ class Background:
         return done.wait(timeout)
 
     def settle(self, timeout: float) -> bool:
-        """Waits up to `timeout` seconds for all queued jobs and held work. Returns whether all have ended."""
+        """Waits up to `timeout` seconds for all queued jobs and abandoned collectives. Returns whether all ended."""
         deadline = time.monotonic() + timeout
         flushed = self.flush(timeout)
         while self._parked and time.monotonic() < deadline:
@@ -79,7 +79,7 @@ class Background:
         return flushed and not self._parked
 
     def start(self) -> None:
-        """Starts the thread, if it does not run yet."""
+        """Starts the background thread, if it does not run yet."""
         with self._lock:
             if self._thread is None:
                 # A daemon: at the end of the process the operating system frees what is still pending.
@@ -114,13 +114,16 @@ class Background:
             for entry in self._parked:
                 split[entry[0].is_completed()].append(entry)
             self._parked = split[False]
-        # The completed ones go out of scope here, on this thread: that is where their groups are destroyed.
+        # The completed collectives go out of scope here, so their process groups are destroyed on this thread.
 
 
 def drop_gloo(owned: list[Any], background: Background, *, abort: bool) -> None:
-    """Destroys the Gloo backend in the list `owned` on another thread, since that takes 10 ms for each connection.
+    """Destroys a Gloo backend on another thread, since that takes 10 ms for each connection.
 
-    `abort` first closes its connections. Set it if collectives are pending, which block tensors and peers.
+    Args:
+        owned: A list whose only element is the backend. It is emptied, which drops the caller's reference.
+        background: The thread that keeps the backend's abandoned collectives, and closes its store connection.
+        abort: Close the backend's sockets first. Set it if collectives are pending, which block tensors and peers.
     """
 
     def drop() -> None:
@@ -128,7 +131,7 @@ def drop_gloo(owned: list[Any], background: Background, *, abort: bool) -> None:
             disconnect(owned[0])
             background.settle(LAST_WORK)  # the process joins this thread at exit, but not the background thread
         owned.clear()
-        background.flush(LAST_WORK / 4)  # it now closes the group's connection to the store
+        background.flush(LAST_WORK / 4)  # the background thread now closes the group's connection to the store
 
     if threading.main_thread().is_alive():  # else the process ends, and no thread can be started
         with suppress(RuntimeError):
@@ -137,9 +140,12 @@ def drop_gloo(owned: list[Any], background: Background, *, abort: bool) -> None:
 
 
 def disconnect(backend: Any) -> None:
-    """Makes a Gloo backend's pending collectives fail on all ranks: a receive that times out closes its sockets."""
+    """Closes a Gloo backend's sockets, so that its pending collectives fail on all ranks.
+
+    It does so by a receive that times out, after which Gloo closes them.
+    """
     if backend.size() > 1:
-        for interface in range(min(interfaces_of(backend), _MOST_INTERFACES)):  # the tag chooses it
+        for interface in range(min(interfaces_of(backend), _MOST_INTERFACES)):  # the tag selects the network interface
             with suppress(RuntimeError):
                 backend.recv_anysource([torch.empty(1, device="cpu")], _UNUSED_TAG + interface).wait(
                     timedelta(milliseconds=1)

@@ -15,9 +15,9 @@ logger = logging.getLogger(__name__)
 class RecoveryTimes:
     """An observer that logs one event when the training can go on after a failure.
 
-    A recovery begins with a step that failed, here or elsewhere, or with an advance after which others take part. A new
-    epoch alone begins none: a `break` causes one, too. It ends when the participants have a process group, and all of
-    them hold the state.
+    A recovery begins when a step fails on any rank, or when the participants change. A new membership epoch alone
+    begins none, since a `break` also causes one. The recovery ends when the participants have a process group, and all
+    of them have the training state.
     """
 
     def __init__(self) -> None:
@@ -26,10 +26,13 @@ class RecoveryTimes:
         self._iteration: IterationLike | None = None
         """The last iteration that was decided."""
         self._parts: dict[str, float] | None = None
-        """The seconds of each part so far; None outside a recovery."""
+        """The seconds spent so far in each phase of the recovery; None outside a recovery."""
 
     def __call__(self, name: str, iteration: IterationLike, details: Mapping[str, object]) -> None:
-        """Handle an event of `DataParallel`: add the time since the last one to the present recovery, if any."""
+        """Handle the `DataParallel` event `name`: add the time since the last event to a phase of the recovery, if any.
+
+        It logs the phases' times when a recovery ends, and logs when this rank has received the training state.
+        """
         now = time.monotonic()
         since, self._last = now - self._last, now
         if name == "failed":
@@ -44,11 +47,14 @@ class RecoveryTimes:
             self._add("group" if name == "opened" else "transfer", since)
             if name == "shared" or all(iteration.holders):
                 self._end(iteration)
-        if name == "received" and details["source"] != iteration.index:  # else it starts from its own state
+        if name == "received" and details["source"] != iteration.index:  # else this rank is the source
             self._received(iteration, details)
 
     def _is_disturbed(self, iteration: IterationLike, *, ready: bool) -> bool:
-        """Whether a new epoch is due to a fault: the ranks have changed, or this one had voted yes (`ready`)."""
+        """Whether `iteration` begins a new membership epoch because of a fault.
+
+        A new epoch counts as a fault if the participants have changed, or if this rank had voted yes (`ready`).
+        """
         before = self._iteration
         if before is None or before.epoch == iteration.epoch:
             return False

@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 def batch_threads() -> Iterator[None]:
     """A context in which new threads inherit Linux's scheduling policy SCHED_BATCH.
 
-    They get as much time as others, but interrupt nobody when they wake. A policy that the user has chosen stays.
+    Such threads get as much CPU time as others, but preempt none when they wake. A policy that the user chose stays.
     """
     with ExitStack() as stack:
         try:

@@ -49,11 +49,14 @@ class SealedStore(Store):  # type: ignore[misc]
     """
 
     def __init__(self, store: Store, size: int = 0) -> None:
-        """Wrap the store. With the group's `size`, all addresses are read at once, and not in 3 round trips each."""
+        """Wrap `store`, adding a checksum to each value that is written, and verifying it in each that is read.
+
+        Given the number of ranks as `size`, all their addresses are read at once, and not in 3 round trips each.
+        """
         super().__init__()
         self._store, self._size = store, size
         self.addresses: dict[str, bytes] = {}
-        """With `size`, the values that Gloo has written or read, by key."""
+        """The ranks' addresses that were written or prefetched, by key. It stays empty if `size` is 0."""
         self._prefix = f"{store.prefix}/" if isinstance(store, NamedPrefix) else ""
 
     def set(self, key: str, value: str | bytes) -> None:
@@ -64,12 +67,12 @@ class SealedStore(Store):  # type: ignore[misc]
             self.addresses[key] = value
 
     def get(self, key: str) -> bytes:
-        """Waits for a key, and returns its value without the checksum. Raises CorruptStoreError if that is wrong."""
+        """Waits for a key, and returns its value without the checksum. A wrong checksum raises CorruptStoreError."""
         self._prefetch(key)
         return self.addresses[key] if key in self.addresses else self._opened(key, self._store.get(key))
 
     def _prefetch(self, key: str) -> None:
-        """If the key is that of a participant's address, such as "0/3", wait for those of all and read them."""
+        """If `key` is that of a rank's Gloo address, such as "0/3", wait for all ranks' addresses, and cache them."""
         interface, _, index = key.rpartition("/")
         if key not in self.addresses and index.isdigit() and int(index) < self._size:
             wanted = [each for other in range(self._size) if (each := f"{interface}/{other}") not in self.addresses]

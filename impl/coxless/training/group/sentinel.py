@@ -1,7 +1,7 @@
 """A thread that aborts a backend such as NCCL, whose collectives wait for ever for a rank that is gone.
 
 The training thread cannot be relied on for that. Its loop body may be in `torch.cuda.synchronize()`, which waits for
-the gradients that are on their way. And an abort may block.
+the gradients' pending all-reduce. And an abort may block.
 """
 
 from __future__ import annotations
@@ -32,16 +32,23 @@ _sentinels: weakref.WeakSet[Sentinel] = weakref.WeakSet()
 
 
 class Sentinel:
-    """A watchdog thread that aborts one backend: on request, when `lookout` reports a fault, or after a timeout."""
+    """A watchdog thread that aborts one backend: on request, when a callback reports a fault, or after a timeout."""
 
     def __init__(
         self, backend: Any, timeout: float, lookout: Callable[[], str | None] | None, device: torch.device | None
     ) -> None:
-        """Start the thread. It calls `lookout` for a reason to abort, and gives a collective `timeout` seconds."""
+        """Start a watchdog thread that aborts `backend` when a pending collective cannot complete.
+
+        Args:
+            backend: A torch backend such as NCCL's.
+            timeout: How many seconds a collective may take.
+            lookout: Returns a reason to abort, or None. Polled while the training thread does not check the collective.
+            device: The device that is made current for the abort.
+        """
         self.failure: str | None = None
-        """Why the backend was aborted. It is set before that, since aborted work looks like work that has succeeded."""
+        """Why the backend was aborted, or None. Set before the abort, since aborted work looks like successful work."""
         self._timeout, self._lookout = timeout, lookout
-        self._pending: tuple[float, Any] | None = None  # when the latest work was launched, and that work once it is
+        self._pending: tuple[float, Any] | None = None  # the latest launch's time, and its work (None while launching)
         self._looked = 0.0
         self._tripped, self._closed = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._run, args=(backend, device), name="coxless-sentinel", daemon=True)
@@ -49,12 +56,15 @@ class Sentinel:
         _sentinels.add(self)
 
     def expect(self, work: Any) -> None:
-        """Record the latest collective as pending. Pass None just before its launch, which can block too."""
+        """Record torch's `Work` of the latest collective as pending, and restart the watchdog's timeout.
+
+        Also call it with None just before the launch of a collective, since the launch can block too.
+        """
         self._looked = time.monotonic()
         self._pending = self._looked, work
 
     def looked(self) -> None:
-        """Record that the training thread has just checked the pending collective, so this thread need not."""
+        """Record that the training thread has just checked the pending collective, so the watchdog thread need not."""
         self._looked = time.monotonic()
 
     def rest(self) -> None:
@@ -72,7 +82,7 @@ class Sentinel:
         return self._thread.is_alive()
 
     def close(self, *, wait: bool = True) -> None:
-        """Abort the backend and end the thread. With `wait`, wait up to ABORT_PATIENCE for that."""
+        """Abort the backend and end the watchdog thread. With `wait`, wait up to ABORT_PATIENCE seconds for that."""
         if not self._closed.is_set():
             self.trip(Elsewhere("the process group of this epoch is closed"))
             self._closed.set()

@@ -1,4 +1,4 @@
-"""The interface to a rank's *siblings*, which hold the other shards of its replica."""
+"""The interface to the other ranks of this replica (its *siblings*), which have the other shards of the model."""
 
 from __future__ import annotations
 
@@ -12,46 +12,67 @@ T = TypeVar("T")
 
 
 class Alone:
-    """A rank without siblings: it holds the whole model. `sharded.siblings.Siblings` is the other case.
+    """A replica of one rank, which has the whole model. `sharded.siblings.Siblings` subclasses it for a sharded model.
 
-    There each method is a collective. Its `place` names it, so that siblings at different ones are noticed.
+    There the methods are collectives within the replica. Their argument `place` names the call, so that ranks that are
+    in different calls are noticed.
     """
 
     is_sharded = False
     index, size = 0, 1
-    """This rank's index among the siblings, and their number."""
+    """This rank's index in its replica, and the replica's number of ranks."""
     part, parts = 0, 1
-    """This rank's part of the replica's batch, and their number. Tensor-parallel ranks share one."""
+    """This rank's data-parallel index in its replica, and the number of those. Tensor-parallel ranks share an index."""
     counts = True
-    """Whether this rank speaks for its part in sums."""
+    """Whether this rank contributes to sums. Of the ranks with the same part of the batch, only one does."""
 
     def gather(self, place: str, value: Any = None, *, patient: bool = False) -> list[Any]:
-        """Return the value of each sibling. It has to fit into JSON. A `patient` wait has no time limit."""
+        """All-gather a JSON value among the ranks of this replica, and return the values in the order of the ranks.
+
+        `place` names the call, and must be the same on all of them. With `patient`, the wait has no time limit.
+        """
         return [value]
 
     def all(self, place: str, flag: bool) -> bool:
-        """Return whether the flag is true on all siblings."""
+        """Return whether `flag` is true on all ranks of this replica. `place` is a name for the call, equal on all."""
         return all(self.gather(place, flag))
 
     def decide(self, place: str, function: Callable[[], T]) -> T:
-        """Call a function on the first sibling. All get its result, which has to fit into JSON, or CollectiveError."""
+        """Call `function` on the first rank of this replica, and return its result, a JSON value, on all its ranks.
+
+        If it raises CollectiveError, all of them do. `place` names the call, and must be the same on all of them.
+        """
         return function()
 
     def together(self, place: str) -> AbstractContextManager[Callable[[bool], bool]]:
-        """Return a context for collectives with other replicas. It raises CollectiveError on all siblings, or on none.
+        """Return a context for collectives with other replicas, which fails on all ranks of this replica or on none.
 
-        It gives a function that agrees before the block's end, ahead of what cannot be undone. That takes a flag, and
-        returns whether all have it.
+        A CollectiveError in the block is raised on all of them. `place` names the call, and must be the same on all.
+
+        The context gives a function `agree(flag)`, which checks for such an error at once instead of at the block's
+        end. Call it before an action that cannot be undone. It returns whether `flag` is true on all these ranks.
         """
         return nullcontext(bool)
 
     def add_up(self, tensor: Tensor) -> None:
-        """All-reduce a tensor in place within this replica. Ranks that have the same rows count once."""
+        """Sum a tensor in place over this replica. Ranks with the same part of the batch count once."""
 
     def leave(self, error: BaseException | None) -> bool:
-        """Tell the siblings that this rank ends, and return whether all of them do."""
+        """Tell the other ranks of this replica that this rank ends, and return whether all of them end too.
+
+        `error` is the exception that ends this rank, or None for a normal end.
+        """
         return True
 
     def among(self, index: int, size: int, first: bool) -> tuple[int, int, bool]:
-        """Turn a replica's place in a step into this rank's: its part, the number of parts, and whether it is first."""
+        """Convert the replica's data-parallel index, size and `first` flag in a step into those of this rank.
+
+        Args:
+            index: This replica's index among the replicas that take part in the step.
+            size: The number of those replicas.
+            first: Whether this replica is the one that writes logs.
+
+        Returns:
+            The index of this rank's part of the global batch, the number of parts, and whether this rank writes logs.
+        """
         return index * self.parts + self.part, size * self.parts, first and self.index == 0

@@ -15,16 +15,16 @@ PATIENCE = 1.0
 
 
 class Spares:
-    """At most one idle clone of each store, closed when its origin is gone. Any thread may use this.
+    """A cache of at most one idle connection for each store, closed when the original store object is freed.
 
-    A new connection takes four round trips, and torch asks the name server for the store's name each time.
+    Any thread may use it. A new connection takes four round trips, and torch resolves the store's host name each time.
     """
 
     def __init__(self) -> None:
         self._idle: weakref.WeakKeyDictionary[Store, Store] = weakref.WeakKeyDictionary()
 
     def take(self, origin: Store) -> Store:
-        """Return a working connection to the same store as `origin`: the idle one, or else a new one."""
+        """Return a working connection to the same store as `origin`: the cached idle one, or else a new one."""
         try:
             clone = self._idle.pop(origin)
             probe = Attempt(partial(clone.check, [keys.REGISTER]))
@@ -36,5 +36,8 @@ class Spares:
         return fresh_clone(origin)
 
     def keep(self, origin: Store, clone: Store) -> bool:
-        """Keep `clone` for the next `take`, and return True; False if one is kept already, or it is no TCPStore."""
+        """Cache `clone`, a connection to the same store as `origin`, for the next `take`. Return whether it was cached.
+
+        It is not if another connection is cached for `origin`, or if it is no TCPStore.
+        """
         return type(base_of(clone)) is TCPStore and self._idle.setdefault(origin, clone) is clone

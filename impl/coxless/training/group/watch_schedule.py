@@ -22,7 +22,7 @@ class WatchSchedule:
     """
 
     def __init__(self, size: int) -> None:
-        """Starts without a history, for a group of `size` ranks."""
+        """Starts a schedule of polls for faults, with no waits recorded yet, for a process group of `size` ranks."""
         self._soonest = max(SOONEST, size * PER_RANK)
         self._waits = deque([0.0] * _REMEMBERED, maxlen=_REMEMBERED)
 
@@ -32,13 +32,17 @@ class WatchSchedule:
 
     @property
     def usual(self) -> float:
-        """Twice the longest recent wait (s), without the outliers. A longer wait suggests a fault."""
+        """The seconds that a usual wait for a collective may take: twice the longest recent wait, without outliers.
+
+        A longer wait suggests a fault.
+        """
         return 2 * sorted(self._waits)[-1 - _OUTLIERS]
 
     def pauses(self) -> Iterator[tuple[float, bool]]:
-        """Yields the seconds until each poll of one wait, and whether that poll comes before WATCH_AFTER.
+        """Yields, for one wait in a collective, the seconds to pause before each poll for faults, and an `early` flag.
 
-        An early poll acts only on a death: a peer may vote no just after its part of a collective that will complete.
+        A poll is early if it comes before WATCH_AFTER seconds. It may then abort only for a dead rank, since a peer may
+        vote no just after its part of a collective that will complete. The iterator never ends.
         """
         waited = max(self._soonest, self.usual)
         if waited >= WATCH_AFTER:

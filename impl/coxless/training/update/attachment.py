@@ -17,12 +17,12 @@ _LOWEST = 0 if sys.byteorder == "little" else 3
 class Attachment:
     """Encodes each rank's metadata in the tail of a gradient bucket, so that the all-reduce also all-gathers it.
 
-    Each byte is sent as one element of the bucket's dtype. The ranks write to different places, so each byte is added
+    Each byte is sent as one element of the bucket's dtype. The ranks write at different offsets, so each byte is added
     to zeros, and no dtype rounds it. Flags are summed: above 0 means that some rank has set the flag.
     """
 
     def __init__(self, room: Tensor, *, index: int, size: int, width: int, flags: int) -> None:
-        """Allocates the host buffers for `write` and `read`. The bucket is not changed yet.
+        """Allocates host buffers to exchange the ranks' metadata in a gradient bucket, which is not changed yet.
 
         Args:
             room: The tail of the bucket, with as many elements as `length` returns.
@@ -44,17 +44,17 @@ class Attachment:
 
     @staticmethod
     def length(*, size: int, width: int, flags: int) -> int:
-        """Returns how many bucket elements are needed for `size` rows of `width` floats, and the flags."""
+        """Returns how many bucket elements hold `width` floats from each of `size` ranks, and `flags` booleans."""
         return size * width * _DOUBLE + flags
 
     def write(self, row: Sequence[float], flags: Sequence[bool]) -> None:
-        """Writes this rank's row and flags into the bucket, before the all-reduce."""
+        """Writes this rank's metadata, a `row` of floats and `flags`, into the bucket's tail, before the all-reduce."""
         self._row.pack_into(self._written, self._first, *row)
         self._written[self._rows :] = bytes(flags)
-        self._room.copy_(self._sent, non_blocking=True)  # the bytes stay as they are until `read` has waited
+        self._room.copy_(self._sent, non_blocking=True)  # safe: `_sent` is not changed until `read` has synchronized
 
     def read(self) -> tuple[list[tuple[float, ...]], list[bool]]:
-        """After the all-reduce, returns each rank's row, and for each flag whether any rank has set it."""
+        """After the all-reduce, returns each rank's row of metadata, and for each flag whether any rank has set it."""
         self._came.copy_(self._room)
         rows = list(self._row.iter_unpack(self._read[_LOWEST : 4 * self._rows : 4]))
         return rows, list(map(bool, self._counts))

@@ -27,9 +27,9 @@ from coxless.training.update.consistency import Consistency, Row, columns_of, sa
 from coxless.training.update.reducer import Options, Reducer
 
 _BUFFER_FLAGS = 512
-"""Flags for the changed buffers in `sync_buffers`. It is fixed, since the ranks have not compared theirs yet."""
+"""The number of changed-buffer flags in `sync_buffers`. It is fixed, since the ranks' buffer counts may differ."""
 _FIRST_REPORTS = 16
-"""Outside the steady state, a row has room for at least this many reported names. More cost a second exchange."""
+"""Metadata sent without the gradients has space for at least this many reported names. More cost a second exchange."""
 
 
 class Update(NamedTuple):
@@ -46,7 +46,7 @@ class Update(NamedTuple):
     empty: bool = False
     """Whether no rank has any gradient, although `total` is above 0."""
     agreed: bool = True
-    """Whether all ranks gave the same `settings`, the checksum of hyperparameters and kept values."""
+    """Whether all ranks gave the same checksum of the hyperparameters and the values that the script keeps."""
 
 
 class Averager:
@@ -71,43 +71,46 @@ class Averager:
         pool: BucketPool | None = None,
         is_agreed: bool = True,
     ) -> None:
-        """Prepares the averaging for ranks that have the same training state.
+        """Prepares the gradient averaging for ranks that have the same training state.
 
         Args:
-            group: Their process group.
+            group: The process group of those ranks.
             state: This rank's training state.
             device: The device on which the backend takes tensors.
             bucket_bytes: The size of a bucket.
             reduce_dtype: The type in which gradients are sent, if it is not their own.
-            on_bucket: Called with a number before each bucket is sent.
+            on_bucket: Called with each bucket's index before it is sent.
             overlap: Whether gradients are sent during the backward pass.
             pool: The memory of earlier buckets, for reuse.
-            is_agreed: False if they may train different parameters until the first `average`, which then checks that.
+            is_agreed: False if the ranks may train different parameters until the first `average`, which checks that.
         """
         self._is_agreed = is_agreed
         self._group, self._state, self._device = group, state, device
         self._options = Options(device, bucket_bytes, reduce_dtype, on_bucket, overlap, pool or BucketPool())
         self._step: Step | None = None
-        self._flags: list[bool] = []  # which of the trained parameters have a mean
+        self._flags: list[bool] = []  # for each trained parameter, whether any rank had a gradient of it
         self._in_buckets = False  # whether the gradients are views of the buckets
         self.reported: Mapping[str, Any] = {}
         """The totals of the participants' reports in the last `average`."""
         self.buffers_from: int | None = None
         """The rank whose model buffers `sync_buffers` still has to broadcast after the last `average`, or None."""
         self.postponed: Postponed | None = None
-        """That rank's changed buffers as of that `average`, received but not applied. Valid until the next one."""
+        """The changed model buffers that the last `average` has received but not applied. Valid until the next one."""
         self._agree()
         self._late_buffers = BufferSync(group, state, device)
 
     def _agree(self) -> None:
-        """Rebuilds the helpers for the present parameters and buffers, which all ranks are known to share."""
+        """Rebuilds the consistency check, the buffer broadcast and the reducer for the present parameters and buffers.
+
+        Call it only when all ranks are known to have the same model structure.
+        """
         self._consistency = Consistency(self._group, self._state, self._device)
         self._buffers = BufferSync(self._group, self._state, self._device)
         self._reducer = Reducer(self._group, self._consistency, self._options, len(self._buffers.names))
 
     @property
     def overlap(self) -> bool:
-        """Whether gradients are still sent during the backward pass."""
+        """Whether gradients are still sent during the backward pass. That stops if the script edits sent ones."""
         return self._options.overlap
 
     def close(self) -> None:
@@ -115,10 +118,11 @@ class Averager:
         self._reducer.close()
 
     def begin(self, step: Step, digest: int | None, buffers: Snapshot) -> None:
-        """Starts a step. Call it before each `average`; before the backward pass, if the two are to overlap.
+        """Prepares the gradient average of `step`, and arms the hooks that send gradients during the backward pass.
 
-        `digest` is a checksum of the weights, if the ranks compare them in this step. `buffers` has the model's buffers
-        from before the forward pass.
+        Call it before each `average`, and before the backward pass if the all-reduce is to overlap with it. `digest` is
+        a checksum of the weights, or None if the ranks do not compare them in this step. `buffers` has the model's
+        buffers from before the forward pass.
         """
         self._step, self._digest, self._before, self._in_buckets = step, digest, buffers, False
         self.postponed = None
@@ -140,11 +144,15 @@ class Averager:
         """All-reduces the gradients to their weighted mean, and broadcasts the buffers of the lowest rank with samples.
 
         Args:
-            early: Whether the loop body goes on. The parameters then get copies of the means.
-            settings: A 32-bit checksum of hyperparameters and kept values, which the ranks compare.
+            early: Whether the loop body continues afterwards. The gradients are then copies, not views of the buckets.
+            settings: A 32-bit checksum of the hyperparameters and the script's kept values, which the ranks compare.
             report: The numbers of `Step.report`, as `OwnReport.row` encodes them.
-            own_buffers: If the loop body goes on, leave the buffers to `sync_buffers`.
-            agree: Called once the collectives are complete, before any gradient is replaced: see `Alone.together`.
+            own_buffers: If any rank's loop body continues, keep this rank's model buffers until `sync_buffers`.
+            agree: Called after the collectives and before any gradient is replaced, with whether all `settings` are
+                equal. It returns whether that is so for all shards of this replica, or raises if one has failed.
+
+        Returns:
+            The sum of the ranks' weights, and what else is needed to apply the step. The means are in `.grad`.
 
         Raises ValueError for an invalid weight, TypeError for a sparse gradient, StateMismatchError, DivergedError or
         `CollectiveError`. Gradients and buffers are then still this rank's own.
@@ -214,10 +222,11 @@ class Averager:
         return len({each.settings for each in rows}) == 1
 
     def means(self) -> list[Tensor | None]:
-        """Returns the mean gradients of an early `average`, one for each of `state.parameters()`, before any clipping.
+        """Returns the mean gradients of the last `average(early=True)`, unaffected by later changes such as clipping.
 
-        They are views of the buckets. They outlive `close`, but not the next `average`, nor a backward pass after the
-        next `begin`. In a group of one, they are the live gradients.
+        There is one for each of `state.parameters()`, or None if no rank had a gradient. They are views of the buckets.
+        They outlive `close`, but not the next `average`, nor a backward pass after the next `begin`. In a group of one
+        rank, they are the live gradients.
         """
         trained, buckets = self._reducer.trained, self._reducer.buckets
         sums = [each for bucket in buckets for each in bucket.sums()] if buckets else [p.grad for p in trained]
@@ -225,7 +234,7 @@ class Averager:
         return [means.get(id(parameter)) for parameter in self._state.parameters()]
 
     def finite(self) -> bool:
-        """Whether all gradients that the trained parameters have now are finite."""
+        """Whether the present gradients of the trained parameters have no NaN and no infinity."""
         if self._in_buckets:
             return all_finite([each for bucket in self._reducer.buckets for each in bucket.gradients()])
         return all_finite(parameter.grad for parameter in self._state.parameters() if parameter.requires_grad)
@@ -233,9 +242,20 @@ class Averager:
     def _exchange(
         self, iteration: IterationLike, row: Row, report: Sequence[float], before: Snapshot | None, *, same: bool
     ) -> tuple[list[Row], list[Sequence[float]], list[bool]]:
-        """Exchanges the ranks' metadata. Returns the rows, the reports, and a flag for each parameter and buffer.
+        """All-gathers the ranks' metadata, with the gradients if possible, and checks that their models agree.
 
-        A flag says that some rank has a gradient of that parameter, or has changed that buffer.
+        It repeats the exchange if a rank's model has changed, its gradients were stale, or its report did not fit.
+
+        Args:
+            iteration: The present iteration, which names the ranks in error messages.
+            row: This rank's metadata.
+            report: This rank's encoded numbers of `Step.report`.
+            before: The model's buffers from before the forward pass.
+            same: Whether this rank's model structure and parameter objects are unchanged since the ranks last agreed.
+
+        Returns:
+            Each rank's row, each rank's report, and a flag for each trained parameter and then each buffer. A flag says
+            that some rank has a gradient of that parameter, or has changed that buffer.
         """
         if not self._is_agreed:  # the number of flags may differ too, so the rows go alone first
             table, _ = exchange_rows(self._group, row, device=self._device)
@@ -243,8 +263,7 @@ class Averager:
             self._reducer.close()
             self._agree()
             self._is_agreed = same = True
-        # Send the agreed number of flags even if the model has changed here: the other ranks may not have done the
-        # same.
+        # Send the agreed number of flags even if this rank's model has changed, since the others' may not have.
         reducer, moved = self._reducer, self._buffers.moved(before if same else None)
         room = self._options.report_width if reducer.steady else max(self._options.report_width, _FIRST_REPORTS * WIDTH)
         own = row._replace(again=True) if not same or len(report) > room else row
@@ -277,7 +296,19 @@ class Averager:
     def _reduce(
         self, weights: list[float], total: float, wholes: set[float], flags: list[bool], source: int | None
     ) -> tuple[Delivery | None, float]:
-        """Completes all collectives. Returns the buffers of `source`, if any, and what the sums were divided by."""
+        """All-reduces the gradients, unless they went with the metadata, and broadcasts the changed model buffers.
+
+        Args:
+            weights: Each rank's weight in the average.
+            total: The sum of `weights`.
+            wholes: The predictions of `total` by the ranks that have gradients; 0 stands for unknown.
+            flags: For each trained parameter, whether any rank has a gradient; then for each buffer, whether any rank
+                has changed it.
+            source: The group index from which the buffers are broadcast; None for no broadcast.
+
+        Returns:
+            The received buffers, not yet applied, or None; and the number by which the weighted sums were divided.
+        """
         reducer, count, several = self._reducer, len(self._reducer.trained), self._group.size > 1
         if reducer.steady and len(wholes) > 1:
             raise CollectiveError(f"the ranks have cut up batches of different lengths: {sorted(wholes)}")
@@ -294,7 +325,14 @@ class Averager:
         return came, whole
 
     def _give(self, whole: float, total: float, flags: list[bool], *, early: bool) -> None:
-        """Replaces the gradients by the sums, which were divided by `whole` in place of `total`."""
+        """Replaces the gradients by the all-reduced means, rescaled if the sum of the ranks' weights was mispredicted.
+
+        Args:
+            whole: The predicted sum of the weights, by which the gradients were divided before the all-reduce.
+            total: The actual sum of the weights.
+            flags: Begins with whether any rank has a gradient, for each trained parameter. If not, it gets None.
+            early: Whether the loop body continues. The gradients are then copies, not views of the buckets.
+        """
         reducer, count = self._reducer, len(self._reducer.trained)
         if whole != total:
             for bucket in reducer.buckets:

@@ -29,7 +29,10 @@ class BucketPool:
         self._lent: list[torch.UntypedStorage] = []
 
     def reserve(self, parameters: Iterable[Tensor], bucket_bytes: int, dtype: torch.dtype | None) -> None:
-        """Allocate and touch the buckets for these parameters in advance. `dtype` is that in which they are sent."""
+        """Allocate the CPU memory of the parameters' gradient buckets in advance, and touch its pages.
+
+        `bucket_bytes` is the size of a bucket. `dtype` is that in which gradients are sent, or None for their own.
+        """
         self.recall()
         trained = [parameter for parameter in parameters if parameter.requires_grad][::-1]
         rooms = [
@@ -43,7 +46,7 @@ class BucketPool:
         self.recall()
 
     def lend(self, length: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-        """Return an uninitialized flat tensor for a bucket, from idle memory if some fits."""
+        """Return an uninitialized flat tensor of `length` elements for a bucket, reusing idle memory if some fits."""
         size = length * dtype.itemsize
         if device.type != "cpu" or size < SMALLEST:
             return torch.empty(length, dtype=dtype, device=device)
@@ -56,11 +59,11 @@ class BucketPool:
         return torch.empty(0, dtype=dtype, device=device).set_(self._lent[-1], 0, (length,))
 
     def recall(self) -> None:
-        """Take back all lent memory. It is lent again once no tensor refers to it."""
+        """Mark all memory that `lend` has handed out as idle. It is reused only once no tensor refers to it."""
         self._idle, self._lent = [*self._lent, *self._idle], []
 
     def trim(self) -> None:
-        """Free the memory that is not lent."""
+        """Free the pool's idle memory. What `lend` has handed out since the last `recall` stays."""
         self._idle = []
 
 

@@ -38,21 +38,30 @@ class BufferSync:
         """A hash that includes the buffers' names, types and shapes."""
 
     def moved(self, before: Snapshot | None, postponed: Postponed | None = None) -> list[bool]:
-        """Returns for each buffer whether this rank has changed it since `before`; a postponed one, since it came."""
+        """Returns, for each model buffer in `names`, whether this rank has changed it since the snapshot `before`.
+
+        With `before` None, none has changed. The buffers in `postponed`, which were received but not yet applied, are
+        compared with this rank's values at the time of their receipt instead.
+        """
         changed = before.changed() if self.names and before is not None else set()
         if postponed is not None:
             changed = changed.difference(postponed.values) | postponed.own.changed()
         return [name in changed for name in self.names]
 
     def prefetch(self, *, fits: bool) -> None:
-        """Starts the same broadcast as in the last step, to overlap it with the gradients. See `Delivery.start`."""
+        """Starts an asynchronous broadcast of the model buffers that were broadcast last time, from the same rank.
+
+        It predicts what `fetch` will need, to overlap with other collectives. Pass `fits=False` if the buffers' dtypes
+        or shapes have changed on this rank: it then takes part with dummy bytes.
+        """
         if self._expected is not None:
             self._expected.start(self._group, self._source, fits=fits)
 
     def fetch(self, source: int, moved: list[bool], *, prefetched: bool) -> Delivery | None:
-        """Broadcasts the buffers flagged in `moved` from group index `source`, and returns them unapplied, or None.
+        """Broadcasts the model buffers flagged in `moved` from group index `source`, and returns them unapplied.
 
-        With `prefetched`, the result of `prefetch` is used if it covers them.
+        Returns None if no buffer is flagged. Set `prefetched` if the broadcast that `prefetch` started has completed:
+        its result is then returned instead, if it has the same source and includes all flagged buffers.
         """
         came = self._expected if prefetched and source == self._source else None
         if source != self._source or moved != self._moved:
@@ -70,7 +79,10 @@ class BufferSync:
         return came
 
     def postpone(self, came: Delivery) -> Postponed:
-        """Keeps received buffers, to apply them after the loop body. The result is valid until the next broadcast."""
+        """Returns the received model buffers `came`, with a snapshot of this rank's own values of them.
+
+        The caller applies them after the loop body. The result is valid until the next broadcast.
+        """
         values = came.values()
         if self._own is not None and self._own.names == values.keys():
             self._own.take()

@@ -31,7 +31,11 @@ _LARGEST = 1e100  # sums and products of smaller numbers cannot overflow
 
 
 class Row(NamedTuple):
-    """The metadata that each rank sends with its gradients. The fields are doubles, so a 64-bit hash takes two."""
+    """The metadata that each rank sends with its gradients. The fields are doubles, so a 64-bit hash takes two.
+
+    `fixed` and `carried` are the two hashes of the model's and optimizer's structure (`Structure.digests`). `digest` is
+    the checksum of the weights, or 0 if they are not compared in this step.
+    """
 
     fixed_high: float
     fixed_low: float
@@ -41,20 +45,20 @@ class Row(NamedTuple):
     digest_low: float
     samples: float = 0.0  # a hash of the data source; 0: not declared
     length: float = 0.0  # of a stream; 0: unknown
-    batch: float = 0.0  # a hash of the batch that its loop is at
-    settings: float = 0.0
-    weight: float = 0.0
-    whole: float = 0.0  # the sum of all weights that it expects; 0: unknown
+    batch: float = 0.0  # a hash of the description of this rank's present batch
+    settings: float = 0.0  # a checksum of the hyperparameters and the values that the script keeps in the trainer
+    weight: float = 0.0  # this rank's weight in the gradient average
+    whole: float = 0.0  # this rank's prediction of the sum of all ranks' weights; 0: unknown
     has_gradient: float = 0.0  # of any parameter
-    again: float = 0.0  # its sent gradients are stale or missing, so all ranks send again
-    early: float = 0.0
+    again: float = 0.0  # what this rank has sent is stale or incomplete, so all ranks send again
+    early: float = 0.0  # the average comes from `step.average()`, so this rank's loop body continues
     has_metric: float = 0.0
     metric: float = 0.0
-    reports: float = 0.0  # how many names it has reported
+    reports: float = 0.0  # how many names this rank has given to `Step.report`
 
 
 def columns_of(rows: Sequence[Row]) -> Any:
-    """Transposes the rows: returns a `Row` in which each field is the tuple of all ranks' values."""
+    """Transposes the ranks' metadata rows: returns a `Row` in which each field is the tuple of all ranks' values."""
     return Row._make(zip(*rows, strict=True))
 
 
@@ -62,29 +66,38 @@ class Consistency:
     """Checks that the ranks' `Row`s agree. After a mismatch, the ranks that are not at fault get CollectiveError."""
 
     def __init__(self, group: EpochGroup, state: TrainingState, device: torch.device) -> None:
-        """Records the present parameters and fingerprints, which all ranks are known to share."""
+        """Records the present parameters and the model's structure hashes, which all ranks are known to share."""
         self._group, self._state, self._device = group, state, device
         self._fingerprints, self.parameters = state.fingerprints(), state.parameters()
 
     def look(self, digest: int | None = None) -> tuple[bool, tuple[int, int, int, int, int, int]]:
-        """Returns whether the model has the same fingerprints and tensors as at first, and the six hashes of a `Row`.
+        """Returns whether the model is unchanged since this object was created, and three hashes for the other ranks.
 
-        `digest` is the checksum of the weights, if they are compared in this step.
+        Unchanged means the same structure and the same parameter objects. The hashes are the two of the structure and
+        `digest`, each split into 32-bit halves: the first six fields of a `Row`. `digest` is the checksum of the
+        weights, or None if they are not compared in this step.
         """
         fingerprints, now, then = self._state.fingerprints(), self._state.parameters(), self.parameters
         same = fingerprints == self._fingerprints and len(now) == len(then) and all(map(operator.is_, now, then))
         return same, (*halves(fingerprints[0]), *halves(fingerprints[1]), *halves(digest or 0))
 
     def check_structure(self, iteration: IterationLike, rows: Sequence[Row]) -> None:
-        """Raises StateMismatchError on the ranks whose model or optimizer differs in structure from the majority's."""
+        """Raises StateMismatchError on the ranks whose model or optimizer differs in structure from the majority's.
+
+        The other ranks then get CollectiveError. `rows` has the metadata of each rank.
+        """
         trained = [(row.fixed_high, row.fixed_low, row.carried_high, row.carried_low) for row in rows]
         if len(set(trained)) > 1:
             reference, odd = odd_ones(trained, range(len(rows)))
             refuse_odd_ones(self._group, self._state, iteration, reference, odd, device=self._device)
 
     def check_samples(self, step: Step, rows: Sequence[Row]) -> None:
-        """Raises StateMismatchError on the ranks whose dataset or batch differs from that of the others."""
-        source, _, checksum = step.samples.partition(", checksum ")  # that of a stream is another in each step
+        """Raises StateMismatchError on the ranks whose dataset or batch differs from the majority's.
+
+        The other ranks then get CollectiveError. If a streamed dataset differs at global step 0 or without a majority,
+        all get StateMismatchError. `rows` has each rank's metadata. If they agree, the data source is recorded.
+        """
+        source, _, checksum = step.samples.partition(", checksum ")  # a stream's checksum changes in each step
         if len({(row.samples, row.length, row.batch) for row in rows}) > 1:
             self._refuse_other_samples(step, rows, is_stream=bool(checksum))
         self._state.note_data_source(source)
@@ -105,7 +118,8 @@ class Consistency:
     def check_weights(self, step: Step, rows: Sequence[Row], buffers: Snapshot) -> None:
         """Raises DivergedError on all ranks if their weight checksums differ, or else advances the comparison schedule.
 
-        `buffers` has the model's buffers as they were when the checksums were computed.
+        `rows` has each rank's metadata, with its checksum; this does nothing if there are none. `buffers` has the
+        model's buffers as they were when the checksums were computed.
         """
         digests = [int(row.digest_high) << 32 | int(row.digest_low) for row in rows]
         if not any(digests):
@@ -121,9 +135,10 @@ class Consistency:
 
 
 def is_plain_update(rows: Sequence[Row]) -> bool:
-    """Whether the rows describe a plain update: no error, no weight comparison, and no more of the loop body.
+    """Whether the ranks' metadata rows describe an ordinary step, in which no rank acts on them before the vote.
 
-    Such rows need no `EpochGroup.confirm`, since the vote reveals an aborted collective. All others do.
+    That means no mismatch, no implausible number, no resend, no comparison of the weights, and no `step.average()`.
+    Only such rows may skip the check for an aborted collective (`EpochGroup.confirm`), since the vote reveals an abort.
     """
     compared = {(*row[:4], row.samples, row.length, row.batch, row.whole) for row in rows}
     special = any(row.digest_high or row.digest_low or row.early or row.again for row in rows)
@@ -132,7 +147,10 @@ def is_plain_update(rows: Sequence[Row]) -> bool:
 
 
 def samples_of(step: Step) -> tuple[int, int, int]:
-    """Returns the fields `samples`, `length` and `batch` of a `Row`, which identify the step's data."""
+    """Returns what identifies the step's data: a hash of its source, a stream's length or 0, and a hash of the batch.
+
+    These are the fields `samples`, `length` and `batch` of a `Row`, which the ranks compare.
+    """
     return zlib.crc32(step.samples.encode()), step.length, zlib.crc32(_batch_of(step).encode())
 
 

@@ -40,37 +40,41 @@ class Options:
     overlap: bool
     pool: BucketPool
     report_width: int = 0
-    """How many numbers of `Step.report` fit into the last bucket, after each rank's row."""
+    """How many numbers of `Step.report` fit into the last bucket, after each rank's metadata row."""
 
 
 class Reducer:
     """All-reduces the weighted gradients in buckets. Until `give`, each parameter keeps this rank's own gradient.
 
     A bucket is sent once its gradients have been accumulated as often as in any step before. That is a prediction: if
-    one of them changes afterwards, all are sent again after the loop body.
+    one of its gradients changes afterwards, all buckets are sent again after the loop body.
     """
 
     def __init__(self, group: EpochGroup, consistency: Consistency, options: Options, buffers: int) -> None:
-        """Makes no buckets yet. `buffers` is the number of the model's buffers, each of which gets a flag."""
+        """Prepares to all-reduce the gradients of `consistency.parameters`. The buckets are allocated at first use.
+
+        `buffers` is the number of the model's buffers. For each, a flag that says whether it has changed is sent too.
+        """
         self._group, self._consistency, self._options = group, consistency, options
         # A backward pass comes to the last parameters first.
         self.trained = [parameter for parameter in consistency.parameters if parameter.requires_grad][::-1]
         self._flags = len(self.trained) + buffers
-        self.steady = False  # whether the rows are sent with the gradients
+        self.steady = False  # whether the ranks' metadata is sent in the last bucket, not ahead of the gradients
         self.failure: CollectiveError | None = None  # of an all-reduce that a hook started
-        self.step: Step | None = None  # the hooks send only while there is one
+        self.step: Step | None = None  # the hooks send buckets only while this is set
         self.buckets: list[Bucket] = []  # made when they are first needed
         self._attachment: Attachment | None = None
         self._hooks: list[GradientHook] = []
         self._lock = threading.Lock()  # autograd has a thread for each device, and all ranks need one order of buckets
         self._order: list[Tensor] = []  # the parameters, in the order of the last step's backward passes
-        self._row: Row | None = None  # as it was sent
+        self._row: Row | None = None  # this rank's metadata, as it was sent
         self._most: Counter[int] = Counter()  # by the id of a parameter, its most accumulations in one step
-        self._expected: list[dict[int, int]] = []  # for each bucket, the same of its parameters that have a hook
+        self._expected: list[dict[int, int]] = []  # for each bucket, `_most` of its parameters that have a hook
         self._planned = False
         self._all_hooked = False  # whether the hooks see every accumulation into a bucket that they send
-        self._late = False  # whether a backward pass has come to a bucket that was sent
-        self._next, self._sent = 0, (0.0, 0.0)  # the first bucket that is not started; weight and whole of the others
+        self._late = False  # whether a backward pass has accumulated into a bucket that was already sent
+        # The index of the first bucket that is not started, and the step's `weight` and `whole()` for those that are.
+        self._next, self._sent = 0, (0.0, 0.0)
 
     def close(self) -> None:
         """Removes the gradient hooks, and returns the buckets' memory to the pool."""
@@ -112,14 +116,14 @@ class Reducer:
         first = [make(part, like=part[0]) for part in parts]
         last = make(end, like=like, extra=Attachment.length(**said))
         options.pool.trim()
-        last.sum_directly(self._group)  # nothing is left to compute while this one is on its way
+        last.sum_directly(self._group)  # no computation is left to hide the last bucket's latency
         self.buckets = [*first, last]
         self._attachment = Attachment(last.extra, index=self._group.index, **said)
 
     def _plan(self) -> None:
         """Installs hooks that send each bucket when its last gradient is ready, as predicted from earlier steps."""
         self._remove_hooks()
-        # One hook for each bucket is cheapest. It is enough on the CPU, which has no streams, until a step differs.
+        # One hook for each bucket is cheapest. It is enough on the CPU, which has no streams, until a prediction fails.
         self._all_hooked = bool(self._most) or not all(parameter.is_cpu for parameter in self.trained)
         self._most |= Counter(map(id, self._order))
         last = {id(parameter): place for place, parameter in enumerate(self._order)}
@@ -131,7 +135,10 @@ class Reducer:
             self._hooks += [GradientHook(each, partial(_hook, weakref.ref(self), number)) for each in hooked]
 
     def _accumulated(self, number: int, parameter: Tensor) -> None:
-        """Handles the hook of a parameter in bucket `number`, and sends the buckets that are now complete."""
+        """Counts an accumulation into the gradient of `parameter`, and starts the all-reduce of the completed buckets.
+
+        The parameter's gradient hook calls this. `number` is the index of its bucket.
+        """
         with self._lock:
             self._late |= number < self._next
             if (step := self.step) is None:
@@ -148,7 +155,10 @@ class Reducer:
                 self._start_complete(step)
 
     def _start_complete(self, step: Step) -> None:
-        """Sends the buckets that are complete, up to the first that is not."""
+        """Starts the all-reduce of the buckets in order, up to the first whose gradients are not all computed.
+
+        A CollectiveError is kept in `failure` instead of being raised.
+        """
         while self.steady and self._next < len(self._left) and not self._left[self._next]:
             if self._next == 0:
                 self._sent = step.weight, step.whole()
@@ -163,7 +173,11 @@ class Reducer:
                 return
 
     def _is_stale(self, row: Row) -> bool:
-        """Whether the gradients that the hooks have sent are outdated. If so, plans anew, or turns the overlap off."""
+        """Whether the gradients that the hooks sent during the backward pass, or their scale, may have changed since.
+
+        `row` is this rank's metadata, with its final weight in the average. If a further backward pass can explain the
+        change, the hooks are installed anew in the next step. Any other change turns the overlap off.
+        """
         started = self.buckets[: self._next]
         reweighted = bool(started) and self._sent != (row.weight, row.whole)
         if not reweighted and not self._late and not any(bucket.disturbed() for bucket in started):
@@ -183,14 +197,25 @@ class Reducer:
         return True
 
     def _start(self, weight: float, whole: float) -> None:
-        """Starts the all-reduce of the next bucket, scaled by `weight / whole`. Call its `look` first."""
+        """Starts the all-reduce of the next bucket, scaled by `weight / whole`. Call that bucket's `look` first.
+
+        `weight` is this rank's weight in the average, and `whole` the expected sum of all ranks' weights.
+        """
         self._options.on_bucket(self._next)
         bucket = self.buckets[self._next]
         self._next += 1
         bucket.start(self._group, weight / whole)
 
     def start_rest(self, row: Row, report: list[float], moved: list[bool]) -> None:
-        """In the steady state, starts the buckets that no hook has sent. The last carries this rank's metadata."""
+        """Starts the all-reduce of the buckets that no hook has sent, with this rank's metadata in the last one.
+
+        Call it only while `steady` is true. If this rank has no gradients, or must send them again, it sends zeros.
+
+        Args:
+            row: This rank's metadata.
+            report: This rank's encoded numbers of `Step.report`, padded to `Options.report_width`.
+            moved: For each model buffer, whether this rank has changed it.
+        """
         weight, whole, stale = row.weight, row.whole, self._is_stale(row)
         present = [flag for bucket in self.buckets for flag in bucket.look(weight)]
         some = any(present)
@@ -206,9 +231,13 @@ class Reducer:
                 self.buckets[number].start_without(self._group)
 
     def finish(self) -> tuple[list[Row], list[Sequence[float]], list[bool]]:
-        """Waits for all buckets. Returns the ranks' rows and reports, and for each flag whether any rank has set it."""
+        """Waits for the all-reduce of all buckets, and returns the metadata that came in the last one.
+
+        That is each rank's `Row`, each rank's numbers of `Step.report`, and the flags: for each trained parameter
+        whether any rank has a gradient, and then for each model buffer whether any rank has changed it.
+        """
         if self._group.may_be_stale:
-            self._group.finish_unconfirmed()  # a usual step needs no further collective
+            self._group.finish_unconfirmed()  # an ordinary step needs no `confirm`, which costs a collective
         else:
             self._group.finish()
         assert self._attachment is not None
@@ -220,7 +249,11 @@ class Reducer:
         return rows, [each[width:] for each in numbers], flags
 
     def all_reduce(self, weight: float, whole: float) -> None:
-        """Outside the steady state, all-reduces all gradients, scaled by `weight / whole`, and waits for that."""
+        """All-reduces all gradients, scaled by `weight / whole`, into the buckets, and waits for the result.
+
+        `weight` is this rank's weight in the average, and `whole` the expected sum of all ranks' weights. This is for
+        steps in which the metadata was exchanged beforehand (`steady` is false).
+        """
         if self._group.size == 1:
             self._options.on_bucket(0)
             return
@@ -232,7 +265,10 @@ class Reducer:
         self._group.finish()
 
     def give(self, flags: list[bool], *, copy: bool) -> None:
-        """Sets each flagged parameter's gradient to its sum, and the others to None. `copy` gives copies, not views."""
+        """Sets each trained parameter's `.grad` to its all-reduced sum: a copy with `copy`, or else a view if possible.
+
+        `flags` says for each parameter in `trained` whether any rank had a gradient. If none had, `.grad` becomes None.
+        """
         place = 0
         for bucket in self.buckets:
             (bucket.copy_out if copy else bucket.take)(flags[place : place + len(bucket)])
