@@ -68,9 +68,11 @@ class RotatingFile:
     def write(self, data: bytes) -> None:
         """Append the data. Raises OSError."""
         if self._regular and self._size and self._size + len(data) > self._limit:
-            os.close(self._descriptor)
-            os.replace(self._path, f"{self._path}.1")
+            with contextlib.suppress(FileNotFoundError):  # somebody has deleted or moved it
+                os.replace(self._path, f"{self._path}.1")
+            full = self._descriptor
             self._open()
+            os.close(full)  # last: after an error, its number could belong to a client's socket
         self._size += os.write(self._descriptor, data)
 
     def fill_from(self, pipe: int) -> None:

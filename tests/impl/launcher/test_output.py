@@ -94,6 +94,28 @@ def test_a_reader_that_has_gone_is_no_error_and_one_that_fails_ends_nothing(capl
         assert not forwarder._writer.is_alive()
 
 
+def test_a_log_that_was_deleted_begins_again_when_it_is_full(tmp_path: Path) -> None:
+    log = RotatingFile(path := tmp_path / "log", limit=10)
+    log.write(b"1234567890")
+    path.unlink()
+    log.write(b"x")
+    assert path.read_bytes() == b"x"
+
+
+def test_a_log_whose_folder_is_gone_closes_no_other_file(tmp_path: Path) -> None:
+    (folder := tmp_path / "logs").mkdir()
+    log = RotatingFile(folder / "log", limit=10)
+    log.write(b"1234567890")
+    folder.rename(tmp_path / "moved")
+    with pytest.raises(FileNotFoundError):
+        log.write(b"x")
+    with (tmp_path / "other").open("wb", buffering=0) as other:  # it would get the number of a closed descriptor
+        folder.mkdir()
+        log.write(b"y")
+        other.write(b"own")
+    assert ((folder / "log").read_bytes(), (tmp_path / "other").read_bytes()) == (b"y", b"own")
+
+
 def test_a_log_is_moved_aside_before_it_grows_beyond_its_limit(tmp_path: Path) -> None:
     path = tmp_path / "log"
     log = RotatingFile(path, limit=10)
