@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import weakref
 from collections.abc import Iterable
 from datetime import timedelta
@@ -118,8 +119,8 @@ class Cleaner:
     def delete(self, epoch: str, indices: Iterable[int], *, backend: str | MakeBackend = "gloo") -> None:
         """Delete the keys that the ranks with these group indices wrote in the rendezvous named `epoch`.
 
-        Gloo writes one address for each rank. For other backends, all keys of the rendezvous are deleted. Nobody reads
-        them afterwards, so the caller may ignore the CoxlessError or ConnectionBroken that this raises.
+        Gloo writes one address for each rank and interface. For other backends, all keys of the rendezvous are deleted.
+        Nobody reads them afterwards, so the caller may ignore the CoxlessError or ConnectionBroken that this raises.
         """
         mine = list(indices)
         try:
@@ -133,7 +134,8 @@ class Cleaner:
 
     def _delete(self, epoch: str, indices: list[int], backend: str | MakeBackend) -> None:
         connection, prefix = self._connection.get(), f"{prefix_of_meeting(epoch)}/"
-        names = [f"{prefix}0/{index}" for index in indices]
+        interfaces = os.environ.get("GLOO_SOCKET_IFNAME", "").count(",") + 1
+        names = [f"{prefix}{interface}/{index}" for interface in range(interfaces) for index in indices]
         for key in names if backend == "gloo" else connection.list_keys():
             if key.startswith(prefix):
                 connection.delete(key)

@@ -161,6 +161,15 @@ def test_clean_up_deletes_what_the_meeting_left_and_nothing_else(store: Any, bac
     assert sorted(key for key in store.list_keys() if store.check([key])) == ["global_iteration", *left]
 
 
+@needs_list_keys
+def test_clean_up_deletes_the_address_of_each_interface(store: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo,lo")
+    make_gloo(NamedPrefix("process_group:e", store), 0, 1, timedelta(seconds=5))
+    assert len(keys := store.list_keys()) == 2
+    Cleaner(store).delete("e", [0])
+    assert [key for key in keys if store.check([key])] == []
+
+
 @pytest.mark.slow
 @needs_list_keys
 def test_clean_up_goes_on_over_a_new_connection_when_the_old_one_has_broken(
