@@ -11,12 +11,13 @@ from coxless._internal.pytorch.dtensors import is_dtensor, local
 
 
 @torch.no_grad()  # type: ignore[untyped-decorator]  # torch's types are not followed
-def clip_grad_norm_(parameters: Iterable[Tensor], max_norm: float) -> Tensor:
+def clip_grad_norm_(parameters: Tensor | Iterable[Tensor], max_norm: float) -> Tensor:
     """Scales the gradients so that their 2-norm is at most `max_norm`, and returns the norm that they had.
 
     Unlike torch's function, it takes plain tensors together with DTensors on several device meshes, as tensor
     parallelism leaves them. Call it on all ranks, after `step.average()`.
     """
+    parameters = [parameters] if isinstance(parameters, Tensor) else parameters
     by_mesh: dict[object, list[Tensor]] = {}
     for gradient in (each.grad for each in parameters if each.grad is not None):
         by_mesh.setdefault(getattr(gradient, "device_mesh", None), []).append(gradient)

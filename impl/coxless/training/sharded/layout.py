@@ -58,7 +58,7 @@ class Layout:
                 f"this is rank {dist.get_rank()} of {dist.get_world_size()} in torch's process group, and rank {rank} "
                 f"of {size} on its host: give each replica a group of its own, with crew.device_mesh()"
             )
-        names = {id(each): name for name, each in self._model.named_parameters()}
+        held = set(map(id, self._model.parameters()))
         widest = max(each.device_mesh.size() for each in self._model.parameters() if is_dtensor(each))
         if widest != size:
             raise ValueError(f"the model is sharded over {widest} ranks, and a replica has {size}. {_ONE_MESH}")
@@ -70,18 +70,27 @@ class Layout:
                     f"FSDP's gradient divide factor is {divisor}: leave it unset, and give each rank's mean loss. "
                     "DataParallel weights it by step.weight"
                 )
-        managed = {id(each) for each, _ in self.managed()}
-        for each in (each for optimizer in optimizers for group in optimizer.param_groups for each in group["params"]):
-            if id(each) not in names and (self._groups or is_dtensor(each)):
+        optimized = [each for optimizer in optimizers for group in optimizer.param_groups for each in group["params"]]
+        for each in optimized:
+            if id(each) not in held and (self._groups or is_dtensor(each)):
                 raise ValueError(
                     f"the optimizer has a parameter of shape {tuple(each.shape)} that the sharded model lacks: make "
                     "the optimizer after fully_shard and before any forward pass, and give DataParallel all modules"
                 )
-            if len(self.data_ranks) > 1 and id(each) not in managed and each.requires_grad:
-                raise ValueError(
-                    f"FSDP does not manage parameter {names[id(each)]!r}, so the ranks of a replica would train it "
-                    "apart: call fully_shard on the whole model too"
-                )
+        self.check_managed(optimized)
         for name, buffer in self._model.named_buffers():
             if is_dtensor(buffer):
                 raise ValueError(f"buffer {name!r} is a DTensor: make it a plain tensor, or a frozen parameter")
+
+    def check_managed(self, optimized: Iterable[Tensor]) -> None:
+        """Raise ValueError if one of the optimizer's parameters is trained, and FSDP does not average its gradient."""
+        if len(self.data_ranks) == 1:
+            return
+        managed = {id(each) for each, _ in self.managed()}
+        for each in optimized:
+            if each.requires_grad and id(each) not in managed:
+                names = (repr(name) for name, held in self._model.named_parameters() if held is each)
+                raise ValueError(
+                    f"FSDP does not manage parameter {next(names, f'of shape {tuple(each.shape)}')}, so the ranks of "
+                    "a replica would train it apart: call fully_shard on the whole model too"
+                )

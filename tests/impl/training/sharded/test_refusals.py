@@ -13,7 +13,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 import coxless
 from coxless import hosts
 from coxless.errors import StateMismatchError
-from coxless.training import DataParallel
+from coxless.training import DataParallel, clip_grad_norm_
 from coxless.training.sharded.layout import Layout
 
 
@@ -73,6 +73,22 @@ def test_layouts_that_are_not_one_replica_are_refused(grid):
     fully_shard(model[1], mesh=grid["tp"])
     with pytest.raises(ValueError, match=r"the ranks \[0, 1, 2, 3\], and also \[0, 1\]"):
         check(model)
+
+
+def test_a_parameter_outside_of_fsdp_is_refused_once_it_is_unfrozen(grid):
+    fully_shard((model := layers())[0], mesh=grid["dp"])
+    model[1].requires_grad_(False)
+    (layout := Layout(model)).check_managed(model.parameters())
+    model[1].bias.requires_grad_()
+    with pytest.raises(ValueError, match=r"does not manage parameter '1\.bias'"):
+        layout.check_managed(model.parameters())
+
+
+def test_a_single_parameter_is_clipped_as_by_torch():
+    ours, theirs = (nn.Parameter(torch.zeros(2, 2)) for _ in range(2))
+    ours.grad, theirs.grad = (torch.full((2, 2), 3.0) for _ in range(2))
+    assert clip_grad_norm_(ours, 1.0) == nn.utils.clip_grad_norm_(theirs, 1.0) == 6
+    torch.testing.assert_close(ours.grad, theirs.grad)
 
 
 def test_a_flat_crew_refuses_a_sharded_model_also_after_a_forward_pass(crew):

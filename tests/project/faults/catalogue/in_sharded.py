@@ -51,7 +51,7 @@ FAULTS: tuple[Fault, ...] = (
         "any(map(fsdp2.groups_of, model.modules()))", "False",
         "after a forward pass, a sharded model slips into a flat crew",
         (f"{REFUSALS}test_a_flat_crew_refuses_a_sharded_model_also_after_a_forward_pass",)),
-    Fault("training.sharded.layout:Layout.check",
+    Fault("training.sharded.layout:Layout.check_managed",
         "id(each) not in managed", "False",
         "the ranks of a replica train a parameter apart",
         (f"{REFUSALS}test_layouts_that_are_not_one_replica_are_refused",)),
