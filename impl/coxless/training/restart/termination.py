@@ -39,7 +39,9 @@ class Termination:
 
     def __init__(self) -> None:
         self._asked: float | None = None
-        """When the first SIGTERM came, on time.monotonic()."""
+        """When this rank learned of a SIGTERM to itself or to its replica, on time.monotonic()."""
+        self._signalled: float | None = None
+        """When the first SIGTERM came to this process itself."""
         self._process = 0
         self._waiter: FrameType | None = None
         """The frame of the `with` block."""
@@ -69,7 +71,7 @@ class Termination:
         handler = signal.getsignal(signal.SIGTERM)
         earlier = getattr(handler, "__self__", None)
         if isinstance(earlier, Termination):  # that of an earlier loop, whose iterator is still alive
-            self._asked = earlier._asked
+            self._asked, self._signalled = earlier._asked, earlier._signalled
         elif handler is not signal.SIG_DFL:
             return
         self._process = os.getpid()
@@ -123,10 +125,9 @@ class Termination:
     def _note(self, _: int, frame: FrameType | None) -> None:
         now = time.monotonic()
         retrying, self._retrying = self._retrying, False
-        second = self._asked is not None and not retrying
-        if self._asked is None:
-            self._asked = now
-        if os.getpid() != self._process or (second and now - self._asked > REPEATED):
+        second = self._signalled is not None and not retrying
+        self._asked, self._signalled = self._asked or now, self._signalled or now
+        if os.getpid() != self._process or (second and now - self._signalled > REPEATED):
             # A process that this one has forked, a training that is over, or a second SIGTERM.
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             os.kill(os.getpid(), signal.SIGTERM)

@@ -243,6 +243,17 @@ def test_a_rank_that_was_asked_to_end_gives_up_a_collective_in_which_others_are_
     assert reason() == "this rank got SIGTERM, and the others take too long"
 
 
+def test_the_first_sigterm_of_a_rank_whose_replica_is_already_ending_does_not_kill_it(monkeypatch: Any) -> None:
+    asked, killed = watching(), []
+    asked.agree()
+    monkeypatch.setattr(termination, "REPEATED", 0.0)
+    monkeypatch.setattr(os, "kill", lambda _, number: killed.append(number))
+    signal.raise_signal(signal.SIGTERM)
+    assert killed == []
+    signal.raise_signal(signal.SIGTERM)
+    assert killed == [signal.SIGTERM]
+
+
 def twice_at_once() -> None:
     ask()
     ask()
