@@ -84,8 +84,8 @@ class ShardStorage(Storage):
             )
         if position < newest and self._siblings.index == 0:
             logger.warning("the checkpoint of position %d lacks a shard, and is passed over", newest)
-        if saver is not None and position >= 0 and all(saved):
-            saver.loaded(position)
+        if saver is not None and found is not None and position >= 0 and all(saved):
+            saver.loaded_together(found)
         return found if position >= 0 else None
 
     def _candidates(self, beyond: int, begins: bool) -> Iterator[tuple[dict[str, Any] | None, bool]]:

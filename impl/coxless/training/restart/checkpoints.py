@@ -68,7 +68,7 @@ _FIRST_LOOK = 1.0
 """Seconds that the constructor waits for the file system."""
 
 
-class _NonFinite(NamedTuple):
+class NonFinite(NamedTuple):
     """The counts of NaN and infinity in a state. Fewer is better: 0 is not required, as -inf may be on purpose."""
 
     nans: int
@@ -124,7 +124,7 @@ class Checkpoints:
         self._is_checked = False
         self._warning: str | None = None
         """The warning about the folder's mount, if any. The rank that acquires the folder logs it."""
-        self._counted: dict[int, tuple[int, _NonFinite]] = {}
+        self._counted: dict[int, tuple[int, NonFinite]] = {}
         """By global step, a file's mtime and its counts of NaN and infinity, so that it is not read again."""
 
     def join(self, job: Job, *, begins: bool) -> None:
@@ -249,7 +249,7 @@ class Checkpoints:
         position = int(state["position"])
         self._take()  # also finds an outage before the state is sent
         doing("checking the state", COMPUTING)
-        own = _non_finite(state)
+        own = non_finite(state)
         if own.values and (there := self._non_finite_at(position)) and there < own:
             logger.warning(
                 "the state of position %d has NaN or infinity, and does not replace its checkpoint", position
@@ -294,7 +294,7 @@ class Checkpoints:
         except (OSError, CheckpointError) as error:
             logger.warning("an earlier checkpoint cannot be deleted: %s", error)
 
-    def _is_overtaken(self, position: int, own: _NonFinite) -> bool:
+    def _is_overtaken(self, position: int, own: NonFinite) -> bool:
         """Whether the folder has a checkpoint of step `position` or later whose NaN counts are no worse than `own`.
 
         The rank that saved it has then deleted this rank's partial file.
@@ -303,7 +303,7 @@ class Checkpoints:
         later = (self._non_finite_at(each) for each in self.positions() if each >= position)
         return any(there and there <= own for there in later)
 
-    def _upload(self, url: Url, content: dict[str, Any], own: _NonFinite) -> None:
+    def _upload(self, url: Url, content: dict[str, Any], own: NonFinite) -> None:
         position = int(content["position"])
         is_sent = False
         try:
@@ -380,7 +380,7 @@ class Checkpoints:
             raise
         except Exception:  # noqa: BLE001  (damage can cause any error)
             return None
-        return None if _non_finite(saved).nans else saved
+        return None if non_finite(saved).nans else saved
 
     def furthest(self, trains: Words, *, beyond: int = -1, below: float = math.inf) -> dict[str, Any] | None:
         """Load the undamaged checkpoint with the highest global step.
@@ -421,7 +421,7 @@ class Checkpoints:
                     f"the checkpoint {path} is one of another model: {differences(trains, saved['trains'])}. "
                     "Give another folder, or build the model that was saved"
                 )
-            if _non_finite(saved).nans:
+            if non_finite(saved).nans:
                 diverged = diverged or saved
                 continue
             if diverged:
@@ -491,7 +491,7 @@ class Checkpoints:
         if self._job is not None and runs and runs[-1] != self._job.run:
             raise Owner(run=runs[-1]).taken(self.folder)
 
-    def _non_finite_at(self, position: int) -> _NonFinite | None:
+    def _non_finite_at(self, position: int) -> NonFinite | None:
         """Return the counts of NaN and infinity in the checkpoint of a step; None if it is damaged or gone.
 
         Raises OSError or OutageError if the storage fails, since the checkpoint may then be valid.
@@ -500,7 +500,7 @@ class Checkpoints:
         doing(f"looking at {path.name}")
         with suppress(FileNotFoundError, ValueError), no_damage(path):
             if isinstance(path, Url):
-                return _NonFinite(*json.loads((self.folder / _manifest(position)).read_bytes())["non_finite"])
+                return NonFinite(*json.loads((self.folder / _manifest(position)).read_bytes())["non_finite"])
             changed = path.stat().st_mtime_ns
             if position not in self._counted or self._counted[position][0] != changed:
                 if (counted := _count_in(path)) is None:
@@ -509,7 +509,15 @@ class Checkpoints:
             return self._counted[position][1]
         return _count_in(path)
 
-    def _clean_up(self, saved: int, own: _NonFinite) -> None:
+    def _non_finite_in_all_files(self, position: int) -> NonFinite | None:
+        """Return the counts of NaN and infinity in all shards of a step's checkpoint. Unsharded, it has one file."""
+        return self._non_finite_at(position)
+
+    def _complete(self, names: list[str]) -> list[int]:
+        """Return the steps of the checkpoints that count for `keep`, the highest first. `names` is the listing."""
+        return [each for each in self._positions_in(names) if isinstance(self.folder, Path) or _manifest(each) in names]
+
+    def _clean_up(self, saved: int, own: NonFinite) -> None:
         """Deletes the checkpoints up to step `saved`, except the `keep` newest and the one with fewest NaN or infinity.
 
         `own` has those counts for the checkpoint of step `saved`. Later checkpoints stay: they are damaged, diverged,
@@ -519,7 +527,7 @@ class Checkpoints:
         positions = [each for each in self._positions_in(names) if each <= saved]
         best, least = saved, own
         for position in positions:
-            if least.values and (there := self._non_finite_at(position)) and there < least:
+            if least.values and (there := self._non_finite_in_all_files(position)) and there < least:
                 best, least = position, there
         if best != saved:
             logger.warning(
@@ -528,7 +536,7 @@ class Checkpoints:
                 saved,
                 best,
             )
-        whole = [each for each in positions if isinstance(self.folder, Path) or _manifest(each) in names]
+        whole = [each for each in self._complete(names) if each in positions]
         oldest = whole[self._keep - 1] if len(whole) >= self._keep else 0
         for position in positions:
             if position < oldest and position != best:
@@ -548,12 +556,13 @@ def _partial_name(name: str) -> str:
     return f"{_PARTIAL}{os.urandom(4).hex()}-{name}"
 
 
-def _non_finite(state: Mapping[str, Any]) -> _NonFinite:
+def non_finite(state: Mapping[str, Any]) -> NonFinite:
+    """Count the NaN and infinite values in the parameters and the optimizer state of a training state dict."""
     held = {**state.get("model", {}), **state.get("parameters", {})}
     trained = state.get("trained", dict.fromkeys(held, True))  # has all parameters, and no buffers
     # Frozen ones count among the values, or a constant infinity would seem new when its parameter is unfrozen.
     everything = [*map(held.get, trained), *tree_leaves(state.get("optimizer"))]
-    return _NonFinite(
+    return NonFinite(
         sum(int(each.isnan().sum()) for each in _suspects(held.get(name) for name in trained if trained[name])),
         sum(int((~each.isfinite()).sum()) for each in _suspects(everything)),
     )
@@ -568,13 +577,13 @@ def _suspects(values: Iterable[object]) -> list[Tensor]:
     return [each for each in tensors if not cmath.isfinite(each.detach().sum().item())]
 
 
-def _count_in(path: Path | Url) -> _NonFinite | None:
+def _count_in(path: Path | Url) -> NonFinite | None:
     """Load a checkpoint file and count its NaN and infinity; None if it is damaged or gone.
 
     Raises OSError or OutageError if the storage fails, since the checkpoint may then be valid.
     """
     try:
-        return _non_finite(_read(path))
+        return non_finite(_read(path))
     except OutageError:
         raise
     except MemoryError as error:

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -19,10 +21,11 @@ from coxless.errors import CheckpointError, StateMismatchError
 from coxless.storage.objects import Url, locate
 from coxless.storage.recognition import STEP
 from coxless.training.group.siblings import Alone
-from coxless.training.restart.checkpoints import Checkpoints, _NonFinite
+from coxless.training.restart.checkpoints import Checkpoints, NonFinite, non_finite
 from coxless.training.restart.lease import Job
 from coxless.training.restart.saver import Saver
 from coxless.training.sharded.state import SHARD
+from coxless.training.state.structure import Words
 
 logger = logging.getLogger(__name__)
 
@@ -46,8 +49,27 @@ class ShardCheckpoints(Checkpoints):
         """The global step of the newest checkpoint that all shards are known to have."""
         self.incomplete: list[int] = []
         """The global steps after `whole` whose checkpoint this rank has tried to write, and some shard lacks."""
-        self.has_nan = False
-        """Whether the last checkpoint written here has NaN weights."""
+        self.written: NonFinite | None = None
+        """The counts of NaN and infinity in the shard of the last `write`. None if it has not replaced the file."""
+        self._totals: dict[int, NonFinite] = {}
+        """By global step, those counts over all shards, as the ranks have told each other."""
+
+    @cached_property
+    def _shards(self) -> list[Checkpoints]:
+        return [Checkpoints(folder_of_shard(self._all.folder, each, self._size)) for each in range(self._size)]
+
+    def forget(self) -> None:
+        """Forget which checkpoints all shards have."""
+        self.whole, self.incomplete, self._totals = None, [], {}
+
+    def mark_whole(self, position: int, shards: Sequence[Sequence[int]]) -> None:
+        """Record that all shards have the checkpoint of a global step. `shards` has the `NonFinite` counts of each."""
+        self.whole, self.incomplete, self._totals[position] = position, [], _total(shards)
+
+    def write(self, state: Mapping[str, Any], trains: Words) -> None:
+        """Write this rank's shard of a checkpoint, as `Checkpoints.write` does, and set `written`."""
+        self.written = None
+        super().write(state, trains)
 
     def refuse_other_layouts(self) -> None:
         """Raise StateMismatchError if the parent folder has unsharded checkpoints, or another number of shards."""
@@ -63,14 +85,35 @@ class ShardCheckpoints(Checkpoints):
                 "model is sharded, and give another folder"
             )
 
-    def _clean_up(self, saved: int, own: _NonFinite) -> None:
-        self.has_nan = own.nans > 0
+    def _clean_up(self, saved: int, own: NonFinite) -> None:
+        self.written = own
         while len(self.incomplete) > 1:  # keep the oldest: the previous writer may have saved all its shards
             if (position := self.incomplete.pop()) != saved:
                 self._delete(position)
-        if (whole := self.whole) is not None and whole <= saved and (counts := self._non_finite_at(whole)):
+        whole = self.whole
+        if whole is not None and whole <= saved and self._non_finite_at(whole) and (counts := self._totals.get(whole)):
             super()._clean_up(whole, counts)
         self._remove_debris(saved)
+
+    # The next two look at all shards, so that all ranks keep the same checkpoints.
+
+    def _non_finite_in_all_files(self, position: int) -> NonFinite | None:
+        if position in self._totals:
+            return self._totals[position]
+        counts = [each._non_finite_at(position) for each in self._shards]
+        return _total([each for each in counts if each]) if all(counts) else None
+
+    def _complete(self, names: list[str]) -> list[int]:
+        shards = [each._complete(each.names()) for each in self._shards]
+        return [position for position in shards[0] if all(position in each for each in shards)]
+
+    def _delete(self, position: int) -> None:
+        super()._delete(position)
+        self._totals.pop(position, None)
+
+
+def _total(shards: Sequence[Sequence[int]]) -> NonFinite:
+    return NonFinite(*map(sum, zip(*shards, strict=True)))
 
 
 class ShardSaver(Saver):
@@ -84,7 +127,7 @@ class ShardSaver(Saver):
     def __init__(self, checkpoints: ShardCheckpoints, every: int, siblings: Alone, *, patience: float) -> None:
         super().__init__(checkpoints, every, patience=patience)
         self.every, self._siblings = every, siblings
-        self._open: int | None = None
+        self._pending: int | None = None
         """The global step of the checkpoint that this replica has begun, until its ranks have shared the outcome."""
         self._seconds = 0.0
 
@@ -94,13 +137,14 @@ class ShardSaver(Saver):
         If the job `begins`, forget which checkpoints have all their shards, since it may resume from an older one.
         """
         if begins:
-            self._open, self.checkpoints.whole, self.checkpoints.incomplete = None, None, []
+            self._pending = None
+            self.checkpoints.forget()
         super().join(job, begins=begins)
 
-    def loaded(self, position: int) -> None:
-        """Record that each rank of this replica has loaded its shard of the checkpoint at this global step."""
-        super().loaded(position)
-        self.checkpoints.whole = position
+    def loaded_together(self, state: Mapping[str, Any]) -> None:
+        """Record that this rank has loaded `state`, its shard of a checkpoint. All ranks of the replica call it."""
+        self.loaded(state["position"])
+        self.checkpoints.mark_whole(state["position"], self._siblings.gather("a loaded checkpoint", non_finite(state)))
 
     def due(self, position: int, *, first: bool) -> bool:
         """Return whether to copy the state for a checkpoint now: one is due, and every rank of this replica can write.
@@ -113,41 +157,50 @@ class ShardSaver(Saver):
             first: Whether this replica is the one that writes checkpoints.
         """
         is_due = super().due(position, first=first)
-        if not self._due and self._open is None:
+        if not self._due and self._pending is None:
             return False
         is_busy = self._copy is not None or not self._is_idle()
-        said = self._siblings.gather(f"a checkpoint at {position}", [is_due, is_busy, self._has(self._open)])
+        said = self._siblings.gather(f"a checkpoint at {position}", [is_due, is_busy, self._counts_of(self._pending)])
         if any(busy for _, busy, _ in said):
             return False
-        if self._open is not None:
-            self._settle(self._open, [has for *_, has in said])
-        self._open = position if all(due for due, *_ in said) else None
-        return self._open is not None
+        if self._pending is not None:
+            self._settle(self._pending, [counts for *_, counts in said])
+        self._pending = position if all(due for due, *_ in said) else None
+        return self._pending is not None
+
+    def copy(self, position: int, state: Callable[[], Mapping[str, Any]], trains: Words) -> None:
+        """Copy this rank's shard to host memory for a checkpoint, as `Saver.copy` does."""
+        super().copy(position, state, trains)
+        if self._copy is None:  # it has failed here alone, and `due` has to give the same answer on all ranks
+            self._saved = position
 
     def is_whole(self, position: int) -> bool:
         """Return whether all ranks of this replica have written their shard of the checkpoint at this global step.
 
         All of them have to call it, after `finish`.
         """
-        said = self._siblings.gather("the last checkpoint", [self._written == position, self._has(position)])
+        said = self._siblings.gather("the last checkpoint", [self._written == position, self._counts_of(position)])
         if self.checkpoints.whole != position:
-            self._settle(position, [has for _, has in said])
+            self._settle(position, [counts for _, counts in said])
         return all(written for written, _ in said)
 
-    def _has(self, position: int | None) -> bool:
-        return self._written == position and not self.checkpoints.has_nan
+    def _counts_of(self, position: int | None) -> NonFinite | None:
+        """Return the counts of NaN and infinity in this rank's shard of a step; None if it does not count."""
+        counts = self.checkpoints.written
+        return counts if self._written == position and counts and not counts.nans else None
 
-    def _settle(self, position: int, shards: list[bool]) -> None:
-        self._open, checkpoints = None, self.checkpoints
+    def _settle(self, position: int, shards: list[Any]) -> None:
+        """Record and log whether the checkpoint of a global step is whole, given `_counts_of` from each shard."""
+        self._pending, checkpoints = None, self.checkpoints
         if all(shards):
-            checkpoints.whole, checkpoints.incomplete = position, []
+            checkpoints.mark_whole(position, shards)
         else:
             checkpoints.incomplete.append(position)
         if self._siblings.index == 0 and all(shards):
             super()._announce(position, self._seconds)
         elif self._siblings.index == 0:
             told = "the checkpoint of position %d does not count: shard %d is not written, or has NaN weights"
-            logger.error(told, position, shards.index(False))
+            logger.error(told, position, shards.index(None))
 
     def _announce(self, position: int, seconds: float) -> None:
         self._seconds = seconds

@@ -1,6 +1,8 @@
 """A folder with one subfolder for each shard: what is deleted, resumed, exported and refused."""
 
+from functools import partial
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -83,6 +85,61 @@ def test_a_shard_keeps_the_last_whole_checkpoint_while_another_cannot_be_written
     assert [each for each in caplog.messages if "saved the" in each] == [
         f"saved the checkpoint of position {position}" for position in (1, 2)
     ]
+
+
+def save(folder, positions, *, keep, infinite=(), failing=(), resumes=False):
+    """Saves on two ranks, and returns each one's files. Shard 0 has the `infinite` states, and 1 the `failing` ones."""
+
+    def main(siblings, lane):
+        index = siblings.index
+        saver = ShardSaver(ShardCheckpoints(folder, index, 2, keep=keep), 2, siblings, patience=5)
+        if resumes:
+            state = SimpleNamespace(siblings=siblings, structure=lambda: SimpleNamespace(fixed={}))
+            ShardStorage(state, saver, lane).furthest(-1)
+
+        def state_at(position):
+            if index == 1 and position in failing:
+                raise MemoryError
+            moment = torch.tensor(torch.inf if index == 0 and position in infinite else 0.0)
+            return state_of(index, position, str(positions)) | {"optimizer": [moment]}
+
+        for position in positions:
+            assert saver.due(position, first=True)
+            saver.copy(position, partial(state_at, position), {})
+            saver.write()
+            saver.finish()
+        siblings.gather("the end")
+        return saver.checkpoints.positions()
+
+    return on_siblings(main)
+
+
+def test_all_shards_keep_the_last_finite_checkpoint_of_one_that_has_diverged(tmp_path):
+    assert save(tmp_path, range(1, 7), keep=2, infinite=range(3, 99)) == [[6, 5, 2]] * 2
+    assert save(tmp_path, range(7, 10), keep=2, infinite=range(3, 99), resumes=True) == [[9, 8, 2]] * 2
+    assert save(tmp_path, range(10, 13), keep=2, resumes=True) == [[12, 11]] * 2
+
+
+def test_a_checkpoint_that_lacks_a_shard_does_not_count_for_keep(tmp_path):
+    assert save(tmp_path, range(1, 5), keep=3, failing=[2]) == [[4, 3, 2, 1], [4, 3, 1]]
+
+
+def test_a_shard_that_keeps_its_finite_file_of_another_history_makes_no_whole_checkpoint(tmp_path):
+    write(tmp_path, [1, 2], [1])
+    save(tmp_path, [2, 3], keep=1, infinite=[2, 3], failing=[3], resumes=True)
+    assert resumed(tmp_path) == [1, 1]
+
+
+def test_after_a_last_checkpoint_whose_copy_failed_on_one_rank_the_next_loop_begins_alike_on_all(tmp_path):
+    def main(siblings, _):
+        saver = ShardSaver(ShardCheckpoints(tmp_path, siblings.index, 2), 10, siblings, patience=5)
+        saver.due(0, first=True)
+        saver.copy(5, Mock(side_effect=MemoryError if siblings.index else [state_of(0, 5)]), {})
+        saver.write_last(5)
+        saver.finish()
+        return saver.is_whole(5), saver.due(5, first=True), siblings.gather("the step")
+
+    assert on_siblings(main) == [(False, False, [None, None])] * 2
 
 
 def test_no_shard_begins_a_checkpoint_while_another_is_busy(tmp_path):
