@@ -333,13 +333,13 @@ class CrewOfHosts:
         hosts = frozenset(rank // self._size for rank in wanted) - {self._membership.hosts.rank}
         try:
             away = self._membership.await_return(
-                hosts, self.iteration.number, began + timeout.total_seconds(), self._lacks_a_rank
+                hosts, self.iteration.number, began + timeout.total_seconds(), self._beat_and_find_missing_rank
             )
         finally:
             self.waited(time.monotonic() - began)
         return frozenset(rank for rank in wanted if rank // self._size in away)
 
-    def _lacks_a_rank(self) -> bool:
+    def _beat_and_find_missing_rank(self) -> bool:
         """Send a heartbeat, and return whether a rank of this host is gone. False if the host's store does not answer.
 
         Unlike `trouble()`, it does not report a live rank that has merely stopped waiting.
@@ -379,7 +379,7 @@ class CrewOfHosts:
         if self._membership.crew is not None:
             self._membership.crew.publish(name, value)
         else:
-            self._membership.hint(*published_text(name, value))
+            self._membership.set_best_effort(*published_text(name, value))
 
     def published(self, name: str) -> str | None:
         """The text that a rank of any host has published under this name, or None. Raises StoreUnreachableError."""

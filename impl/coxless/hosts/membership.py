@@ -143,9 +143,9 @@ class Membership:
         `member` identifies the host's leader (local rank 0). If that process is alive, this is only a false suspicion,
         which the protocol tolerates.
         """
-        self.hint(keys.heartbeat(member), DEAD)
+        self.set_best_effort(keys.heartbeat(member), DEAD)
 
-    def hint(self, key: str, value: str) -> None:
+    def set_best_effort(self, key: str, value: str) -> None:
         """Set a key in the job's store, with best effort: a failure is only logged."""
 
         def write(connection: Connection) -> None:

@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 VANISHED_LIMIT = timedelta(seconds=0.3)
 """How long a read-only client waits for a key that was deleted between two requests."""
-LOCKED_LIMIT = timedelta(seconds=1)
+GIL_HELD_LIMIT = timedelta(seconds=1)
 """How long a call that holds the GIL may take."""
 REFUSALS = 6
 """A server that hangs up on a command this many times in a row is taken not to support it."""
@@ -139,7 +139,7 @@ def connect_guarded(address: str, timeout: timedelta, guard: Guard, *, only_read
 
 
 @contextlib.contextmanager
-def reply_within(client: TCPStore, limit: timedelta = LOCKED_LIMIT) -> Iterator[None]:
+def reply_within(client: TCPStore, limit: timedelta = GIL_HELD_LIMIT) -> Iterator[None]:
     """Set a receive timeout of `limit` on the client's socket during the block, so that the kernel ends a hung call.
 
     The call then raises DistNetworkError ("Socket Timeout"), and the client cannot be used any more.

@@ -124,7 +124,7 @@ class DistributedDataParallel(nn.Module):  # type: ignore[misc]  # torch's types
         )
         # Within the first epoch the script has no checkpoint of its own, and begins again as it does without us.
         until = math.inf if start_over else len(loader)
-        trainer._driver.serve(self._values, start_over_until=until)
+        trainer._driver.configure_for_distributed(self._values, start_over_until=until)
         scheduled = any(getattr(each, "optimizer", None) is optimizer for each in others)
         if not scheduled and has_scheduler(optimizer):
             raise ValueError(

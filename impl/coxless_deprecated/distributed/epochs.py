@@ -78,7 +78,7 @@ class Epochs:
                 attempt.step.weight = 0
                 attempt.average()
             else:
-                self._driver.snapshot.secure()  # the code at the top of an epoch may change anything
+                self._driver.snapshot.copy_large_tensors()  # the code at the top of an epoch may change anything
                 try:
                     yield self._epoch
                 except GeneratorExit:
@@ -168,7 +168,7 @@ class Epochs:
             step.weight = 0
             attempt.average()
             if attempt.update is not None:
-                self._driver.snapshot.secure()  # and so may the code after its last batch
+                self._driver.snapshot.copy_large_tensors()  # and so may the code after its last batch
                 return None
             self._decide()
         part = Part(step.position + self._taken, step.index, step.size)

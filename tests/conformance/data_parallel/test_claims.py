@@ -19,6 +19,7 @@ from coxless.training.machine.state import (
     Done,
     Failed,
     Failure,
+    Freshness,
     Kind,
     Left,
     Loaded,
@@ -28,7 +29,6 @@ from coxless.training.machine.state import (
     Phase,
     Raised,
     Reduced,
-    Replica,
     Restored,
     Skipped,
     State,
@@ -58,7 +58,7 @@ def after(machine, state, *events):
 
 def holder(rank=0, kind=Kind.LOOP, **fields):
     """One of two ranks at a rendezvous, at position 3."""
-    state = State(rank, phase=Phase.RENDEZVOUS, replica=Replica.CURRENT, position=3, ballot=Ballot.UNUSED)
+    state = State(rank, phase=Phase.RENDEZVOUS, freshness=Freshness.CURRENT, position=3, ballot=Ballot.UNUSED)
     state = state._replace(number=5, since=1, ranks=BOTH, roster=BOTH, listed=True)
     state = state._replace(kind=kind, total=TOTAL) if kind is Kind.LOOP else state._replace(kind=kind, call=1)
     return state._replace(**fields)
@@ -104,9 +104,9 @@ def test_an_illegal_event_raises(machine):
 
 def test_a_replica_is_torn_while_it_is_loaded_and_the_crews_only_if_a_holder_has_loaded_it(machine):
     loading = after(machine, computing(machine), Loading())
-    assert loading.replica is Replica.TORN
-    assert after(machine, loading, Loaded(7)).replica is Replica.STALE
-    assert after(machine, loading, Loaded(7, holds=True)).replica is Replica.CURRENT
+    assert loading.freshness is Freshness.TORN
+    assert after(machine, loading, Loaded(7)).freshness is Freshness.STALE
+    assert after(machine, loading, Loaded(7, holds=True)).freshness is Freshness.CURRENT
 
 
 # --- An update
@@ -141,7 +141,7 @@ def test_an_aborted_attempt_is_rolled_back_once_after_the_script_has_heard_of_it
 
 def test_a_rank_that_was_left_behind_does_not_apply_what_the_others_have_committed(machine):
     state = after(machine, voting(machine), COMMIT._replace(rejoined=True))
-    assert (state.phase, state.replica) == (Phase.SETTLED, Replica.STALE)
+    assert (state.phase, state.freshness) == (Phase.SETTLED, Freshness.STALE)
 
 
 def test_an_update_needs_the_first_in_the_next_iteration_only_if_the_body_went_on_after_the_average(machine):
@@ -166,7 +166,7 @@ def test_a_rank_without_the_state_votes_no_on_its_gradients(machine):
 
 def test_a_rank_that_has_lost_the_state_says_so_in_a_vote_before_it_meets_the_others(machine):
     state = after(machine, voting(machine), COMMIT, Raised(), Called(Kind.LOOP, TOTAL))
-    assert (state.phase, state.replica) == (Phase.VOTE, Replica.TORN)
+    assert (state.phase, state.freshness) == (Phase.VOTE, Freshness.TORN)
     assert after(machine, state, ABORT._replace(holders=ONLY_1)).phase is Phase.RENDEZVOUS
 
 
@@ -180,13 +180,13 @@ def test_a_wait_during_the_all_reduce_does_not_end_it(machine):
 
 def test_a_holder_that_the_crew_does_not_list_is_stale_or_fresh_if_it_has_not_trained(machine):
     unlisted = ABORT._replace(holders=ONLY_1)
-    assert after(machine, voting(machine), ABORT).replica is Replica.CURRENT
-    assert after(machine, voting(machine), unlisted).replica is Replica.STALE
-    assert after(machine, voting(machine, position=0), unlisted).replica is Replica.FRESH
+    assert after(machine, voting(machine), ABORT).freshness is Freshness.CURRENT
+    assert after(machine, voting(machine), unlisted).freshness is Freshness.STALE
+    assert after(machine, voting(machine, position=0), unlisted).freshness is Freshness.FRESH
 
 
 def test_no_decision_mends_a_torn_replica(machine):
-    assert after(machine, voting(machine), Loading(), ABORT._replace(holders=ONLY_1)).replica is Replica.TORN
+    assert after(machine, voting(machine), Loading(), ABORT._replace(holders=ONLY_1)).freshness is Freshness.TORN
 
 
 def test_seniority_counts_from_the_last_time_that_a_rank_has_joined(machine):
@@ -225,7 +225,7 @@ def savers(machine, *states):
 
 def test_only_the_first_saves_and_only_if_it_holds_the_state(machine):
     assert savers(machine, holder(0), holder(1)) == [0]
-    assert savers(machine, holder(0, replica=Replica.TORN), holder(1)) == []
+    assert savers(machine, holder(0, freshness=Freshness.TORN), holder(1)) == []
 
 
 def test_no_checkpoint_passes_code_that_the_first_still_owes(machine):
@@ -240,7 +240,7 @@ def test_until_all_are_known_to_be_through_their_scripts_the_first_has_one_deput
 
     assert deputies(gap=True) == [0, 1]
     assert deputies(gap=False) == deputies(Kind.LOOP, gap=True) == [0]
-    assert deputies(gap=True, replica=Replica.TORN) == []
+    assert deputies(gap=True, freshness=Freshness.TORN) == []
 
 
 # --- Exceptions
@@ -254,7 +254,7 @@ def test_an_exception_in_the_body_rolls_back_and_a_break_does_not(machine):
 
 def test_a_failed_roll_back_leaves_a_torn_replica_and_is_not_tried_again(machine):
     state = after(machine, computing(machine), Left(by_error=True), Raised())
-    assert (state.phase, state.replica) == (Phase.SCRIPT, Replica.TORN)
+    assert (state.phase, state.freshness) == (Phase.SCRIPT, Freshness.TORN)
 
 
 def test_after_an_exception_in_an_observer_the_next_loop_needs_a_rendezvous_and_no_vote(machine):
@@ -416,9 +416,9 @@ def test_a_rank_that_is_a_call_ahead_goes_back_only_to_a_loop(machine):
 
 
 def test_a_rank_without_the_state_does_not_go_back_to_an_earlier_loop(machine):
-    ahead = holder(1, call=1, replica=Replica.TORN)
-    for source in (Replica.FRESH, Replica.STALE, Replica.CURRENT):
-        assert phases(machine, holder(0, replica=source), ahead) == [Phase.VOTE, Failure.OTHER_CALL]
+    ahead = holder(1, call=1, freshness=Freshness.TORN)
+    for source in (Freshness.FRESH, Freshness.STALE, Freshness.CURRENT):
+        assert phases(machine, holder(0, freshness=source), ahead) == [Phase.VOTE, Failure.OTHER_CALL]
 
 
 def test_the_break_of_a_senior_ends_the_loop_for_a_junior_and_not_the_other_way_round(machine):
@@ -465,9 +465,9 @@ def test_it_need_not_wait_if_the_place_of_its_break_is_passed_or_it_has_made_non
 
 def test_a_replica_that_has_been_through_a_call_is_not_fresh_even_without_an_update(machine):
     def left_behind(call):
-        return after(machine, holder(position=0, call=call, phase=Phase.VOTE), JOINED._replace(rejoined=True)).replica
+        return after(machine, holder(position=0, call=call, phase=Phase.VOTE), JOINED._replace(rejoined=True)).freshness
 
-    assert [left_behind(call) for call in (0, 1)] == [Replica.FRESH, Replica.STALE]
+    assert [left_behind(call) for call in (0, 1)] == [Freshness.FRESH, Freshness.STALE]
 
 
 def test_a_rank_that_has_skipped_calls_owes_no_code_after_an_earlier_one(machine):
@@ -479,7 +479,7 @@ def test_a_holder_has_a_result_after_the_last_update_and_after_a_break(machine):
         return after(machine, voting(machine, total=total), COMMIT, Applied(4))
 
     left = after(machine, computing(machine), Left(by_error=False), Done())
-    states = applied(4), left, applied(5), left._replace(replica=Replica.STALE), left._replace(stopped=False)
+    states = applied(4), left, applied(5), left._replace(freshness=Freshness.STALE), left._replace(stopped=False)
     assert [machine.has_result(state) for state in states] == [True, True, False, False, False]
 
 
@@ -536,8 +536,8 @@ def test_ranks_that_meet_again_to_leave_fail_without_a_first_and_else_name_the_s
 
 
 def test_leaving_makes_no_holder_since_no_state_is_sent(machine):
-    states = meet(machine, holder(0, Kind.CLOSE), holder(1, Kind.CLOSE, replica=Replica.TORN))
-    assert after(machine, states[1], Done()).replica is Replica.TORN
+    states = meet(machine, holder(0, Kind.CLOSE), holder(1, Kind.CLOSE, freshness=Freshness.TORN))
+    assert after(machine, states[1], Done()).freshness is Freshness.TORN
 
 
 def test_a_failed_rendezvous_is_followed_by_a_no(machine):
@@ -551,7 +551,7 @@ def test_nobody_is_the_first_for_the_code_after_a_call_that_is_not_the_last_in_t
 
 
 def test_ranks_that_have_come_to_the_end_of_their_scripts_need_no_holder(machine):
-    followers = [holder(rank, Kind.CLOSE, replica=Replica.STALE, floor=TOTAL + 1) for rank in BOTH]
+    followers = [holder(rank, Kind.CLOSE, freshness=Freshness.STALE, floor=TOTAL + 1) for rank in BOTH]
     assert [state.phase for state in meet(machine, *followers)] == [Phase.SYNC] * 2
 
 
@@ -560,22 +560,22 @@ def test_ranks_that_have_come_to_the_end_of_their_scripts_need_no_holder(machine
 
 def test_a_replica_is_overwritten_only_if_it_is_no_holder_and_the_death_of_one_rank_does_not_make_it_needed(machine):
     def overwrites(own, *others, until=0):
-        states = [holder(rank, replica=each) for rank, each in enumerate((own, *others))]
+        states = [holder(rank, freshness=each) for rank, each in enumerate((own, *others))]
         return machine.may_overwrite(meet(machine, *states)[0], [machine.status(each) for each in states], until)
 
-    torn, fresh, stale, current = Replica
-    assert [overwrites(own, current, current, until=3) for own in Replica] == [True, True, True, False]
-    assert [overwrites(own, current) for own in Replica] == [True, True, False, False]
+    torn, fresh, stale, current = Freshness
+    assert [overwrites(own, current, current, until=3) for own in Freshness] == [True, True, True, False]
+    assert [overwrites(own, current) for own in Freshness] == [True, True, False, False]
     assert [overwrites(fresh, current, until=until) for until in (2, 3)] == [True, False]
     assert [overwrites(own, stale) for own in (torn, fresh)] == [True, False]
 
 
 def test_holders_that_wait_in_a_sum_count_as_one(machine):
     def overwrites(own):
-        states = [holder(0, replica=own), *(holder(rank, need=Need.ROSTER, reach=1) for rank in (1, 2))]
+        states = [holder(0, freshness=own), *(holder(rank, need=Need.ROSTER, reach=1) for rank in (1, 2))]
         return machine.may_overwrite(meet(machine, *states)[0], [machine.status(each) for each in states], 0)
 
-    assert [overwrites(own) for own in (Replica.FRESH, Replica.STALE)] == [True, False]
+    assert [overwrites(own) for own in (Freshness.FRESH, Freshness.STALE)] == [True, False]
 
 
 def test_a_rank_whose_replica_is_torn_within_an_attempt_votes_no(machine):

@@ -27,7 +27,7 @@ def test_a_transfer_that_writes_into_a_holder_is_found():
     ("guard", "script"),
     [
         ("state.plan.source.position > start_over_until -> True", "a loop that may start over"),
-        ("state.replica is Replica.FRESH -> True", "a plain loop"),
+        ("state.freshness is Freshness.FRESH -> True", "a plain loop"),
     ],
     ids=["fresh", "stale"],
 )

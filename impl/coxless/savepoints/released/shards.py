@@ -18,7 +18,7 @@ import torch
 from coxless._internal.trees.packing import unpack
 from coxless.errors import CheckpointError
 from coxless.storage.objects import Url
-from coxless.training.restart.places import names_in, no_damage
+from coxless.training.restart.places import as_outage, names_in
 from coxless.training.state.transfer import digest_of
 
 logger = logging.getLogger("coxless_deprecated.checkpoints.shards")
@@ -72,7 +72,7 @@ def _indexes(path: Path | Url) -> list[tuple[Path | Url, str]]:
 
 
 def _has_nan(path: Path | Url, index: str) -> bool:
-    with suppress(FileNotFoundError, ValueError, LookupError, TypeError), no_damage(path):
+    with suppress(FileNotFoundError, ValueError, LookupError, TypeError), as_outage(path):
         return bool(json.loads((path / index).read_bytes())["nan"])
     return False
 
@@ -94,7 +94,7 @@ def _verified(indexes: list[tuple[Path | Url, str]], rank: int) -> Callable[[int
 
 def _read(path: Path | Url, index: str) -> Tree:
     tensors, files = [], dict[str, BinaryIO]()
-    with no_damage(path), ExitStack() as stack:
+    with as_outage(path), ExitStack() as stack:
         content = json.loads((path / index).read_bytes())
         for *_, name, offset, length in content["blocks"]:
             if name not in files:

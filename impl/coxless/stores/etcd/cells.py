@@ -176,7 +176,7 @@ def created_at(key: bytes, revision: int) -> Any:
     return rpc.Compare(key=key, target=rpc.Compare.CREATE, result=rpc.Compare.EQUAL, create_revision=revision)
 
 
-def came_at_least(key: bytes, times: int) -> Any:
+def written_at_least(key: bytes, times: int) -> Any:
     """Return the transaction condition that the key has been written at least `times` times since it was created."""
     return rpc.Compare(key=key, target=rpc.Compare.VERSION, result=rpc.Compare.GREATER, version=times - 1)
 

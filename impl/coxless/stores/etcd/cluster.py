@@ -208,10 +208,10 @@ class Cluster:
         try:
             answer = self._stub(member, method, False)(request, timeout=limit, metadata=metadata)
         except grpc.RpcError as error:
-            raise self.judged(error, member, metadata, limit) from None
+            raise self.classify_error(error, member, metadata, limit) from None
         except ValueError as error:  # the channel was closed meanwhile
             raise Unanswered(str(error)) from None
-        self._compare(member, method, request, answer.header, seen)
+        self._check_not_stale(member, method, request, answer.header, seen)
         return answer
 
     def stream(self, method: Method, request: Any, limit: float | None, deadline: Deadline) -> tuple[Any, int, Any]:
@@ -220,8 +220,8 @@ class Cluster:
         `deadline` applies only to the login, if one is needed.
 
         Returns:
-            The iterator of responses, the member's index, and the call's gRPC metadata. Pass the last two to `judged`
-            if the stream fails.
+            The iterator of responses, the member's index, and the call's gRPC metadata. Pass the last two to
+            `classify_error` if the stream fails.
         """
         member = self.current
         metadata = self._metadata(deadline)
@@ -283,7 +283,7 @@ class Cluster:
                 self.revision = max(self.revision, header.revision)
         return True
 
-    def _compare(self, member: int, method: Method, request: Any, header: Any, seen: int) -> None:
+    def _check_not_stale(self, member: int, method: Method, request: Any, header: Any, seen: int) -> None:
         """Check that the response with this `header` is from the expected cluster, and is not stale.
 
         `member` is the index of the etcd member that answered. `seen` is the highest revision that this client had seen
@@ -334,7 +334,7 @@ class Cluster:
                 time.sleep(min(pause, deadline.left()))
                 pause = min(2 * pause, _LONGEST_PAUSE)
 
-    def judged(self, error: Any, member: int, metadata: Any, limit: float) -> Exception:
+    def classify_error(self, error: Any, member: int, metadata: Any, limit: float) -> Exception:
         """Classify a gRPC error, and return the exception to raise: Refused if a retry is futile, else Unanswered.
 
         If the etcd member is to blame, select the next member. If the login token is stale, discard it.
@@ -417,7 +417,7 @@ class Cluster:
             stub = self._stub(member, AUTHENTICATE, False)
             return str(stub(request, timeout=limit, metadata=(("hasleader", "true"),)).token)
         except grpc.RpcError as error:
-            raise self.judged(error, member, (), limit) from None
+            raise self.classify_error(error, member, (), limit) from None
 
     def _forget(self, metadata: Any) -> None:
         """Discard the login token that a failed call sent in `metadata`, so that the next call logs in again.

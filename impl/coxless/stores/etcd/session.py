@@ -144,7 +144,7 @@ class Session:
             except Unanswered:
                 continue
             except Replaced as error:
-                raise self._disown(error, deadline) from None
+                raise self._revoke_after_rollback(error, deadline) from None
             if not response.succeeded:
                 raise self._lose()
             return response.responses, response.header.revision
@@ -220,7 +220,7 @@ class Session:
                     doubt = True
                     continue
                 except Replaced as error:
-                    raise self._disown(error, deadline) from None
+                    raise self._revoke_after_rollback(error, deadline) from None
                 except Refused as refusal:
                     slot.in_flight = doubt
                     if refusal.code is grpc.StatusCode.NOT_FOUND:  # the lease has ended
@@ -232,7 +232,7 @@ class Session:
                     slot.revision, self.full = revision, self.full and doubt
                     inner = response.responses[0].response_txn if doubt else response
                     return Outcome(inner.succeeded, revision, inner.responses)
-                moved, receipt = self._moved(slot, response.responses, deadline)
+                moved, receipt = self._slot_state(slot, response.responses, deadline)
                 if moved == slot.revision:
                     return Outcome(False, revision, response.responses[2:])
                 slot.revision = moved
@@ -266,15 +266,15 @@ class Session:
                 moved = (
                     response.header.revision
                     if response.succeeded
-                    else self._moved(slot, response.responses, deadline)[0]
+                    else self._slot_state(slot, response.responses, deadline)[0]
                 )
                 slot.revision, slot.in_flight = moved, False
             except Replaced as error:
-                raise self._disown(error, deadline) from None
+                raise self._revoke_after_rollback(error, deadline) from None
             finally:
                 (self._doubtful if slot.in_flight else self._slots).append(slot)
 
-    def _moved(self, slot: _Slot, found: Sequence[Any], deadline: Deadline) -> tuple[int, bytes]:
+    def _slot_state(self, slot: _Slot, found: Sequence[Any], deadline: Deadline) -> tuple[int, bytes]:
         """Return the revision and the value of `slot`, the etcd key that records a writer's last write.
 
         `found` starts with the responses to reads of the lease's key and of `slot`. A missing slot gives (0, b"").
@@ -286,7 +286,7 @@ class Session:
         revision, value = (kvs[0].mod_revision, kvs[0].value) if kvs else (0, b"")
         if revision < slot.revision:
             # etcd was rolled back. The response's revision need not show it: other clients may have written much since.
-            raise self._disown(gone_back(slot.revision), deadline)
+            raise self._revoke_after_rollback(gone_back(slot.revision), deadline)
         return revision, value
 
     def at_revision(self, request: Any, deadline: Deadline) -> Any:
@@ -368,7 +368,7 @@ class Session:
         if self.lost:
             raise DistNetworkError(self.lost)
 
-    def _disown(self, reason: object, deadline: Deadline) -> DistNetworkError:
+    def _revoke_after_rollback(self, reason: object, deadline: Deadline) -> DistNetworkError:
         """Revoke the job's lease and mark this session as lost, after etcd was rolled back or replaced.
 
         Return the error for the caller to raise, with `reason` in its message. Revoking deletes all keys of the job, so

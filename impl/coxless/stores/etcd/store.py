@@ -26,7 +26,7 @@ from torch.distributed import DistNetworkError, DistStoreError, Store
 
 from coxless.stores.address import normalized, redacted
 from coxless.stores.etcd.address import EtcdAddress, parse_etcd
-from coxless.stores.etcd.cells import OPS, Cell, came_at_least, nested, put
+from coxless.stores.etcd.cells import OPS, Cell, nested, put, written_at_least
 from coxless.stores.etcd.cluster import GRACE, Deadline, Refused
 from coxless.stores.etcd.session import Outcome, Session, join, leave
 from coxless.stores.etcd.space import FULL, Space
@@ -295,7 +295,7 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
         cell, deadline, session = self._cell(key), self._deadline(timeout), self._session
         with session.openings.expected(cell.opened, deadline) as opening:
             count, opened = put(cell.counter, b"", session.lease), put(cell.opened, b"", session.lease)
-            arrive = nested([came_at_least(cell.counter, world_size - 1)], [count, opened], [count])
+            arrive = nested([written_at_least(cell.counter, world_size - 1)], [count, opened], [count])
             outcome = self._write(key, [], [arrive], [], deadline)
             closed_at = 0  # a revision at which the barrier was still closed; 0: unknown, as after a lost reply
             if outcome.responses is not None:

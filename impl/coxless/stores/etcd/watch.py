@@ -81,7 +81,7 @@ class Watch:
             over = self._began - self._deadline.left() >= self._limit - 0.01
             if over and (self._confirmed or self._limit < PROMPT):
                 raise TimeoutError from None
-            raise self._cluster.judged(error, self.member, self._metadata, self._limit) from None
+            raise self._cluster.classify_error(error, self.member, self._metadata, self._limit) from None
         if answer is None or answer.canceled:
             reason = "" if answer is None else answer.cancel_reason
             if "permission denied" in reason:

@@ -70,11 +70,11 @@ def drop_connections() -> None:
     with mine:
         for name in os.listdir("/dev/fd"):
             number = int(name)
-            if _is_connection(number):
+            if _is_ip_socket(number):
                 os.dup2(mine.fileno(), number, inheritable=False)
 
 
-def _is_connection(number: int) -> bool:
+def _is_ip_socket(number: int) -> bool:
     try:
         if not stat.S_ISSOCK(os.fstat(number).st_mode):
             return False

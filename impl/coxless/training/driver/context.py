@@ -50,7 +50,7 @@ from coxless.training.health.waits import Waits
 from coxless.training.machine import state as machine
 from coxless.training.machine.overwrite import may_overwrite
 from coxless.training.machine.restore import Ending
-from coxless.training.machine.state import Event, Kind, Need, Phase, Plan, Replica, Waiting
+from coxless.training.machine.state import Event, Freshness, Kind, Need, Phase, Plan, Waiting
 from coxless.training.machine.steps import has_result, may_save, transition
 from coxless.training.recorded_steps import RecordedSteps
 from coxless.training.reports import Names, without_flags
@@ -173,7 +173,7 @@ class Context(ABC):
             storage.saver.checkpoints.lease.is_idle = lambda: (own := weak()) is None or not own.is_in_call
         self.since = 0.0  # the `time.monotonic()` at which the last effect or the loop body began
 
-    def serve(self, values: Values, *, start_over_until: float) -> None:
+    def configure_for_distributed(self, values: Values, *, start_over_until: float) -> None:
         """Configure the driver for the deprecated `coxless.distributed`, whose ranks always wait for a restarting rank.
 
         `values` replace those of `DataParallel.keep` in the training state. A job that has lost its state may restart
@@ -188,7 +188,7 @@ class Context(ABC):
 
         Raises RuntimeError if an update was interrupted half-way.
         """
-        if self.machine.replica is Replica.TORN and not self.machine.behind:
+        if self.machine.freshness is Freshness.TORN and not self.machine.behind:
             position = self.state.position
             raise RuntimeError(
                 f"the update after position {position} was interrupted half-way: this state is a mixture"
@@ -386,7 +386,7 @@ class Context(ABC):
         """Return the contents of a checkpoint. Raises RuntimeError if the last committed state cannot be restored."""
         if self.machine.dirty and not self.broke and not self.can_suspend():
             raise RuntimeError("the loop body has changed tensors that have no copy, so the committed state is gone")
-        return self.storage.set_up.beside(self.journal.beside(self.state_dict()))
+        return self.storage.set_up.added_to(self.journal.added_to(self.state_dict()))
 
     def rescue(self, error: BaseException | None = None) -> None:
         """Save the training state before this process ends, if it is this rank's duty: all other copies may vanish too.
@@ -397,7 +397,7 @@ class Context(ABC):
         now, storage = self.machine, self.storage
         ends_all = isinstance(error, CoxlessError) and not isinstance(error, _ENDS_ONE)
         is_chosen = may_save(now) or (error is not None and ends_all and self._is_deputy(error))
-        is_last_copy = isinstance(error, StateLostError) and now.replica is Replica.STALE and self.trained
+        is_last_copy = isinstance(error, StateLostError) and now.freshness is Freshness.STALE and self.trained
         if not (is_chosen or is_last_copy or (now.holds and isinstance(error, _HIDES_OTHERS))):
             return
         if is_chosen and ends_all and not isinstance(error, DivergedError) and self.state.position in self.at_break:

@@ -18,8 +18,8 @@ from coxless.training.group.crew_interface import IterationLike
 from coxless.training.health.monitor import Standing
 from coxless.training.machine import rendezvous
 from coxless.training.machine import state as machine
-from coxless.training.machine.state import Ballot, Event, Kind, Replica
-from coxless.training.machine.steps import counts, may_checkpoint, may_save
+from coxless.training.machine.state import Ballot, Event, Freshness, Kind
+from coxless.training.machine.steps import may_checkpoint, may_save, vote_takes_effect
 from coxless.training.state.delta.replica import prepared
 
 logger = logging.getLogger(__name__)
@@ -61,11 +61,11 @@ def vote(context: Context) -> Event:
     )
     if iteration.rejoined:
         context.budget.forget()
-    if not counts(now, decided):
+    if not vote_takes_effect(now, decided):
         context.budget.failed()
         if now.dirty and now.need is None and context.policy.keeps_ranks:
-            context.snapshot.secure()
-    context.tell("decided", committed=counts(now, decided) and now.ballot is Ballot.UPDATE, ready=now.ready)
+            context.snapshot.copy_large_tensors()
+    context.tell("decided", committed=vote_takes_effect(now, decided) and now.ballot is Ballot.UPDATE, ready=now.ready)
     context.iteration = iteration
     return decided
 
@@ -101,7 +101,7 @@ def _stake(now: machine.State) -> int:
     That is the global step of its training state (0 for an initial or unusable one), plus 1 if the script is at its end
     and this rank writes the results.
     """
-    brings = now.position if now.replica in (Replica.STALE, Replica.CURRENT) else 0
+    brings = now.position if now.freshness in (Freshness.STALE, Freshness.CURRENT) else 0
     return brings + (now.kind is Kind.CLOSE and now.owner == now.rank)
 
 
@@ -196,7 +196,7 @@ def _tell_of_losses(context: Context) -> None:
     The last matters because the variables of that rank's script have begun anew.
     """
     now, source = context.machine, context.plan.source
-    if source.replica != Replica.CURRENT and (reached := context.progress.furthest()):
+    if source.freshness != Freshness.CURRENT and (reached := context.progress.furthest()):
         logger.warning(
             "nobody holds the state any more, which had come to position %d or further; going on from position %d, "
             "which rank %d brings",

@@ -194,7 +194,7 @@ class Driver(Context):
             clean = error is None
         finally:
             self.siblings.leave(error)
-            self.participants.part(self.crew.iteration, flush=FLUSH if error is None else INTERRUPTED_FLUSH)
+            self.participants.leave_group(self.crew.iteration, flush=FLUSH if error is None else INTERRUPTED_FLUSH)
             self.storage.close(clean=clean)
 
     def waiting(self) -> Waiting:
@@ -280,7 +280,7 @@ class Driver(Context):
         """
         if before.phase in (Phase.SYNC, Phase.CATCH_UP):
             now = self.machine
-            said = self.siblings.gather("a failed transfer", [now.replica, now.position, now.call, self.state.stamp])
+            said = self.siblings.gather("a failed transfer", [now.freshness, now.position, now.call, self.state.stamp])
             if said.count(said[0]) < len(said):
                 self.machine = before
                 self.feed(machine.Loading())
@@ -313,7 +313,7 @@ class Driver(Context):
         if self.machine.kind is None:
             self.termination.uninstall()
         if before.phase is not Phase.VOTE:  # an interrupted vote keeps the process group, as the other ranks do
-            self.participants.part(self.crew.iteration, flush=INTERRUPTED_FLUSH)
+            self.participants.leave_group(self.crew.iteration, flush=INTERRUPTED_FLUSH)
         return False
 
     def _note_failure(self, error: CollectiveError) -> None:

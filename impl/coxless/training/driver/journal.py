@@ -113,7 +113,7 @@ class Journal:
         ahead = self.entries[call:] if kind is Kind.LOOP else self.entries[call : call + 1]
         return next((call + at for at, each in enumerate(ahead) if (each.kind, each.total) == (kind, total)), None)
 
-    def beside(self, state: Mapping[str, Any]) -> dict[str, Any]:
+    def added_to(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """Return a shallow copy of the training state `state`, with the completed trainer calls added under "calls".
 
         Its "model" has the weights at the last loop's end. The tensors that the script has changed since are under the
@@ -137,7 +137,7 @@ class Journal:
         Return None if that state was not kept, or has been overwritten.
         """
         state = None if self.final is None else self.final.state_dict()
-        return None if state is None else self.beside(state | {"final": True})
+        return None if state is None else self.added_to(state | {"final": True})
 
     def read(self, parcel: dict[str, Any]) -> None:
         """Replace the completed trainer calls by those in `parcel`, a state dict from a peer or a checkpoint.

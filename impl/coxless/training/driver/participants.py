@@ -22,7 +22,7 @@ from coxless.training.group.current_group import CurrentGroup
 from coxless.training.group.epoch_group import EpochGroup, MakeBackend, Watch
 from coxless.training.health.lookout import Lookout
 from coxless.training.health.waits import Waits
-from coxless.training.machine.state import Plan, Replica, Status
+from coxless.training.machine.state import Freshness, Plan, Status
 from coxless.training.state.delta import Base, synchronize
 from coxless.training.state.delta.replica import replicated_in
 from coxless.training.state.handover import hand_over, refuse_odd_ones
@@ -133,7 +133,7 @@ class Participants:
         """
         started = time.monotonic()
         self._close_averager()  # the next averager reuses the memory of its buckets
-        self._current.part(iteration)
+        self._current.close_group(iteration)
         group = self._current.meet(iteration, self.device)
         self._state.invalidate_structure()
         weights = (self._state.sampled_digest(), not is_small(self._state.weights())) if compares else (0, False)
@@ -181,11 +181,11 @@ class Participants:
             )
         except (StateTransferError, CorruptStateError) as error:
             group.close()
-            if group.index in receivers and self.rows[group.index].replica != Replica.CURRENT:
+            if group.index in receivers and self.rows[group.index].freshness != Freshness.CURRENT:
                 raise
             raise CollectiveError(str(error)) from None
 
-    def weights(self, plan: Plan) -> list[tuple[int, tuple[int, int]]]:
+    def weight_checksums(self, plan: Plan) -> list[tuple[int, tuple[int, int]]]:
         """Return each rank's global step and weight checksum (in two halves), by its index in the process group.
 
         If `plan`, the outcome of the rendezvous, shows that a training loop is under way, the checksum of a large model
@@ -221,7 +221,7 @@ class Participants:
         """
         started = time.monotonic()
         rows, digests, source = self.rows, self._digests, self.index_of(plan.source.rank)
-        holders = [index for index, row in enumerate(rows) if row.replica == Replica.CURRENT]
+        holders = [index for index, row in enumerate(rows) if row.freshness == Freshness.CURRENT]
         is_in_body = any(row.suspended for row in rows)  # a suspended body may have changed buffers, even their shapes
         # A failed loop body may have frozen a layer on some ranks only. The next average compares that.
         is_in_loop = is_in_body or not (plan.gap or plan.overwrite)
@@ -230,7 +230,7 @@ class Participants:
         lacking = [index for index in range(len(rows)) if index not in holders]
         odd += [index for index in lacking if digests[index].fixed != digests[reference].fixed]
         refuse_odd_ones(self.group, self._state, iteration, reference, odd, device=self.device)
-        states = self.weights(plan)
+        states = self.weight_checksums(plan)
         if plan.overwrite and not plan.source.suspended:
             lacking += [index for index in holders if states[index] != states[source]]
         elif not is_in_body:
@@ -238,7 +238,7 @@ class Participants:
             compare(iteration, holders, states, locate)
         if not lacking:
             return
-        if ahead := [row for row in rows if row.replica == Replica.STALE and row.position > plan.source.position]:
+        if ahead := [row for row in rows if row.freshness == Freshness.STALE and row.position > plan.source.position]:
             logger.warning(
                 "rank %d brings a state of position %d, and the others go on from position %d: what it brings is "
                 "dropped. To go on from there, start all ranks again with its checkpoint",
@@ -286,7 +286,7 @@ class Participants:
             self._averager.close()
         self._averager = None
 
-    def part(self, successor: IterationLike | None, *, flush: float = 0.0) -> None:
+    def leave_group(self, successor: IterationLike | None, *, flush: float = 0.0) -> None:
         """Drop the averager and the process group, and wait up to `flush` seconds for its store keys to be deleted.
 
         `successor` is the crew's present iteration, which says which ranks are still there.
@@ -295,7 +295,7 @@ class Participants:
         if flush and successor is not None and self._current.group is not None:
             self._current.group.close(last=True)
         if successor is not None:
-            self._current.part(successor)
+            self._current.close_group(successor)
         if flush:
             self._current.flush(timeout=flush)
 

@@ -72,7 +72,7 @@ class RecordedEvents:
             "version": text.VERSION,
             "rank": driver.machine.rank,
             "waiting": driver.machine.waiting.name,
-            "replica": driver.machine.replica.name,
+            "replica": driver.machine.freshness.name,
             "position": self._position,
             "optimizers": len(optimizers_of(driver.state.optimizer)),
             "scaler": driver.state.scaler is not None,

@@ -20,8 +20,8 @@ from coxless.training.driver.attempt import incomplete_sum
 from coxless.training.driver.context import CALLS, Context
 from coxless.training.driver.journal import CHANGED, FinalState, as_in_the_script, scalars
 from coxless.training.machine import state as machine
-from coxless.training.machine.restore import Ending, beyond, binding, calls_ahead
-from coxless.training.machine.state import Event, Failure, Kind, Phase, Replica
+from coxless.training.machine.restore import Ending, applicable_ending, beyond, calls_ahead
+from coxless.training.machine.state import Event, Failure, Freshness, Kind, Phase
 from coxless.training.machine.steps import heir
 from coxless.training.state.buffers import put_buffers
 
@@ -37,7 +37,7 @@ def restore(context: Context) -> Event:
     context.storage.join(begins=True)
     if (published := context.progress.ending()) is None:
         context.progress.resumed(context.machine.number)
-    ending = binding(published, context.machine)
+    ending = applicable_ending(published, context.machine)
     if (behind := _take_checkpoint(context, ending)) is not None:
         return behind
     if ending is not None:
@@ -56,7 +56,7 @@ def restore(context: Context) -> Event:
 
 
 def _ending(context: Context) -> Ending | None:
-    return binding(context.progress.ending(), context.machine)
+    return applicable_ending(context.progress.ending(), context.machine)
 
 
 def _take_checkpoint(context: Context, ending: Ending | None) -> Event | None:
@@ -121,7 +121,7 @@ def catch_up(context: Context) -> Event:
     def parcel() -> dict[str, Any]:
         if not has_final or (state := context.journal.at_last_call()) is None:
             committed = context.state_dict()
-            state = context.journal.beside({"model": committed["model"], "values": committed.get("values", {})})
+            state = context.journal.added_to({"model": committed["model"], "values": committed.get("values", {})})
             state.pop(CHANGED, None)  # the state follows when the script has caught up
         if (kept := context.at_break.get(context.state.position)) is not None and kept.copied and now.stopped:
             state["at_break"] = kept.state_dict()  # the sender may die before the job ends, too
@@ -131,7 +131,9 @@ def catch_up(context: Context) -> Event:
         is_final = participants.broadcast(lambda: has_final, source.rank)
     sources = [participants.index_of(source.rank)]
     if not (is_final or context.plan.overwrite):
-        peers = (row for row in rows if row.replica == Replica.CURRENT and row.call == source.call and row != source)
+        peers = (
+            row for row in rows if row.freshness == Freshness.CURRENT and row.call == source.call and row != source
+        )
         sources += [participants.index_of(row.rank) for row in peers]
     base = context.base() if now.call < source.call else None
     if base is not None and is_final:  # the script keeps using its own tensors until it reaches the last call
@@ -241,7 +243,7 @@ def fail(context: Context) -> NoReturn:
         )
     if ending := _ending(context) or context.progress.loop_ending(now.total):
         _late(context, ending)
-    if context.plan.source.replica == Replica.TORN:
+    if context.plan.source.freshness == Freshness.TORN:
         raise StateLostError(
             "an update was interrupted half-way and nobody holds the state: load_state_dict a checkpoint"
         )

@@ -114,7 +114,7 @@ class RetryBudget:
         """Keep the present iteration from counting as a failed attempt, since it is spent on ranks that restart."""
         self._pending = False
 
-    def retries(self, position: int) -> bool:
+    def claim_nan_retry(self, position: int) -> bool:
         """Return whether to retry the update at global step `position`, whose gradients are NaN or infinite.
 
         Only the first call for each global step returns True.
@@ -127,7 +127,7 @@ class RetryBudget:
         """Whether the last optimizer update was skipped, since its gradients were missing or not finite."""
         return self._void > 0
 
-    def void(self, position: int, reason: str | None, advice: str = "") -> None:
+    def record_update(self, position: int, reason: str | None, advice: str = "") -> None:
         """Count and log that the update at global step `position` is skipped for `reason`.
 
         None as the reason reports a good update, and resets the count.

@@ -48,7 +48,7 @@ class ShardAttempt(Attempt):
         return update, reported_of(sums), buffers_from
 
     def _before_average(self) -> list[float]:
-        report = self._replica.close(super()._before_average())
+        report = self._replica.combine(super()._before_average())
         self._state.scale.check()
         self._state.layout.check_managed(self._state.optimized())  # one may have been unfrozen or added
         self._state.complete_gradients()

@@ -91,9 +91,9 @@ def reduce(context: Context) -> Event:
     checks = update.total > 0 and context.policy.check_finite and not scaled
     if not attempt.conclude(not checks or context.participants.averager.finite()):
         _confirm(context)
-        if context.budget.retries(position):
+        if context.budget.claim_nan_retry(position):
             raise CollectiveError("the gradients are NaN or infinite")
-        context.budget.void(position, _NOT_FINITE, _GO_BACK)
+        context.budget.record_update(position, _NOT_FINITE, _GO_BACK)
         context.snapshot.buffers.roll_back()
         attempt.update = update._replace(total=0.0)
     elif update.empty and attempt.step._cut is not None:
@@ -102,9 +102,9 @@ def reduce(context: Context) -> Event:
         if missing and context.await_ranks(missing) != missing:  # their samples may not fit on the remaining ranks
             raise CollectiveError("no rank has a gradient, and ranks that were missing have come back")
         context.feed(machine.Waited(missing))
-        context.budget.void(position, _EMPTY)
+        context.budget.record_update(position, _EMPTY)
     elif update.total > 0:
-        context.budget.void(position, None)
+        context.budget.record_update(position, None)
     if update.early and context.policy.keeps_ranks:  # an early average is confirmed, and no attempt is repeated
         return machine.Reduced(early=False)
     return machine.Reduced(update.early, unanimous=context.participants.group.may_be_stale)
@@ -221,7 +221,7 @@ def complete(context: Context) -> Event:
     if now.stopped:  # peers may still need the group for a collective that has finished here
         context.participants.drop_averager()
     else:
-        context.participants.part(context.crew.iteration, flush=FLUSH)
+        context.participants.leave_group(context.crew.iteration, flush=FLUSH)
     if now.kind is Kind.LOOP:
         context.state.optimizer.zero_grad()
         if not now.stopped:

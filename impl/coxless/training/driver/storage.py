@@ -338,7 +338,7 @@ class Storage:
 
     def _write(self, folder: Checkpoints, state: Callable[[], Mapping[str, Any]]) -> bool:
         def whole() -> Mapping[str, Any]:
-            return unpack(*pack(self.set_up.beside(state())))  # type: ignore[no-any-return]
+            return unpack(*pack(self.set_up.added_to(state())))  # type: ignore[no-any-return]
 
         return _write(folder, whole, self._state.structure().fixed, self._waiting)
 

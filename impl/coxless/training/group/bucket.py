@@ -107,7 +107,7 @@ class Bucket:
             view.zero_()
         self._send(group)
 
-    def sum_directly(self, group: EpochGroup) -> None:
+    def use_direct_sum(self, group: EpochGroup) -> None:
         """Switches this bucket, if it is small, to a one-round all-reduce (`DirectSum`) in place of Gloo's ring.
 
         That is faster, but needs more memory. It sends nothing yet. All ranks must call this.
@@ -154,7 +154,7 @@ class Bucket:
             for parameter, (sent, version) in zip(self.parameters, self._sent, strict=True)
         )
 
-    def disturbed_only_by_writes(self) -> bool:
+    def detects_writes_exactly(self) -> bool:
         """Whether `disturbed`, the check for gradients that changed after they were sent, gives no false alarms.
 
         It gives some if a gradient cannot be made copy-on-write, or shares its storage, as for stacked weights.

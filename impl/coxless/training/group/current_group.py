@@ -45,7 +45,7 @@ class CurrentGroup:
             is_calm: Takes the seconds waited and the seconds of a usual wait. If it returns True, `watch` is skipped.
         """
         self.group: EpochGroup | None = None
-        """The present process group. None before the first `meet`, and after `part`."""
+        """The present process group. None before the first `meet`, and after `close_group`."""
         self.met: IterationLike | None = None
         """The iteration of the last `meet`, even if that failed."""
         self._crew = crew
@@ -84,7 +84,7 @@ class CurrentGroup:
         )
         return self.group
 
-    def part(self, successor: IterationLike) -> None:
+    def close_group(self, successor: IterationLike) -> None:
         """Closes the present process group, and deletes this rank's rendezvous keys from the store in the background.
 
         `successor` is the next iteration. The first rank that remains in it also deletes the keys of departed ranks.

@@ -63,7 +63,7 @@ class Evidence:
         text = self._read(keys.REGISTER)
         return text is not None and parse_record(text).iteration > iteration.number
 
-    def is_shrinking(self, iteration: Iteration) -> bool:
+    def membership_will_change(self, iteration: Iteration) -> bool:
         """Return whether a participant of `iteration` is dead, evicted or restarted, so the membership will change."""
         peers, participants = self._driver.peers, {member.rank: member for member in iteration.participants}
         signatures = parse_signatures(iteration.number, self._read(keys.arrived(iteration.number)) or "")

@@ -201,7 +201,7 @@ class Monitor:
         )
         self._refuse_loopback()
         is_known = self._probed_in == iteration.number and self._watch.cut_for >= self._patience
-        while not self._evidence.is_past(iteration) and not self._evidence.is_shrinking(iteration):
+        while not self._evidence.is_past(iteration) and not self._evidence.membership_will_change(iteration):
             if not is_known:
                 self._watch.probe(iteration.participants, everybody=not self._connected)
             is_known = False

@@ -11,8 +11,8 @@ So `coxless check training` can search the very function that runs in a job. doc
 it: the bold cycle is an update without a fault, the user's code runs in the green phases, and lines join only at dots.
 
 **An update.** A rank computes and all-reduces its gradients, votes, and steps the optimizer only after the crew has
-committed. Otherwise it rolls back to the snapshot of `BEGIN`. During `APPLY` its replica (its copy of the training
-state) is *torn*, and is never sent or saved. A rank whose replica is current is a *holder*.
+committed. Otherwise it rolls back to the snapshot of `BEGIN`. During `APPLY` its copy of the training state is
+*torn*, and is never sent or saved. A rank whose copy is current is a *holder*.
 
 **The first participant** is the longest-serving rank, and writes the files. If a loop body goes on after
 `step.average()`, the update counts only if that rank is in the next iteration too, since it may have died while it

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from coxless.training.machine.state import Replica, State, Status
+from coxless.training.machine.state import Freshness, State, Status
 
 
 def may_overwrite(state: State, rows: Sequence[Status], start_over_until: float) -> bool:
@@ -19,9 +19,9 @@ def may_overwrite(state: State, rows: Sequence[Status], start_over_until: float)
     assert state.plan is not None
     if state.holds:
         return False
-    holders = sum(row.replica == Replica.CURRENT for row in rows)
+    holders = sum(row.freshness == Freshness.CURRENT for row in rows)
     # A second holder is no backup while they wait in a sum: all fail when one of them is gone for good.
-    if state.replica is Replica.TORN or (holders > 1 and not state.plan.source.suspended):
+    if state.freshness is Freshness.TORN or (holders > 1 and not state.plan.source.suspended):
         return True
-    # If the holders die, the job goes on from a stale replica, or up to `start_over_until` from a fresh one.
-    return holders > 0 and state.replica is Replica.FRESH and state.plan.source.position > start_over_until
+    # If the holders die, the job goes on from a stale copy, or up to `start_over_until` from a fresh one.
+    return holders > 0 and state.freshness is Freshness.FRESH and state.plan.source.position > start_over_until

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from coxless.training.machine.state import Kind, Need, Plan, Replica, State, Status, Verdict, Waiting
+from coxless.training.machine.state import Freshness, Kind, Need, Plan, State, Status, Verdict, Waiting
 
 _LAST_TO_COME = 1 << 62
 """The `since` that a rank with `State.overruled` reports, so that it counts as the last rank to have joined.
@@ -26,7 +26,7 @@ def status(state: State) -> Status:
     assert state.kind is not None
     return Status(
         rank=state.rank,
-        replica=state.replica,
+        freshness=state.freshness,
         since=_LAST_TO_COME if state.overruled else state.since,
         call=state.call,
         kind=state.kind,
@@ -51,13 +51,13 @@ def makes_other_call(row: Status, source: Status) -> bool:
     later loop: it has left the source's loop alone, and returns to it. Any other rank that is ahead conflicts, since
     the job has fallen back to an earlier call. So does one whose call has the same number, but another kind.
     """
-    goes_back = row.kind == Kind.LOOP and row.replica == Replica.CURRENT
+    goes_back = row.kind == Kind.LOOP and row.freshness == Freshness.CURRENT
     return row.call >= source.call and (row.kind != source.kind or (row.call > source.call and not goes_back))
 
 
 def plan(rows: Sequence[Status]) -> Plan:
     """Return what the ranks do after a rendezvous, given the status of each. All ranks compute the same plan."""
-    holders = [row for row in rows if row.replica == Replica.CURRENT]
+    holders = [row for row in rows if row.freshness == Freshness.CURRENT]
     source = _source(rows, holders)
     peers = [row for row in holders if row.call >= source.call] or [source]
     gap = all(row.gap for row in peers)
@@ -78,7 +78,9 @@ def _source(rows: Sequence[Status], holders: Sequence[Status]) -> Status:
     `rows` has the status of all participants, and `holders` of those with the job's current training state.
     """
     if not holders:
-        return max(rows, key=lambda row: (row.replica != Replica.TORN, row.call, row.position, row.replica, -row.rank))
+        return max(
+            rows, key=lambda row: (row.freshness != Freshness.TORN, row.call, row.position, row.freshness, -row.rank)
+        )
     # A `break` ends the loop for all ranks if a longest-serving holder (a senior) has executed it, and no other senior
     # has run past that `break`. A rank that joined later lacks the variables behind the condition, and a single senior
     # may break for a local reason.
@@ -92,7 +94,7 @@ def _source(rows: Sequence[Status], holders: Sequence[Status]) -> Status:
 
 def _verdict(rows: Sequence[Status], source: Status) -> Verdict:
     too_old = source.kind != Kind.CLOSE and source.position < max(row.floor for row in rows)
-    if source.replica == Replica.TORN or too_old:
+    if source.freshness == Freshness.TORN or too_old:
         return Verdict.LOST
     if any(makes_other_call(row, source) for row in rows):
         return Verdict.SPLIT

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from coxless.training.machine.state import Kind, Replica, State
+from coxless.training.machine.state import Freshness, Kind, State
 
 
 class Ending(NamedTuple):
@@ -50,7 +50,7 @@ class Ending(NamedTuple):
         return final and position == self.position
 
 
-def binding(ending: Ending | None, state: State) -> Ending | None:
+def applicable_ending(ending: Ending | None, state: State) -> Ending | None:
     """Return `ending`, the store's record of where the job has ended, if it applies to this rank; else None.
 
     It does not apply if this rank is in a loop with a higher `total`: the script then continues the training.
@@ -64,7 +64,7 @@ def beyond(state: State, ending: Ending | None) -> int:
     That is -1 (any checkpoint) unless the rank has an intact but possibly outdated training state. Then the checkpoint
     must be later than that state, or may be at the same step if `ending` says that the job has ended there.
     """
-    if state.replica is not Replica.STALE:
+    if state.freshness is not Freshness.STALE:
         return -1
     # A rank that kept its own final state would end the loop again, and elect a second rank to write the results.
     return state.position - (ending is not None and ending.position == state.position)
@@ -76,4 +76,4 @@ def calls_ahead(state: State, calls: int) -> int:
     `calls` is the number of completed calls that the checkpoint records. A negative result makes it unusable, since a
     script cannot go back. A checkpoint without calls gives 0, unless this rank's training state is partly overwritten.
     """
-    return calls - state.call if calls or state.replica is Replica.TORN else 0
+    return calls - state.call if calls or state.freshness is Freshness.TORN else 0

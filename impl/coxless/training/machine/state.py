@@ -32,7 +32,7 @@ class Phase(Enum):
     EXITED = "the script has ended"
 
 
-class Replica(IntEnum):
+class Freshness(IntEnum):
     """How up to date this rank's copy of the training state is."""
 
     TORN = 0
@@ -92,7 +92,7 @@ class Status(NamedTuple):
     """What a rank sends to the other ranks at a rendezvous. All fields are integers, most of them from `State`."""
 
     rank: int
-    replica: int
+    freshness: int
     since: int
     call: int
     kind: int
@@ -148,7 +148,7 @@ class State(NamedTuple):
     waiting: Waiting = Waiting.NEVER
     phase: Phase = Phase.SCRIPT
 
-    replica: Replica = Replica.FRESH
+    freshness: Freshness = Freshness.FRESH
     position: int = 0
     """The global step of this rank's training state."""
     dirty: bool = False
@@ -208,7 +208,7 @@ class State(NamedTuple):
     @property
     def holds(self) -> bool:
         """Whether this rank has the job's current training state."""
-        return self.replica is Replica.CURRENT
+        return self.freshness is Freshness.CURRENT
 
     @property
     def ready(self) -> bool:

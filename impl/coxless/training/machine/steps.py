@@ -17,6 +17,7 @@ from coxless.training.machine.state import (
     Event,
     Failed,
     Failure,
+    Freshness,
     Kind,
     Left,
     Loaded,
@@ -25,7 +26,6 @@ from coxless.training.machine.state import (
     Phase,
     Raised,
     Reduced,
-    Replica,
     Restored,
     Skipped,
     State,
@@ -80,7 +80,7 @@ def heir(state: State) -> int:
     return min(state.newcomers) if state.rank in state.newcomers else state.rank
 
 
-def counts(state: State, decided: Decided) -> bool:
+def vote_takes_effect(state: State, decided: Decided) -> bool:
     """Return whether this rank's vote takes effect, given the crew's decision `decided`.
 
     The iteration must have committed with this rank in it, and all `state.witnesses` must be in the next iteration too.
@@ -167,7 +167,7 @@ def _raised(state: State, event: Raised) -> State:
     if state.need is not None:
         return _give_up(state)
     if state.phase is Phase.ROLL_BACK:
-        state = state._replace(replica=Replica.TORN, dirty=False)
+        state = state._replace(freshness=Freshness.TORN, dirty=False)
     if state.phase in (Phase.APPLY, Phase.APPLIED, Phase.ROLL_BACK):
         state = state._replace(grouped=False)
     elif state.phase is not Phase.VOTE:  # a vote that was cast stands, and the next call waits for its decision
@@ -179,9 +179,9 @@ def _raised(state: State, event: Raised) -> State:
 
 
 def _decided(state: State, event: Decided) -> State:
-    counted, listed = state.ballot if counts(state, event) else Ballot.NO, state.rank in event.holders
+    counted, listed = state.ballot if vote_takes_effect(state, event) else Ballot.NO, state.rank in event.holders
     if state.holds and (event.rejoined or not listed):
-        state = state._replace(replica=Replica.STALE if state.position or state.call else Replica.FRESH)
+        state = state._replace(freshness=Freshness.STALE if state.position or state.call else Freshness.FRESH)
     state = state._replace(
         number=event.number,
         ranks=event.ranks,
@@ -197,7 +197,7 @@ def _decided(state: State, event: Decided) -> State:
         grouped=counted is Ballot.UPDATE and event.same_epoch,
     )
     if counted is Ballot.UPDATE:
-        return state._replace(phase=Phase.APPLY, replica=Replica.TORN, dirty=False)
+        return state._replace(phase=Phase.APPLY, freshness=Freshness.TORN, dirty=False)
     if counted is Ballot.WORK:
         return state._replace(phase=Phase.EXITED if state.kind is Kind.CLOSE else Phase.COMPLETE)
     if state.need is not None:
@@ -266,7 +266,7 @@ def _synced(state: State, _: Done) -> State:
     assert state.plan is not None
     uneven, state = state.plan.uneven, _gone_back(state)
     if state.kind is not Kind.CLOSE:
-        state = state._replace(replica=Replica.CURRENT, stopped=False)
+        state = state._replace(freshness=Freshness.CURRENT, stopped=False)
     if uneven:
         return _end_alone(state) if state.position >= state.total else _next(state)
     if state.need is not None:
@@ -287,7 +287,7 @@ def _reduced(state: State, event: Reduced) -> State:
 
 def _applied(state: State, event: Applied) -> State:
     return state._replace(
-        phase=Phase.APPLIED, replica=Replica.CURRENT, position=event.position, reach=0, overruled=False
+        phase=Phase.APPLIED, freshness=Freshness.CURRENT, position=event.position, reach=0, overruled=False
     )
 
 
@@ -333,7 +333,9 @@ def _restored(state: State, event: Restored) -> State:
 
 def _behind(state: State, event: Behind) -> State:
     # Torn, since the script will run on the crew's weights mixed with the rest of this rank's own training state.
-    state = state._replace(behind=True, detached=event.detached, replica=Replica.TORN, orphaned=False, overruled=False)
+    state = state._replace(
+        behind=True, detached=event.detached, freshness=Freshness.TORN, orphaned=False, overruled=False
+    )
     return _next(state) if state.need is None else _give_up(state)
 
 
@@ -355,7 +357,7 @@ def _skipped(state: State, event: Skipped) -> State:
 def _loaded(state: State, event: Loaded) -> State:
     if state.phase is Phase.SYNC:
         state = _gone_back(state)
-    return state._replace(replica=Replica.CURRENT if event.holds else Replica.STALE, position=event.position)
+    return state._replace(freshness=Freshness.CURRENT if event.holds else Freshness.STALE, position=event.position)
 
 
 STEPS: dict[tuple[Phase | None, type], Callable[[State, Any], State]] = {
@@ -392,7 +394,7 @@ STEPS: dict[tuple[Phase | None, type], Callable[[State, Any], State]] = {
     (Phase.WORK, Done): _worked,
     (Phase.WORK, Failed): _failed,
     (Phase.COMPLETE, Done): _completed,
-    (None, Loading): lambda state, _: state._replace(replica=Replica.TORN),
+    (None, Loading): lambda state, _: state._replace(freshness=Freshness.TORN),
     (None, Loaded): _loaded,
     (None, Raised): _raised,
 }

@@ -40,7 +40,7 @@ from coxless.storage.ownership import Owner
 from coxless.storage.recognition import STEP
 from coxless.training.restart.lease import FolderLease, Job
 from coxless.training.restart.mount import COMPUTING, SLOW, Errand, InPieces, doing
-from coxless.training.restart.places import OutageError, fresh_names_in, names_in, no_damage
+from coxless.training.restart.places import OutageError, as_outage, fresh_names_in, names_in
 from coxless.training.state.structure import Words, differences
 from coxless.training.state.transfer import digest_of
 
@@ -498,7 +498,7 @@ class Checkpoints:
         """
         path = self.folder / _name(position)
         doing(f"looking at {path.name}")
-        with suppress(FileNotFoundError, ValueError), no_damage(path):
+        with suppress(FileNotFoundError, ValueError), as_outage(path):
             if isinstance(path, Url):
                 return NonFinite(*json.loads((self.folder / _manifest(position)).read_bytes())["non_finite"])
             changed = path.stat().st_mtime_ns
@@ -595,7 +595,7 @@ def _count_in(path: Path | Url) -> NonFinite | None:
 def _read(path: Path | Url) -> dict[str, Any]:
     """Loads and verifies a checkpoint. CheckpointError means an outage or a newer format; any other error, damage."""
     doing(f"opening {path.name}")
-    with no_damage(path), path.open("rb") if isinstance(path, Path) else path.reading() as file:
+    with as_outage(path), path.open("rb") if isinstance(path, Path) else path.reading() as file:
         pieces = InPieces(file, path.name)
         try:
             saved: dict[str, Any] = torch.load(pieces, map_location="cpu", weights_only=True, mmap=False)

@@ -26,7 +26,7 @@ def names_in(folder: Path | Url, what: str = "it") -> list[str]:
     Raises OutageError if the storage fails, and OSError if a local folder is missing.
     """
     doing(f"listing {what}", SLOW if isinstance(folder, Url) else None)
-    with no_damage(folder):
+    with as_outage(folder):
         return files.names_in(folder)
 
 
@@ -42,7 +42,7 @@ def fresh_names_in(folder: Path | Url) -> list[str]:
 
 
 @contextmanager
-def no_damage(place: Path | Url) -> Iterator[None]:
+def as_outage(place: Path | Url) -> Iterator[None]:
     """Convert an OSError of the storage in the block to OutageError, so that it is not mistaken for a corrupt file.
 
     `place` is what the block reads. An OSError that means a missing or damaged file passes unchanged.

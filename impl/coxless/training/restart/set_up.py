@@ -60,7 +60,7 @@ class SetUp:
             self._own = self._recorded = copy.deepcopy(self._tree(state))
             self._modes = state["modes"]
 
-    def beside(self, state: Mapping[str, Any]) -> dict[str, Any]:
+    def added_to(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """Return a shallow copy of `state` for a checkpoint, plus the hyperparameters and modes it was started with."""
         self.end()
         record = {"built": self._recorded, "unknown": self._unknown, "run": self.run, "modes": self._modes}

@@ -1,7 +1,7 @@
 """Checkpoints of a sharded model.
 
 Format:
-    - `shard-INDEX-of-SIZE/`: for each rank of a replica, a checkpoint folder (`restart/checkpoints.py`) with its shard.
+    - `shard-INDEX-of-SIZE/`: for each rank of a replica, a checkpoint folder of `DataParallel` with its shard.
     - A checkpoint is *whole* if each of these folders has a file of its global step, and all those files are of the
       same update: they have the same `stamp` in their entry `shard`.
 """

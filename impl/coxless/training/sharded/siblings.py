@@ -213,7 +213,7 @@ class Siblings(Alone):
                 self._exchange(_LEAVING, told)
             except CollectiveError:
                 if error and is_own and time.monotonic() < self._deadline:  # Gloo has told FSDP of the death first
-                    _end(f"another rank of this replica is gone ({reason_of(error)})")
+                    _exit_process(f"another rank of this replica is gone ({reason_of(error)})")
         return not self._group.closed
 
     def _close(self, error: BaseException | None) -> None:
@@ -239,7 +239,7 @@ class Siblings(Alone):
         try:
             yield
         except CollectiveError as error:
-            _end(f"another rank of this replica is gone or hangs ({error})")
+            _exit_process(f"another rank of this replica is gone or hangs ({error})")
 
     def _watch(self, deaths: Any, overdue: float) -> None:
         """Poll for the death of another rank of this replica, and then exit the process. It runs on its own thread.
@@ -257,10 +257,10 @@ class Siblings(Alone):
                 if not misses:
                     heard = time.monotonic()
                 elif (not is_silent or time.monotonic() - heard > overdue) and not self._leaving.is_set():
-                    _end("another rank of this replica is gone")
+                    _exit_process("another rank of this replica is gone")
 
 
-def _end(reason: str) -> NoReturn:
+def _exit_process(reason: str) -> NoReturn:
     logger.error("%s, so this rank ends too, and the replica has to be restarted", reason)
     tell_ending(Ending(OTHERS, reason))
     os._exit(1)  # the training thread may be stuck in a collective

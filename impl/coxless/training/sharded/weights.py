@@ -102,7 +102,7 @@ class ReplicaStep:
         total = math.fsum(self._used)
         return self._used[self._siblings.part] * len(self._used) / total if total else 0.0
 
-    def close(self, report: Sequence[float]) -> list[float]:
+    def combine(self, report: Sequence[float]) -> list[float]:
         """Combine the weights, metrics and reports of this replica's ranks, in a collective before the average.
 
         `report` has this rank's numbers from `Step.report`, as `OwnReport.row` encodes them. Returns such a row for the
@@ -146,8 +146,8 @@ class ReplicaStep:
 def reported_of(sums: Mapping[str, Sequence[Any]]) -> dict[str, list[Any]]:
     """Decode the reports of sharded replicas: return `[sum, mean, any]` over all ranks, by each reported name's hash.
 
-    `sums` is the result of `totals_of` for the rows from `ReplicaStep.close`. Not every rank of a replica need report a
-    name, so its mean is sent as two sums under extra keys: the weighted values, and the weights.
+    `sums` is the result of `totals_of` for the rows from `ReplicaStep.combine`. Not every rank of a replica need report
+    a name, so its mean is sent as two sums under extra keys: the weighted values, and the weights.
     """
     totals = {}
     for key, (total, _, is_set) in sums.items():

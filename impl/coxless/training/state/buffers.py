@@ -21,7 +21,7 @@ from coxless.training.state.contents import Contents
 from coxless.training.state.copies import Copies
 
 
-def named_owners(model: nn.Module) -> Iterator[tuple[str, nn.Module, str]]:
+def unique_buffer_slots(model: nn.Module) -> Iterator[tuple[str, nn.Module, str]]:
     """Yields each buffer once, as (full name, module, name in that module). Buffers that are None are skipped."""
     seen: set[int] = set()
     for prefix, module in model.named_modules():
@@ -31,7 +31,7 @@ def named_owners(model: nn.Module) -> Iterator[tuple[str, nn.Module, str]]:
                 yield f"{prefix}.{name}" if prefix else name, module, name
 
 
-def all_owners(model: nn.Module) -> list[tuple[str, nn.Module, str]]:
+def all_buffer_slots(model: nn.Module) -> list[tuple[str, nn.Module, str]]:
     """Lists (full name, module, name in that module) for each buffer, even if it is None or repeats a shared tensor."""
     return [
         (f"{prefix}.{name}" if prefix else name, module, name)
@@ -44,14 +44,14 @@ def not_persistent(model: nn.Module) -> dict[str, Tensor]:
     """Returns the non-persistent buffers, which `state_dict` leaves out, by name."""
     return {
         name: buffers_of(module)[own]
-        for name, module, own in named_owners(model)
+        for name, module, own in unique_buffer_slots(model)
         if own in non_persistent_buffers_of(module)
     }
 
 
 def put_buffers(model: nn.Module, values: Mapping[str, Tensor]) -> None:
     """Sets the model's buffers to `values`, by name. A name that the model lacks is ignored."""
-    for name, module, own in all_owners(model):
+    for name, module, own in all_buffer_slots(model):
         if name in values:
             put_buffer(model, module, own, values[name])
 

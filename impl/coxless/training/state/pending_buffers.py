@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from coxless._internal.trees.pieces import same_bits
-from coxless.training.state.buffers import Snapshot, all_owners, put_buffers
+from coxless.training.state.buffers import Snapshot, all_buffer_slots, put_buffers
 from coxless.training.state.contents import Contents
 
 _shown: WeakKeyDictionary[nn.Module, list[tuple[PendingBuffers, str, str]]] = WeakKeyDictionary()
@@ -51,7 +51,7 @@ class PendingBuffers:
 
         This holds for the model and its submodules. The model's buffers themselves stay as they are.
         """
-        for name, module, own in all_owners(self._contents.model) if self.values and not self._hooks else ():
+        for name, module, own in all_buffer_slots(self._contents.model) if self.values and not self._hooks else ():
             if name in self.values:
                 if module not in self._hooks:
                     self._hooks[module], _shown[module] = nn.Module.register_state_dict_post_hook(module, _show), []

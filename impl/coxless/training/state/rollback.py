@@ -152,7 +152,7 @@ class StepSnapshot:
         for part in self._objects:
             part.forget_digests()
 
-    def secure(self) -> None:
+    def copy_large_tensors(self) -> None:
         """Add to the snapshot copies of the large tensors that it has only checksums of, if they are still unchanged.
 
         Call it before user code runs whose writes may have to be rolled back. It leaves out the trained parameters, and
@@ -160,7 +160,7 @@ class StepSnapshot:
         """
         frozen = [] if self._frozen.independent else [self._frozen]
         for part in (*frozen, self._values, *self._registered.values()):
-            part.secure()
+            part.copy_large_tensors()
 
     def settings(self) -> dict[str, Any]:
         """Return the optimizer's hyperparameters and the `DataParallel.keep` values, which must match on all ranks."""
@@ -446,7 +446,7 @@ class _Object:
         self.release()
         self._shared = {}
 
-    def secure(self) -> None:
+    def copy_large_tensors(self) -> None:
         if self._kept is not None and self._uncloned and not self._written():
             self._shared = {}
             self._kept = self._copied(self._kept)

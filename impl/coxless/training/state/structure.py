@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 
 from coxless._internal.pytorch.dtensors import is_dtensor, local, offsets_of
 from coxless._internal.pytorch.private import buffers_of
-from coxless.training.state.buffers import named_owners
+from coxless.training.state.buffers import unique_buffer_slots
 
 _MOST_TOLD = 4
 """The most differences that an error message lists."""
@@ -73,7 +73,7 @@ def structure_of(
     carried = {f"parameter {name!r}": "trained" if p.requires_grad else "frozen" for name, p in parameters.items()}
     for number, group in enumerate(optimizer.param_groups):
         carried[f"parameter group {number}"] = ", ".join(repr(names[id(p)]) for p in group["params"])
-    for name, module, own in named_owners(model):
+    for name, module, own in unique_buffer_slots(model):
         buffer: Any = buffers_of(module)[own]
         carried[f"buffer {name!r}"] = f"{_dtype(buffer)} {tuple(buffer.shape)}"
     return Structure(fixed, carried, {name: str(value) for name, value in settings.items()})

@@ -25,7 +25,7 @@ from coxless._internal.trees.pieces import has_nan
 from coxless.errors import StateMismatchError
 from coxless.training.divergence.schedule import Schedule
 from coxless.training.group.siblings import Alone
-from coxless.training.state.buffers import Snapshot, all_owners, named_owners, not_persistent, put_buffers
+from coxless.training.state.buffers import Snapshot, all_buffer_slots, not_persistent, put_buffers, unique_buffer_slots
 from coxless.training.state.contents import Contents
 from coxless.training.state.optimizer_state import load_state, state_of
 from coxless.training.state.several import Optimizers, Schedulers, optimizers_of, step_schedulers
@@ -260,7 +260,11 @@ class TrainingState:
         An example is a table that a forward pass creates on demand. `held` has the model's entries of `state` by name,
         including non-persistent buffers.
         """
-        known = {*self.model.state_dict(), *state.get("trained", held), *(name for name, *_ in all_owners(self.model))}
+        known = {
+            *self.model.state_dict(),
+            *state.get("trained", held),
+            *(name for name, *_ in all_buffer_slots(self.model)),
+        }
         modules = dict(self.model.named_modules())
         for name, value in held.items():
             prefix, _, last = name.rpartition(".")
@@ -330,7 +334,7 @@ class TrainingState:
 
     def named_weights(self) -> dict[str, Tensor]:
         """Returns all parameters and buffers by name."""
-        buffers = {name: buffers_of(module)[own] for name, module, own in named_owners(self.model)}
+        buffers = {name: buffers_of(module)[own] for name, module, own in unique_buffer_slots(self.model)}
         return dict(self.model.named_parameters()) | buffers | loose_parameters(self.model, self.optimizer)
 
     def weights_digest(self) -> int:

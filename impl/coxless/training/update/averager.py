@@ -96,10 +96,10 @@ class Averager:
         """The rank whose model buffers `sync_buffers` still has to broadcast after the last `average`, or None."""
         self.postponed: Postponed | None = None
         """The changed model buffers that the last `average` has received but not applied. Valid until the next one."""
-        self._agree()
+        self._rebuild()
         self._late_buffers = BufferSync(group, state, device)
 
-    def _agree(self) -> None:
+    def _rebuild(self) -> None:
         """Rebuilds the consistency check, the buffer broadcast and the reducer for the present parameters and buffers.
 
         Call it only when all ranks are known to have the same model structure.
@@ -261,7 +261,7 @@ class Averager:
             table, _ = exchange_rows(self._group, row, device=self._device)
             self._consistency.check_structure(iteration, list(map(Row._make, table)))
             self._reducer.close()
-            self._agree()
+            self._rebuild()
             self._is_agreed = same = True
         # Send the agreed number of flags even if this rank's model has changed, since the others' may not have.
         reducer, moved = self._reducer, self._buffers.moved(before if same else None)
@@ -290,7 +290,7 @@ class Averager:
         # Either all ranks have changed their model in the same way, or only this one has replaced a tensor.
         if not same or is_narrow:
             reducer.close()
-            self._agree()
+            self._rebuild()
         return self._exchange(iteration, row, report, before, same=True)
 
     def _reduce(

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from coxless.training.group.epoch_group import EpochGroup
-from coxless.training.state.buffers import Snapshot, named_owners
+from coxless.training.state.buffers import Snapshot, unique_buffer_slots
 from coxless.training.state.delivery import Delivery
 from coxless.training.state.training_state import TrainingState
 
@@ -29,7 +29,7 @@ class BufferSync:
 
     def __init__(self, group: EpochGroup, state: TrainingState, device: torch.device) -> None:
         self._group, self._state, self._device = group, state, device
-        self.names = [name for name, *_ in named_owners(state.model)]
+        self.names = [name for name, *_ in unique_buffer_slots(state.model)]
         # The source and the buffers of the last step's broadcast. The next step most likely needs the same.
         self._source, self._moved = -1, [False] * len(self.names)
         self._expected: Delivery | None = None

@@ -116,7 +116,7 @@ class Reducer:
         first = [make(part, like=part[0]) for part in parts]
         last = make(end, like=like, extra=Attachment.length(**said))
         options.pool.trim()
-        last.sum_directly(self._group)  # no computation is left to hide the last bucket's latency
+        last.use_direct_sum(self._group)  # no computation is left to hide the last bucket's latency
         self.buckets = [*first, last]
         self._attachment = Attachment(last.extra, index=self._group.index, **said)
 
@@ -185,7 +185,7 @@ class Reducer:
         if not reweighted and (self._late or not self._all_hooked):
             self._planned = False  # a backward pass was the cause, or may have been
             return True
-        sure = all(map(Bucket.disturbed_only_by_writes, started)) and not any(hook.traced for hook in self._hooks)
+        sure = all(map(Bucket.detects_writes_exactly, started)) and not any(hook.traced for hook in self._hooks)
         if reweighted or sure:
             logger.warning(
                 "the loop body changed gradients, or the weight of the step, after a backward pass: %s", _NO_OVERLAP

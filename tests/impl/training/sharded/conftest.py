@@ -22,5 +22,5 @@ def ends(monkeypatch):
         if threading.current_thread().name != "coxless-siblings":
             raise SystemExit(1)
 
-    monkeypatch.setattr(siblings, "_end", end)
+    monkeypatch.setattr(siblings, "_exit_process", end)
     return reasons

@@ -117,7 +117,7 @@ def test_the_weights_metrics_and_reports_of_a_replica_are_those_of_all_its_sampl
         step.metric = loss = (2.0, 6.0)[siblings.part]
         report.add({"loss": loss, "rows": step.weight}, 1.0)
         replica = ReplicaStep(step, siblings)
-        factor, row = replica.factor(), replica.close(report.row())
+        factor, row = replica.factor(), replica.combine(report.row())
         reported = Reported(reported_of(totals_of([row], [replica.weight])), Names())
         return factor, replica.weight, replica.whole(), replica.metric, reported.mean("loss"), reported.sum("rows")
 
@@ -149,7 +149,7 @@ def test_after_a_backward_pass_the_weights_can_only_all_become_zero(later, is_re
         step.weigh(1, 2)
         replica.factor()
         step.weight = later[siblings.index]
-        replica.close([])
+        replica.combine([])
         return replica.weight
 
     for each in on_siblings(main):

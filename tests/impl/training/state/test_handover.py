@@ -8,7 +8,7 @@ from coxless.training import DivergedError
 from coxless.training.divergence.comparison import compare
 from coxless.training.group.agreement import halves, odd_ones
 from coxless.training.machine.rendezvous import plan, status
-from coxless.training.machine.state import Kind, Plan, Replica, State, Verdict
+from coxless.training.machine.state import Freshness, Kind, Plan, State, Verdict
 from coxless.training.state.structure import differences
 from tests.impl.training.joining import COMES_AT, same, with_a_joiner
 from tests.impl.training.ranks import Iteration, Member, build
@@ -20,25 +20,25 @@ def participants(*holders: int) -> Iteration:
     return Iteration(9, "e", members, 0, tuple(index in holders for index in range(3)), committed=False, rejoined=False)
 
 
-def says(position: int = 0, replica: Replica = Replica.FRESH, floor: int = 0) -> State:
-    return State(rank=0, kind=Kind.LOOP, total=100, position=position, replica=replica, floor=floor)
+def says(position: int = 0, freshness: Freshness = Freshness.FRESH, floor: int = 0) -> State:
+    return State(rank=0, kind=Kind.LOOP, total=100, position=position, freshness=freshness, floor=floor)
 
 
 def planned(*states: State) -> Plan:
     return plan([status(state._replace(rank=rank)) for rank, state in enumerate(states)])
 
 
-NEW, TORN, LOADED, HOLDS = says(), says(8, Replica.TORN), says(5, Replica.STALE), says(5, Replica.CURRENT)
+NEW, TORN, LOADED, HOLDS = says(), says(8, Freshness.TORN), says(5, Freshness.STALE), says(5, Freshness.CURRENT)
 
 
 @pytest.mark.parametrize(
     ("states", "source"),
     [
         ([NEW, NEW, NEW], 0),
-        ([NEW, LOADED, says(7, Replica.STALE)], 2),
+        ([NEW, LOADED, says(7, Freshness.STALE)], 2),
         ([TORN, LOADED, NEW], 1),
-        ([NEW, says(0, Replica.STALE), says(0, Replica.STALE)], 1),
-        ([says(9, Replica.STALE), HOLDS, HOLDS], 1),
+        ([NEW, says(0, Freshness.STALE), says(0, Freshness.STALE)], 1),
+        ([says(9, Freshness.STALE), HOLDS, HOLDS], 1),
         ([NEW, TORN, HOLDS], 2),
         ([NEW, HOLDS._replace(since=7), HOLDS._replace(since=1)], 2),
     ],
@@ -51,7 +51,7 @@ def test_where_the_training_had_begun_only_a_state_that_somebody_trained_or_load
     """This holds also where only one rank has heard of the training."""
     heard = says(floor=1)
     assert planned(NEW, heard, NEW).verdict is Verdict.LOST
-    outcome = planned(NEW, heard, says(1, Replica.STALE))
+    outcome = planned(NEW, heard, says(1, Freshness.STALE))
     assert (outcome.verdict, outcome.source.rank) == (Verdict.GO, 2)
 
 

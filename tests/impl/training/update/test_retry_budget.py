@@ -67,7 +67,7 @@ def test_whoever_was_too_slow_is_named_by_its_rank() -> None:
 
 def test_the_first_updates_of_a_job_count_as_void_like_any_later_ones() -> None:
     budget = RetryBudget(2, timedelta(seconds=5))
-    budget.void(0, "no gradient is finite")
+    budget.record_update(0, "no gradient is finite")
     assert budget.is_void
     with pytest.raises(NoProgressError, match="position 1: 2 updates in a row trained nothing: no gradient is finite"):
-        budget.void(1, "no gradient is finite")
+        budget.record_update(1, "no gradient is finite")

@@ -31,7 +31,7 @@ def test_an_attempt_whose_group_is_gone_fails_and_is_made_again(store: Any) -> N
     for step in trainer.steps(1):
         positions.append(step.position)
         if len(positions) == 1:
-            trainer._driver.participants.part(step.iteration)
+            trainer._driver.participants.leave_group(step.iteration)
             step.average()
             assert isinstance(trainer._driver.attempt.failure, CollectiveError)
     assert (positions, trainer.position) == ([0, 0], 1)
@@ -42,7 +42,7 @@ def fails_once(store: Any, **options: Any) -> None:
     trainer = DataParallel(Crew(Harbour(store, 1), 0), *build(0), **options)
     for attempt, step in enumerate(trainer.steps(1)):
         if attempt == 0:
-            trainer._driver.participants.part(step.iteration)
+            trainer._driver.participants.leave_group(step.iteration)
 
 
 def test_a_failed_attempt_is_logged_with_its_duration(

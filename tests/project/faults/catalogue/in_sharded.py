@@ -35,7 +35,7 @@ FAULTS: tuple[Fault, ...] = (
         "not misses", "True",
         "a rank stays in its collective after the death of a sibling",
         (f"{SIBLINGS}test_a_rank_ends_when_the_connection_of_a_sibling_closes",)),
-    Fault("training.sharded.weights:ReplicaStep.close",
+    Fault("training.sharded.weights:ReplicaStep.combine",
         "self._used not in (None, weights)", "False",
         "a weight that is set after the backward pass is silently ignored",
         (f"{SIBLINGS}test_after_a_backward_pass_the_weights_can_only_all_become_zero",)),

@@ -90,7 +90,7 @@ FAULTS: tuple[Fault, ...] = (
         "gradients that the loop body changes are damaged during the transfer",
         (f"{OVERLAP}test_a_gradient_that_the_loop_body_changes_is_sent_as_it_is_in_the_end",)),
     # --- training.group.current_group
-    Fault("training.group.current_group:CurrentGroup.part",
+    Fault("training.group.current_group:CurrentGroup.close_group",
         "gone |= set(range(len(met.participants))) - set(remaining)", "pass",
         "the addresses of dead ranks are never deleted from the store",
         (f"{TRAINING}test_the_first_that_is_left_deletes_the_addresses_of_the_dead",)),

@@ -46,7 +46,7 @@ FAULTS: tuple[Fault, ...] = (
         "bool(self._most)", "False",
         "a loop body that changes gradients has them sent twice in each step, and is never told",
         (f"{HOOKS}test_a_loop_body_that_does_change_gradients_is_told_so_once",)),
-    Fault("training.group.bucket:Bucket.disturbed_only_by_writes",
+    Fault("training.group.bucket:Bucket.detects_writes_exactly",
         "gradient.nbytes == gradient.untyped_storage().nbytes()", "True",
         "accumulation into stacked weights is blamed on the loop body",
         (f"{HOOKS}test_stacked_weights_whose_gradients_share_a_storage_are_not_blamed_on_the_loop_body",)),

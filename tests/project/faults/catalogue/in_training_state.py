@@ -225,7 +225,7 @@ FAULTS: tuple[Fault, ...] = (
         "after a skipped batch, weight decay and momentum still change the weights, and the scheduler advances",
         (f"{TRAINING_STATE}test_an_update_is_made_with_the_learning_rate_that_it_began_with",)),
     Fault("training.driver.context:Context.state_dict",
-        "self.machine.replica is Replica.TORN", "False",
+        "self.machine.freshness is Freshness.TORN", "False",
         "a checkpoint contains half of an update",
         (f"{TRAINING_STATE}test_a_state_that_could_not_be_loaded_is_a_mixture_until_one_is",)),
     Fault("training.driver.context:Context.load",

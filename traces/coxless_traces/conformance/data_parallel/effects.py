@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 from coxless.training.driver.journal import Entry, Journal
 from coxless.training.machine import state as events
-from coxless.training.machine.restore import Ending, beyond, binding, calls_ahead
+from coxless.training.machine.restore import Ending, applicable_ending, beyond, calls_ahead
 from coxless.training.machine.state import Event, Failure, Kind, Need, Phase, State, Waiting
 from coxless_traces.conformance.data_parallel.world import Copy, Machine, Process, Saved, Script, World
 
@@ -307,7 +307,7 @@ class Effects:
             for other, each in world.living().items():
                 if not each.member and (each.machine.holds or each.machine.kind is Kind.CLOSE):
                     world = world.but(other, overtaken=True)
-        ending = binding(world.ending, machine)
+        ending = applicable_ending(world.ending, machine)
         own = beyond(machine, ending)
         found = [each for each in (world.rescued, world.checkpoint) if each and each.copy and each.copy.updates > own]
         saved = max(found, key=lambda each: each.copy.updates if each.copy else 0, default=None)
@@ -353,7 +353,7 @@ class Effects:
 
     def _fail(self, world: World, rank: int) -> World:
         machine, ending = world.of(rank).machine, world.ending
-        final = binding(ending, machine)
+        final = applicable_ending(ending, machine)
         if machine.failure is Failure.STATE_LOST and final and not final.is_owed_by(rank):
             return self.ends(world, rank, 0)
         if machine.failure is Failure.FIRST_LOST and ending and ending.is_left_by_owner(machine):

@@ -2,7 +2,7 @@
 
 from coxless.training.machine import rendezvous
 from coxless.training.machine import state as events
-from coxless.training.machine.state import Kind, Phase, Replica, Verdict
+from coxless.training.machine.state import Freshness, Kind, Phase, Verdict
 from coxless_traces.conformance.data_parallel.effects import Effects
 from coxless_traces.conformance.data_parallel.world import Copy, Machine, Process, Saved, World
 
@@ -23,7 +23,7 @@ class Transfers:
         The collective succeeds on the ranks `done`. Each of those then works out who sends the training state to whom.
         """
         met = events.Met(tuple(self._machine.status(world.of(rank).machine) for rank in members))
-        untorn = [row._replace(replica=world.of(row.rank).untorn or row.replica) for row in met.rows]
+        untorn = [row._replace(freshness=world.of(row.rank).untorn or row.freshness) for row in met.rows]
         if list(met.rows) != untorn and rendezvous.plan(met.rows).verdict is Verdict.LOST:
             lost = rendezvous.plan(untorn).verdict is Verdict.LOST
             world = world.require(lost, "T4", f"ranks {members} could go on, had a transfer not torn a replica")
@@ -71,7 +71,7 @@ class Transfers:
         if not closes:
             world = effects.checked(world, rank, sent, "sends")
             dropped = any(each.copy.updates > sent.updates for each in holders)
-            anew = not world.may_start_over and source.machine.replica is Replica.FRESH
+            anew = not world.may_start_over and source.machine.freshness is Freshness.FRESH
             world = world.require(not (dropped or anew), "T4", f"all go on from {sent} of rank {rank}")
             if not plan.overwrite and len({effects.state_of(each) for each in holders}) > 1:
                 world = effects.loud(world, rank, "the replicas differ")
@@ -103,6 +103,6 @@ class Transfers:
         """Return the job's state after a failed in-place transfer has left the rank's model half overwritten."""
         process = world.of(rank)
         world = world.require(not process.machine.holds, "T4", f"a transfer tears rank {rank}, which holds the state")
-        torn, untorn = Copy(torn=True), process.untorn or process.machine.replica or None
+        torn, untorn = Copy(torn=True), process.untorn or process.machine.freshness or None
         world = world.but(rank, copy=torn, snapshot=process.snapshot and torn, untorn=untorn)
         return self._effects.feed(world, rank, events.Loading())

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from coxless.training.driver.journal import Entry
 from coxless.training.machine import overwrite, rendezvous, steps
 from coxless.training.machine.restore import Ending
-from coxless.training.machine.state import Decided, Event, Kind, Replica, State, Status, Waiting
+from coxless.training.machine.state import Decided, Event, Freshness, Kind, State, Status, Waiting
 
 
 class Machine(NamedTuple):
@@ -129,7 +129,7 @@ class Process(NamedTuple):
     """Whether its script's own variables have seen every step, which a restart undoes."""
     in_place: bool = False
     """Whether the current state transfer may write directly into this rank's model."""
-    untorn: Replica | None = None
+    untorn: Freshness | None = None
     """The status of its model state before a failed transfer left it half overwritten."""
     overtaken: bool = False
     """Whether the crew has dropped this process and then restarted the training, which voids this process's result."""
@@ -248,4 +248,4 @@ def _told(process: Process | int) -> str:
     if isinstance(process, int):
         return f"exit code {process}"
     now = process.machine
-    return f"{now.phase.name}, call {now.call}, {now.replica.name.lower()} at position {now.position}"
+    return f"{now.phase.name}, call {now.call}, {now.freshness.name.lower()} at position {now.position}"

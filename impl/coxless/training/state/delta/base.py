@@ -71,7 +71,9 @@ class Assembly:
         own = {at: base.tensors[entry.path] for at, entry in sent.items() if entry.fits(base.tensors.get(entry.path))}
         shared = _overlapping(own)  # a write into one would change the other
         self._own = {at: tensor for at, tensor in own.items() if at not in shared}
-        self._writable = {at for at, tensor in self._own.items() if base.writable(sent[at].path) and _is_dense(tensor)}
+        self._writable = {
+            at for at, tensor in self._own.items() if base.writable(sent[at].path) and _is_writable_in_place(tensor)
+        }
         self._in_place = base.before_write is not None and manifest.nbytes > STAGED_BYTES
         self._is_torn = False
         self._targets: dict[int, Tensor] = {}
@@ -134,7 +136,7 @@ def _span(tensor: Tensor) -> int:
     return 1 + int(sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True)))
 
 
-def _is_dense(tensor: Tensor) -> bool:
+def _is_writable_in_place(tensor: Tensor) -> bool:
     """Whether a tensor can be written in place: no two elements share memory, and it is no inference tensor."""
     room = 1
     for stride, size in sorted(zip(tensor.stride(), tensor.shape, strict=True)):

@@ -40,7 +40,7 @@ def base_of(state: TrainingState) -> Base:
     def writable(path: Path) -> bool:
         if path[0] == "registered":
             return len(path) == 3 and path[1] in modules
-        return (path[0] in ("model", "parameters") and len(path) == 2) or _is_moment(path)
+        return (path[0] in ("model", "parameters") and len(path) == 2) or _is_optimizer_state(path)
 
     try:
         return Base(state.state_dict(), writable)
@@ -59,12 +59,12 @@ def replicated_in(state: TrainingState) -> Callable[[Path], bool]:
     def replicated(path: Path) -> bool:
         if path[0] == "model" and not names:
             names.update(name for name, _ in state.model.named_parameters(remove_duplicate=False))
-        return _is_moment(path) or (path[0] == "model" and len(path) == 2 and path[1] in names)
+        return _is_optimizer_state(path) or (path[0] == "model" and len(path) == 2 and path[1] in names)
 
     return replicated
 
 
-def _is_moment(path: Path) -> bool:
+def _is_optimizer_state(path: Path) -> bool:
     return path[0] == "optimizer" and "param_groups" not in path[1:3]
 
 
@@ -120,7 +120,7 @@ def prepared(state: TrainingState, hints: SizeHints) -> Base | None:
     if not expected and sum(tensor.nbytes for tensor in base.tensors.values()) <= bases.STAGED_BYTES:
         return None
     base.hash_ahead()
-    lacking = expected - _sizes(tensor for path, tensor in base.tensors.items() if _is_moment(path))
+    lacking = expected - _sizes(tensor for path, tensor in base.tensors.items() if _is_optimizer_state(path))
     gradients = _sizes(each for each in state.parameters() if each.requires_grad and each.grad is None)
     with suppress(RuntimeError):  # out of memory, which the transfer reports if it lasts
         base.reserve = Reserve([*lacking.elements(), *[pace.LARGEST_QUANTUM] * BUFFERS], gradients.elements())

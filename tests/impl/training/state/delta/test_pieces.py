@@ -15,7 +15,7 @@ from coxless._internal.trees.pieces import Piece, cut
 from coxless.errors import CorruptStateError
 from coxless.training.state import pace
 from coxless.training.state.delta import schedule
-from coxless.training.state.delta.base import _is_dense
+from coxless.training.state.delta.base import _is_writable_in_place
 from coxless.training.state.delta.loaded import Received
 from coxless.training.state.delta.manifest import announcement, read, tensors_by_path
 from coxless.training.state.delta.memory import RESERVE_FROM_BYTES, Reserve
@@ -143,5 +143,5 @@ def test_pieces_of_up_to_half_a_message_travel_together_although_larger_ones_lie
 
 def test_a_tensor_is_written_in_place_in_any_order_of_its_dimensions_and_never_if_its_elements_overlap():
     whole = torch.empty(2, 3, 4)
-    assert all(_is_dense(whole.permute(order)) for order in permutations(range(3)))
-    assert not any(map(_is_dense, [whole.flatten().unfold(0, 4, 2), whole[:1].expand(2, 3, 4)]))
+    assert all(_is_writable_in_place(whole.permute(order)) for order in permutations(range(3)))
+    assert not any(map(_is_writable_in_place, [whole.flatten().unfold(0, 4, 2), whole[:1].expand(2, 3, 4)]))

@@ -6,7 +6,7 @@ during its next training step.
 
 from typing import NamedTuple
 
-from coxless.training.machine.state import Decided, Done, Event, Phase, Replica, State
+from coxless.training.machine.state import Decided, Done, Event, Freshness, Phase, State
 from coxless.training.machine.steps import transition
 from coxless.training.machine.text import event_of
 
@@ -57,7 +57,7 @@ class DeferringMachine:
             if state.phase is not (Phase.SYNC if isinstance(event, Deferred) else Phase.COMPUTE):
                 raise RuntimeError(f"the training cannot take {event} in phase {state.phase.name}")
             if isinstance(event, Filled):
-                self.state = state._replace(replica=Replica.CURRENT, position=event.position, stopped=False)
+                self.state = state._replace(freshness=Freshness.CURRENT, position=event.position, stopped=False)
             self._unfilled = isinstance(event, Deferred)
         elif self._unfilled and isinstance(event, Done) and state.phase is Phase.SYNC:
             self.state = state._replace(phase=Phase.BEGIN)

@@ -5,7 +5,7 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from coxless.training.machine import text
-from coxless.training.machine.state import Decided, Phase, Reduced, Replica, Waiting
+from coxless.training.machine.state import Decided, Freshness, Phase, Reduced, Waiting
 from coxless_traces.conformance.data_parallel.recorded.deferral import RecordedEvent, recorded_event
 from coxless_traces.recordings.files import Flaw, Line, RecordedLines
 
@@ -20,7 +20,7 @@ class Start(NamedTuple):
     nonce: str
     rank: int
     waiting: Waiting
-    replica: Replica
+    replica: Freshness
     position: int
     optimizers: int
     scaler: bool
@@ -80,7 +80,7 @@ def read_entries(file: RecordedLines, unreadable: list[Flaw]) -> Iterator[Start 
 def _start(line: Line) -> Start:
     if line["version"] != text.VERSION:
         raise ValueError(f"its events are of version {line['version']!r}, and this coxless reads {text.VERSION}")
-    fields = line | {"waiting": Waiting[line["waiting"]], "replica": Replica[line["replica"]]}
+    fields = line | {"waiting": Waiting[line["waiting"]], "replica": Freshness[line["replica"]]}
     for name, kind in Start.__annotations__.items():
         if type(fields[name]) is not kind:
             raise ValueError(f"{name} is no {kind.__name__}")

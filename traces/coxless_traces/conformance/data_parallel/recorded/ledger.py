@@ -6,7 +6,7 @@ The check uses the recorded optimizer steps and crew decisions, and is independe
 from enum import Enum
 
 from coxless.training.machine import state as events
-from coxless.training.machine.state import Phase, Replica
+from coxless.training.machine.state import Freshness, Phase
 from coxless_traces.conformance.data_parallel.recorded.decisions import Decision
 from coxless_traces.conformance.data_parallel.recorded.deferral import Deferred, Filled
 from coxless_traces.conformance.data_parallel.recorded.entries import DisagreementError, Entry, Start
@@ -36,7 +36,7 @@ class Ledger:
         self._phase, self._attempt = Phase.SCRIPT, _Attempt.NONE
         self._position = start.position
         """The replica's observed position, as opposed to the one that the events claim."""
-        self._torn = start.replica is Replica.TORN
+        self._torn = start.replica is Freshness.TORN
         self._unfilled = False
         """Whether the process still waits for parameters that are sent late (see `Deferred`)."""
         self._reduced: Entry | None = None
@@ -130,7 +130,7 @@ class Ledger:
         self._first = min((row.since, row.rank) for row in event.rows)[1]
         if self._iteration is not None:
             self._iteration.met.add(self._start.rank)
-            self._iteration.holders_met |= {row.rank for row in event.rows if row.replica == Replica.CURRENT}
+            self._iteration.holders_met |= {row.rank for row in event.rows if row.freshness == Freshness.CURRENT}
 
     def _decided(self, entry: Entry, event: events.Decided, decision: Decision | None) -> None:
         """Mark the pending training step as committed or aborted, and add the new iteration to the run's history.

@@ -10,7 +10,7 @@ class Replay:
     """Replays the recorded events of one process on the training state machine, and compares phases and votes."""
 
     def __init__(self, start: Start) -> None:
-        state = State(start.rank, start.waiting, replica=start.replica, position=start.position)
+        state = State(start.rank, start.waiting, freshness=start.replica, position=start.position)
         self._machine = DeferringMachine(state)
         self._flags: set[str] = set()
         """The votes that the machine has reached in this iteration. After an interrupted call the first one stands."""
