@@ -14,7 +14,7 @@ from coxless.training.driver import step_effects
 from coxless.training.driver.driver import Driver
 from coxless.training.driver.evaluation import Evaluation
 from coxless.training.driver.participants import sum_of
-from coxless.training.machine.steps import counts
+from coxless.training.machine.steps import vote_takes_effect
 from coxless.training.restart.saver import Saver
 from coxless.training.trainer import DataParallel
 from coxless_traces.simulation.faults import Fault
@@ -118,7 +118,7 @@ def complaints() -> dict[str, str]:
     with Mutant(Driver._goes_on_after, "isinstance(error, Terminated)", "False", preempted).applied():
         runs = (preempted(seed).run() for seed in range(QUICK, QUICK + 32))  # in most, a checkpoint is written anyway
         said["has left no checkpoint"] = next((" ".join(run.wrong) for run in runs if run.wrong), "")
-    with Mutant(counts, "state.witnesses <= decided.stayed", "True", first_dies).applied():
+    with Mutant(vote_takes_effect, "state.witnesses <= decided.stayed", "True", first_dies).applied():
         # Only a kill between the all-reduce and the vote shows it. The schedule decides which message that is.
         kills = takewhile(lambda run: run.faults, (first_dies(message).run() for message in count(1)))
         said["S8"] = next((run.wrong[0] for run in kills if run.wrong), "")

@@ -134,7 +134,7 @@ def test_the_reports_of_two_replicas_add_up_as_those_of_their_four_ranks(weights
 
     def main(siblings, _):
         (step := Step(0, None)).weigh(weights[siblings.index], 8)
-        return [ReplicaStep(step, siblings).close(row_of(each[siblings.index])) for each in given]
+        return [ReplicaStep(step, siblings).combine(row_of(each[siblings.index])) for each in given]
 
     flat = totals_of([row_of(numbers) for each in given for numbers in each], weights * 2)
     for rows in on_siblings(main):
