@@ -132,9 +132,10 @@ class Journal:
         return whole | {"model": {**model, **earlier}, CHANGED: {name: model[name] for name in earlier}}
 
     def at_last_call(self) -> dict[str, Any] | None:
-        """Return the training state at the end of the last trainer call, such as a loop, with the journal's entries.
+        """Return the state dict with which the last trainer call, such as a loop, has ended.
 
-        Return None if that state was not kept, or has been overwritten.
+        It also lists the trainer calls that the script has completed, so that a restarted rank can skip them. Return
+        None if that state was not kept, or has been overwritten.
         """
         state = None if self.final is None else self.final.state_dict()
         return None if state is None else self.added_to(state | {"final": True})

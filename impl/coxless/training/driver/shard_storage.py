@@ -92,7 +92,7 @@ class ShardStorage(Storage):
         """Yield this rank's saved states after global step `beyond`, newest first, and finally `(None, False)`.
 
         Each comes with True if it is from the checkpoint folder, and False if from the launcher's rescue folder.
-        `begins` means that the job starts from one of them.
+        If the job `begins`, the checkpoint folder is first acquired, unless that has been done.
         """
         below = math.inf
         while any(both := self._rescued_and_saved(beyond, below, begins=begins)):

@@ -78,7 +78,8 @@ class SetUp:
     def resumed(self, state: Mapping[str, Any], *, trained: bool) -> Mapping[str, Any]:
         """Return a checkpoint's state with the hyperparameters that the user has edited since, and log those.
 
-        `trained` says whether this process has already made updates.
+        If the job that wrote the checkpoint was only restarted, edits are logged and not applied. `trained` says that
+        this process has already made updates, which counts as a restart.
         """
         self.end()
         own, saved, record = dict(leaves(self._own, ())), self._leaves(state), state.get(_KEY)

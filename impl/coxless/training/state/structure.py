@@ -39,9 +39,10 @@ class Structure(NamedTuple):
 
     @property
     def agreed(self) -> Words:
-        """The entries that must match on all ranks before they exchange anything else.
+        """What must match on all ranks before they exchange anything else, as a description for each name.
 
-        These are the parameters' dtypes and shapes, the classes (both in `fixed`), and the communication options.
+        That is the parameters' dtypes and shapes, the classes of optimizer, scheduler and registered objects, and the
+        communication options.
         """
         return {**self.fixed, **self.settings}
 
