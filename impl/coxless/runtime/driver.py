@@ -30,7 +30,7 @@ from coxless.protocol.operations import (
 from coxless.protocol.state import NOBODY, NOTHING
 from coxless.protocol.values import Member, corrupt, parse_counter, parse_record
 from coxless.runtime.failure_detector import FailureDetector
-from coxless.runtime.fence import Gate
+from coxless.runtime.fence import Gate, has_permits
 from coxless.runtime.moving import whereabouts
 from coxless.runtime.patience import Patience
 from coxless.runtime.peers import Peers
@@ -131,6 +131,8 @@ class Driver:
     """The run's name is made up, and this rank knows of no iteration of it. So it may still follow another run."""
     gate: Gate | None = None
     """Only on a store that the launchers can move."""
+    may_get_a_gate: bool = False
+    """Whether to ask before each new epoch if the store needs permits. Its launcher may begin with them at any time."""
     peers: Peers = field(init=False)
     waits: Patience = field(init=False)
     """Says how long each wait for the others may take: at most `patience`."""
@@ -489,9 +491,11 @@ class Driver:
     # --- operations that need more than one call
 
     def _compare_set(self, operation: CompareSet) -> str:
-        gate = self.gate if operation.step == "propose_new_epoch" else None
-        if gate is not None and (reply := gate.hold_back(operation)) is not None:
-            return reply
+        if operation.step == "propose_new_epoch":
+            if self.gate is None and self.may_get_a_gate and has_permits(self.connection):
+                self.gate = Gate(self.connection, self.state)
+            if self.gate is not None and (reply := self.gate.hold_back(operation)) is not None:
+                return reply
         return self.connection.compare_set(operation.key, operation.expected, operation.desired)
 
     def _add(self, operation: Add) -> int:

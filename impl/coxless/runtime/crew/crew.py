@@ -165,6 +165,7 @@ class Crew:
             self._driver.belong_to(settled, named=run.in_empty_store is not None)
             self._driver.ask(agree_on_release)
             self._driver.ask(Connection.agree_on_barrier)
+            self._driver.may_get_a_gate = isinstance(store, TCPStore)
             if is_followed(store) or (isinstance(store, TCPStore) and self._driver.ask(has_permits)):
                 self._driver.gate = Gate(connection, self._state)
                 self._driver.ask(announce)

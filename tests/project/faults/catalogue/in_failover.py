@@ -120,7 +120,7 @@ FAULTS: tuple[Fault, ...] = (
          "test_a_newcomer_leaves_a_machine_that_has_moved_with_the_store_its_node_rank_for_a_timeout",)),
     # --- The fence of a job on the protocol
     Fault("runtime.driver:Driver._compare_set",
-        "gate is not None", "False",
+        "self.gate is not None", "False",
         "the ranks on an old store pass the fence, and commit beside the others",
         (f"{FENCES}the_ranks_that_follow_go_on_and_the_one_that_stays_cannot_drop_them",)),
     Fault("runtime.fence:allows",
