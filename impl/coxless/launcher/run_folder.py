@@ -14,16 +14,22 @@ RESCUE_FOLDER = "rescue"
 LEDGER_FILE = "ledger"
 STANDBY_FOLDER = "standby"
 WHEREABOUTS_FILE = "store.json"
+_BLOCK = 4096
 
 
-def write_whereabouts(folder: Path, whereabouts: "Whereabouts") -> bool:
-    """Replace the file through which the ranks follow the store. Returns whether that has worked."""
+def write_whereabouts(folder: Path, whereabouts: "Whereabouts") -> None:
+    """Replace the file through which the ranks follow the store. Raises OSError.
+
+    A spare file reserves a block for the next call, which then works on a full disk too.
+    """
+    folder.mkdir(mode=0o700, exist_ok=True)
+    spare = folder / f"{WHEREABOUTS_FILE}.partial"
+    with open(os.open(spare, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
+        file.write(json.dumps(whereabouts).encode("ascii"))
+        file.truncate()
+    spare.replace(folder / WHEREABOUTS_FILE)
     with contextlib.suppress(OSError):
-        partial = folder / f"{WHEREABOUTS_FILE}.partial"
-        partial.write_text(json.dumps(whereabouts), encoding="ascii")
-        partial.replace(folder / WHEREABOUTS_FILE)
-        return True
-    return False
+        spare.write_bytes(bytes(_BLOCK))
 
 
 def lacks_last_checkpoint(folder: Path) -> bool:

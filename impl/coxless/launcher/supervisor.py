@@ -173,6 +173,7 @@ class Supervisor:
         self._failover: Failover | None = None
         self._whereabouts: Callable[[], Whereabouts] | None = None
         self._told: Whereabouts | None = None
+        self._untold: Whereabouts | None = None
         self._auth_token: AuthToken | None = None
         self._console: Console | None = None
         """`coxless run` sets it. Without one the ranks have pipes, and no input."""
@@ -284,8 +285,15 @@ class Supervisor:
             self._given_store = self._watcher.address = self._marker.address = self._own_failover.store
         if self._whereabouts is None or self._folder is None or self._closed or self._is_displaced:
             return
-        if (now := self._whereabouts()) != self._told and run_folder.write_whereabouts(self._folder, now):
-            self._told = now
+        if (now := self._whereabouts()) != self._told or not os.path.exists(self._folder / run_folder.WHEREABOUTS_FILE):
+            try:
+                run_folder.write_whereabouts(self._folder, now)
+            except OSError as error:
+                if self._untold != now:
+                    logger.error("the ranks cannot be told where the store is, until this is mended: %s", error)
+                self._untold = now
+            else:
+                self._told = now
 
     def _extension_restarts(self) -> bool:
         """Whether the extension restarts the ranks. It takes over once the script is known to keep savepoints."""

@@ -126,7 +126,10 @@ class _Follower:
 
     def _now(self) -> Whereabouts:
         # The launcher deletes the file when it ends, and a process that a rank has started may live on.
-        return found if (found := whereabouts()).addresses else self._known
+        if not (found := whereabouts()).addresses:
+            return self._known
+        self._known = found
+        return found
 
     def address(self) -> str:
         return self._now().addresses[-1]

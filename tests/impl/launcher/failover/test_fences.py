@@ -2,7 +2,7 @@
 
 import json
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from datetime import timedelta
 
 import pytest
@@ -163,6 +163,36 @@ def test_new_ranks_begin_in_a_new_store_only_when_a_member_of_the_old_crew_is_kn
     assert advanced(old) == (2, [0]) and "may be training on there" in site.host.obstacle
     site.host.dead = {0: (f"{prefix_of('run')}{old.member}",)}
     assert advanced(new) == (1, [0]) and not site.host.obstacle
+
+
+def test_a_rank_without_such_a_launcher_needs_a_permit_although_it_has_joined_before_the_first(site):
+    with site._lock:
+        site.board.connection.delete(fence.PERMIT)
+        early, site.has_quorum = site.join(0, 1, follows=False), False
+    site.look()
+    with pytest.raises(coxless.IterationTimeoutError, match="has to permit"):
+        early.advance(timeout=SOON)
+    site.has_quorum = True
+    assert advanced(early) == (1, [0])
+
+
+def test_a_rank_whose_file_is_gone_does_not_return_to_an_earlier_store(site, tmp_path):
+    store = site.join(0, 1).store
+    site.move("m1")
+    with closing(Connection(store)) as first:
+        (tmp_path / WHEREABOUTS_FILE).unlink()
+        with closing(Connection(store)) as second:
+            assert first.store.port == second.store.port == site._servers[-1].port
+
+
+def test_the_file_of_a_move_needs_neither_its_folder_nor_a_new_block_of_the_disk(tmp_path, monkeypatch):
+    folder, moved = tmp_path / "deleted", moving.Whereabouts(("a:1", "b:1"))
+    monkeypatch.setenv(moving.STORE_FILE, str(folder / WHEREABOUTS_FILE))
+    write_whereabouts(folder, moving.Whereabouts(("a:1",)))
+    (spare,) = folder.glob("*.partial")
+    with spare.open("rb") as reserved:
+        write_whereabouts(folder, moved)
+        assert parsed(moving.Whereabouts, reserved.read()) == moving.whereabouts() == moved
 
 
 def test_a_rank_does_not_enter_another_store_at_the_address_of_its_own(site):
