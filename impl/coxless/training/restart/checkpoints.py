@@ -400,9 +400,10 @@ class Checkpoints:
             CheckpointError: There are checkpoints, and none can be read. Or a later version has written them.
             OutageError: The storage fails, or its listing is stale.
         """
+        names = self.names(fresh_names_in)  # first, since a stale listing would also hide another layout
         self.refuse_other_layouts()
         failed, diverged = "", None
-        for position in self._positions_in(self.names(fresh_names_in)):
+        for position in self._positions_in(names):
             if position <= beyond and diverged is None:
                 return None
             if position >= below:
