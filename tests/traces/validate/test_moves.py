@@ -3,6 +3,7 @@
 import json
 import os
 from collections import defaultdict
+from functools import partial
 
 import pytest
 
@@ -36,12 +37,18 @@ def decided_twice(folder):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "task", [split(), pytest.param(split(5, "training", 2, 7, 45.0), marks=long)], ids=["bare", "training"]
+    "task",
+    [split, *(pytest.param(partial(split, seed, "training", 2, lasts=45.0), marks=long) for seed in (8, 2))],
+    ids=["bare", "training", "the end of a training"],
 )
 def test_a_move_is_admitted_in_which_the_old_store_decides_once_more(tmp_path, task):
-    outcome = task.run(tmp_path)
-    assert (outcome.wrong, outcome.faults, outcome.rejoined > 0) == ([], {"move store": 1}, True)
-    assert len(decided_twice(tmp_path)) == 1 and validate(tmp_path).holds
+    for message in range(1, 20):  # which one follows the vote changes with the library
+        (folder := tmp_path / str(message)).mkdir()
+        outcome = task(message=message).run(folder)
+        assert (outcome.wrong, outcome.faults, outcome.rejoined > 0) == ([], {"move store": 1}, True)
+        if decided_twice(folder):
+            break
+    assert len(decided_twice(folder)) == 1 and validate(folder).holds
 
 
 @pytest.mark.slow

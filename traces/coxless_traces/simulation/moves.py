@@ -12,7 +12,7 @@ from coxless.launcher.failover.fences import Fence
 from coxless.protocol import keys
 from coxless.protocol.values import Record, parse_record
 from coxless.runtime.fence import APPLICATION, PERMIT
-from coxless.runtime.moving import follow, is_followed, lasting_address
+from coxless.runtime.moving import Whereabouts, follow, is_followed, is_on_a_lost_machine, lasting_address, whereabouts
 from coxless.stores.torch_stores import address
 from coxless_traces.conformance.protocol.host import Host, permit_of
 from coxless_traces.simulation.machine.scheduler import Process, Scheduler
@@ -26,9 +26,11 @@ DELAYS = (0.001, 0.001, 0.02, 0.7)
 class Moves:
     """The stores of a job, the one that each machine uses, and the launcher that runs the newest."""
 
-    def __init__(self, scheduler: Scheduler, observer: Observer, written: Callable[[str, bytes], object]) -> None:
-        """written: as for a `Server`."""
-        self._scheduler, self._observer, self._written = scheduler, observer, written
+    def __init__(
+        self, scheduler: Scheduler, observer: Observer, written: Callable[[str, bytes], object], hosts: list[list[int]]
+    ) -> None:
+        """written: as for a `Server`. hosts: the ranks of each machine."""
+        self._scheduler, self._observer, self._written, self._hosts = scheduler, observer, written, hosts
         self.servers: list[Server] = []
         self._following: Counter[int] = Counter()
         """By machine, the number of its store."""
@@ -43,7 +45,20 @@ class Moves:
         self.move()
 
     def standins(self) -> list[tuple[object, object]]:
-        return [(is_followed, lambda store: True), (follow, lambda store: None), (lasting_address, address)]
+        return [
+            (is_followed, lambda store: True),
+            (follow, lambda store: None),
+            (lasting_address, address),
+            (whereabouts, self._whereabouts),
+            (is_on_a_lost_machine, lambda member, of_hosts: False),  # the heartbeats tell, which is the slower way
+        ]
+
+    def _whereabouts(self) -> Whereabouts:
+        """After a move, a machine is lost while it has no process on the new store. Each rank counts as a node."""
+        newest, running = len(self.servers) - 1, [each for each in self._scheduler.processes if each.code is None]
+        present = {_machine_of(each) for each in running if "HOST" in each.environment}
+        lost = [each for each in range(len(self._hosts)) if each not in present or self._following[each] != newest]
+        return Whereabouts(lost=tuple(rank for each in lost for rank in self._hosts[each]) if newest else ())
 
     def server_of(self, process: Process) -> Server:
         return self.servers[self._following[_machine_of(process)]]

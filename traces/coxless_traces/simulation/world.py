@@ -26,6 +26,7 @@ from coxless.protocol import keys
 from coxless.protocol.notes import ENDED, HUNG, Eviction, parse_as
 from coxless.runtime.config import REJOIN_TIMEOUT
 from coxless.runtime.launchers import meet_launcher
+from coxless.runtime.moving import STORE_FILE
 from coxless.runtime.peers.reports import report_key
 from coxless.stores.connect import connect
 from coxless_traces.simulation.disk import Disk
@@ -177,7 +178,8 @@ class World:
         """What the library has to find in place of its own."""
         self.server: Any
         """The job's store."""
-        self.moves = Moves(self.scheduler, self.observer, self._written) if setup.store == MOVING else None
+        ranks = [[place.rank for place in host] for host in self.hosts]
+        self.moves = Moves(self.scheduler, self.observer, self._written, ranks) if setup.store == MOVING else None
         if self.moves is not None:
             self.address, self.server = "simulated:29400", self.moves.servers[0]
             self.standins += self.moves.standins()
@@ -227,6 +229,7 @@ class World:
         """Start the supervisor of a host, which starts its ranks."""
         trains = self.setup.loop in ("training", "job")
         environment = {"HOST": str(host)} | ({REJOIN_TIMEOUT: str(self.rejoin_timeout)} if trains else {})
+        environment |= {} if self.moves is None else {STORE_FILE: "simulated"}
         self.supervisors[host] = self.scheduler.process(
             f"supervisor{host}", partial(self._supervise, host), environment
         )
