@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from coxless.launcher import rendezvous
+from coxless.launcher import node as launcher_node
 from coxless.launcher.failover import election, terms
 from coxless.launcher.failover.slowness import Slowness
 from coxless.launcher.node import Node
@@ -143,7 +143,7 @@ def with_a_slow_end_of_the_host(task):
     wait = Node.wait_for_the_others
 
     def after_a_long_write(node, code):
-        rendezvous.time.sleep(12 if node._is_host and code == 1 else 0)
+        launcher_node.time.sleep(12 if node._is_host and code == 1 else 0)
         wait(node, code)
 
     with patch.object(Node, "wait_for_the_others", after_a_long_write):
