@@ -95,17 +95,22 @@ class ShardCheckpoints(Checkpoints):
             super()._clean_up(whole, counts)
         self._remove_debris(saved)
 
-    # The next two look at all shards, so that all ranks keep the same checkpoints.
+    def _visible_shards(self) -> list[Checkpoints]:
+        """Return the folders of all shards, except those on another machine's own disk.
+
+        The clean-up looks at them all, so that all ranks keep the same checkpoints.
+        """
+        return [each for each in self._shards if each.names()]
 
     def _non_finite_in_all_files(self, position: int) -> NonFinite | None:
         if position in self._totals:
             return self._totals[position]
-        counts = [each._non_finite_at(position) for each in self._shards]
-        return _total([each for each in counts if each]) if all(counts) else None
+        counts = [each._non_finite_at(position) for each in self._visible_shards()]
+        return _total([each for each in counts if each]) if counts and all(counts) else None
 
     def _complete(self, names: list[str]) -> list[int]:
-        shards = [each._complete(each.names()) for each in self._shards]
-        return [position for position in shards[0] if all(position in each for each in shards)]
+        shards = [each._complete(each.names()) for each in self._visible_shards()]
+        return [position for position in super()._complete(names) if all(position in each for each in shards)]
 
     def _delete(self, position: int) -> None:
         super()._delete(position)

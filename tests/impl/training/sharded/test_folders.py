@@ -87,12 +87,13 @@ def test_a_shard_keeps_the_last_whole_checkpoint_while_another_cannot_be_written
     ]
 
 
-def save(folder, positions, *, keep, infinite=(), failing=(), resumes=False):
+def save(folder, positions, *, keep, infinite=(), failing=(), resumes=False, shared=True):
     """Saves on two ranks, and returns each one's files. Shard 0 has the `infinite` states, and 1 the `failing` ones."""
 
     def main(siblings, lane):
         index = siblings.index
-        saver = ShardSaver(ShardCheckpoints(folder, index, 2, keep=keep), 2, siblings, patience=5)
+        place = folder if shared else folder / str(index)
+        saver = ShardSaver(ShardCheckpoints(place, index, 2, keep=keep), 2, siblings, patience=5)
         if resumes:
             state = SimpleNamespace(siblings=siblings, structure=lambda: SimpleNamespace(fixed={}))
             ShardStorage(state, saver, lane).furthest(-1)
@@ -118,6 +119,11 @@ def test_all_shards_keep_the_last_finite_checkpoint_of_one_that_has_diverged(tmp
     assert save(tmp_path, range(1, 7), keep=2, infinite=range(3, 99)) == [[6, 5, 2]] * 2
     assert save(tmp_path, range(7, 10), keep=2, infinite=range(3, 99), resumes=True) == [[9, 8, 2]] * 2
     assert save(tmp_path, range(10, 13), keep=2, resumes=True) == [[12, 11]] * 2
+
+
+def test_shards_on_the_disks_of_two_machines_keep_the_same_checkpoints(tmp_path):
+    assert save(tmp_path, range(1, 7), keep=3, shared=False) == [[6, 5, 4]] * 2
+    assert save(tmp_path, range(7, 12), keep=2, infinite=range(8, 99), resumes=True, shared=False) == [[11, 10, 7]] * 2
 
 
 def test_a_checkpoint_that_lacks_a_shard_does_not_count_for_keep(tmp_path):
