@@ -59,7 +59,7 @@ def test_only_survivors_count_as_equivalent():
 @pytest.mark.long
 def test_a_failure_and_a_hang_kill_and_the_tests_cannot_write_outside_their_copy(tmp_path):
     export("HEAD", copy := tmp_path / "copy")
-    path, source = "launcher/drivers/sample.py", "def f(n):\n while n > 0: n = n - 1\n return n"
+    path, source = "savepoints/launcher/drivers/sample.py", "def f(n):\n while n > 0: n = n - 1\n return n"
     (copy / "impl/coxless" / path).write_text(source)
     (copy / "tests/test_sample.py").write_text(
         "import os\nfrom coxless.savepoints.launcher.drivers.sample import f\n"
