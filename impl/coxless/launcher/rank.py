@@ -70,6 +70,8 @@ class Rank:
         """A finding: the launcher that has claimed this rank since."""
         self.superseded: str | None = None
         """A finding: the token of a member that has a successor."""
+        self.is_replaced = False
+        """Whether its last process has ended because a newer one has joined in its place."""
         self.returncode: int | None = None
         """Of its last process that has ended."""
         self.last_lines: deque[str] = deque(maxlen=100)
@@ -230,7 +232,8 @@ class Rank:
         else:
             delay = self._policy.delay(exited)
         if delay is None:
-            self._end(Kind.GAVE_UP, abandon=ending.cause != REPLACED)
+            self.is_replaced = ending.cause == REPLACED
+            self._end(Kind.GAVE_UP, abandon=not self.is_replaced)
             self._report(Kind.GAVE_UP, self.number, code=code, signal=number, detail=detail)
         else:
             self.restart_at = time.monotonic() + delay.total_seconds()

@@ -6,6 +6,7 @@ the job's store: that this one is dead, or has ended for good.
 
 import contextlib
 import logging
+import os
 import socket
 import threading
 import time
@@ -175,7 +176,8 @@ class ReplicaSupervisor(Supervisor):
     def _close(self) -> None:
         if self._delegate is not None:
             # After a signal another launcher may take this place, so the other hosts may wait for that.
-            self._delegate.close(for_good=self._stop_code is None)
+            is_replaced = any(rank.is_replaced for rank in self._ranks.values())
+            self._delegate.close(for_good=self._stop_code is None and not is_replaced)
         super()._close()
         if self._job_server is not None:
             self._job_server.close()
@@ -242,11 +244,17 @@ class _Delegate:
         self._hangs.look(connection, seconds)
         hang, host.hang = host.hang, None
         # The ranks of a host notice when one of them hangs. When all do, only the other hosts can tell.
-        if hang is not None and note is not None and note.pid == self._pid_of_leader():
-            for rank in self._ranks:
-                if (token := rank.token) is not None and (process := rank.process) is not None:
-                    rank.hang = Hang(token, process.pid, hang.reason)
+        leader = self._ranks[0].process
+        if hang is None or note is None or leader is None or leader.pid not in (note.pid, _group_of(note.pid)):
+            return
+        for rank in self._ranks:
+            if (token := rank.token) is not None and (process := rank.process) is not None:
+                # Under a shell script only the leader's Python is known, and can be asked for its stacks.
+                pid = process.pid if leader.pid == note.pid else note.pid
+                rank.hang = Hang(token, pid, hang.reason)
 
-    def _pid_of_leader(self) -> int | None:
-        process = self._ranks[0].process
-        return None if process is None else process.pid
+
+def _group_of(pid: int) -> int | None:
+    with contextlib.suppress(OSError, OverflowError):
+        return os.getpgid(pid) if pid > 0 else None
+    return None

@@ -290,7 +290,7 @@ class Supervisor:
                 run_folder.write_whereabouts(self._folder, now)
             except OSError as error:
                 if self._untold != now:
-                    logger.error("the ranks cannot be told where the store is, until this is mended: %s", error)
+                    logger.error("the ranks cannot be told of lost machines, or of a move of the store: %s", error)
                 self._untold = now
             else:
                 self._told = now

@@ -1,10 +1,14 @@
 """`coxless run --sharded` makes each machine a host, unless the script's source shows savepoints."""
 
+import sys
+
 import pytest
 from click.testing import CliRunner
 
 from coxless.cli.run_command import run
+from coxless.launcher.dead_marks import DeadMarker
 from coxless.launcher.rank_process import whole_environment
+from coxless.launcher.replica import Replica, ReplicaSupervisor
 from tests.impl.savepoints.decorator import counter
 from tests.impl.savepoints.launcher.machines.conftest import machines  # noqa: F401
 from tests.project.tiers.older_torch.marks import needs_elastic
@@ -23,6 +27,25 @@ with coxless.hosts.join_from_env() as crew:
         weight(step.shard(-torch.arange(4.0, dtype=torch.float64) - step.position)[:, None]).mean().backward()
 print("result", weight.weight.item())
 """
+HANGING = """
+import datetime, os, time, torch
+from torch.distributed.fsdp import fully_shard
+import coxless.hosts
+from coxless.training import DataParallel
+
+def hang(): time.sleep(600)
+
+weight = torch.nn.Linear(1, 1, bias=False, dtype=torch.float64)
+torch.nn.init.zeros_(weight.weight)
+with coxless.hosts.join_from_env() as crew:
+    fully_shard(weight, mesh=crew.device_mesh("cpu"))
+    optimizer = torch.optim.SGD(weight.parameters(), lr=1)
+    for step in DataParallel(crew, weight, optimizer, timeout=datetime.timedelta(seconds=5)).steps(12):
+        if (os.environ["RANK"], os.environ["TORCHELASTIC_RESTART_COUNT"], step.position) == ("1", "0", 5):
+            hang()
+        weight(step.shard(-torch.arange(4.0, dtype=torch.float64) - step.position)[:, None]).mean().backward()
+    print("result", weight.weight.full_tensor().item())
+"""
 
 
 @pytest.mark.processes
@@ -33,6 +56,29 @@ def test_a_loop_on_a_crew_of_hosts_survives_a_kill(machines, tmp_path):  # noqa:
     launchers = start(0), start(1)
     assert machines.finish(*launchers) == dict.fromkeys(range(4), f"result {sum(1.5 + each for each in range(12))}")
     assert "rank 3 restarted" in launchers[1].output
+
+
+@pytest.mark.processes
+@pytest.mark.long
+def test_a_host_that_hangs_under_a_shell_script_is_restarted_and_shows_its_stack(machines, tmp_path):  # noqa: F811
+    (tmp_path / "train.py").write_text(HANGING)
+    (script := tmp_path / "train.sh").write_text(f"#!/bin/sh\n{sys.executable} {tmp_path}/train.py | cat\n")
+    script.chmod(0o755)
+    start = machines.job(script, "--sharded --nnodes 2 --no-python")
+    launchers = start(0), start(1)
+    assert machines.finish(*launchers) == dict.fromkeys(range(2), f"result {sum(1.5 + each for each in range(12))}")
+    assert "rank 1 restarted" in launchers[1].output and "line 7 in hang" in launchers[1].output
+
+
+@pytest.mark.processes
+@pytest.mark.long
+@pytest.mark.parametrize(("cause", "is_abandoned"), [("REFUSED", True), ("REPLACED", False)])
+def test_a_host_that_was_replaced_does_not_say_that_its_successor_has_ended_for_good(monkeypatch, cause, is_abandoned):
+    script = f"from coxless.runtime.launchers import *; tell_ending(Ending({cause}, 'an error')); exit(1)"
+    supervisor = ReplicaSupervisor([sys.executable, "-c", script], Replica(1, 2, None, "job"), ranks=1)
+    monkeypatch.setattr(DeadMarker, "abandon", lambda _, number: abandoned.append(number))
+    abandoned = []
+    assert supervisor.run() == 1 and (1 in abandoned) == is_abandoned
 
 
 @pytest.mark.processes
