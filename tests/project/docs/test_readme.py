@@ -1,6 +1,7 @@
 """The four uses of the README work as they are printed: from an installed wheel, in an empty folder."""
 
 import re
+import shutil
 import sys
 from pathlib import Path
 
@@ -28,12 +29,16 @@ def test_the_command_lines_of_the_four_uses_run_from_a_wheel(tmp_path):
 
     told = {}
     for line, command in re.findall(r"^    ((?:\w+=\S+ )?coxless (\w+).*)$", USES, re.MULTILINE):
-        if command != "serve":  # test_first_minutes.py has the store and its ranks
+        if "--code" in line:
+            shutil.copy(ROOT / "examples/own_code/naive.py", empty)
+            flaw = run(line, exits_with=1, shell=True, cwd=empty, env=environment)
+        elif command != "serve":  # test_first_minutes.py has the store and its ranks
             told[command] = told.get(command, "") + run(line, shell=True, cwd=empty, env=environment)
 
     assert list(told) == ["run", "hypothesis", "fuzz", "check", "trace", "picture", "replay", "validate", "report"]
     assert "epoch 9: loss" in told["run"]
-    assert told["hypothesis"].count("no run failed") == USES.count("    coxless hypothesis")
+    assert told["hypothesis"].count("no run failed") == USES.count("    coxless hypothesis") - 1
+    assert "The property 'progress' is violated" in flaw
     assert "with the library on the store tcp" in told["hypothesis"]
     assert "no run failed" in told["fuzz"]
     assert "hardened: holds" in told["check"]

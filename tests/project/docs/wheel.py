@@ -13,9 +13,9 @@ from packaging.requirements import Requirement
 ROOT = Path(__file__).parents[3]
 
 
-def run(*command, **options):
+def run(*command, exits_with=0, **options):
     done = subprocess.run(*command, capture_output=True, text=True, timeout=240, **options)
-    assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
+    assert done.returncode == exits_with, f"{command}\n{done.stdout}{done.stderr}"
     assert "NumPy" not in done.stdout + done.stderr, "torch warns if it is imported without numpy"
     return done.stdout
 
