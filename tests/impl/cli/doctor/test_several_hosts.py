@@ -82,7 +82,7 @@ def test_a_silent_name_server_is_worth_a_warning_only_behind_nscd(tmp_path: Path
         doctor = f"coxless doctor --ranks 1 --store {cluster.serve()}"
         assert "warn" not in host.run(doctor)
 
-        host.start("nscd --foreground --config-file nscd.conf")
+        host.start("nscd --foreground --config-file nscd.conf", RES_OPTIONS="")  # not the tests' short timeout
         cluster.until(lambda: host.attempt("test -S /run/nscd/socket")[0] == 0, "nscd listens")
         (warning,) = (line for line in host.run(doctor).splitlines() if line.startswith("warn  names"))
         assert "a reverse lookup takes over 2 s" in warning
