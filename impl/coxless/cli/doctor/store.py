@@ -84,9 +84,10 @@ def check_lookup(store: str | None, *, alone: bool) -> list[Finding]:
         with suppress(CoxlessError):  # the check of the interfaces tells that
             own_address = own_host() or own_address
     lookup = threading.Thread(target=look_up_as_the_store, args=(own_address,), name="coxless-lookup", daemon=True)
+    began = time.monotonic()
     lookup.start()
     lookup.join(SLOW_LOOKUP)
-    if not lookup.is_alive():
+    if time.monotonic() - began < SLOW_LOOKUP:  # not `is_alive`: Python 3.11.2 holds the GIL until the lookup ends
         return []
     text = (
         f"a reverse lookup takes over {SLOW_LOOKUP:g} s, and a TCPStore stands still for one as it connects: a daemon "
