@@ -28,6 +28,7 @@ from coxless.protocol.operations import (
     Wait,
 )
 from coxless.runtime.failure_detector import FailureDetector
+from coxless.runtime.fence import PERMIT
 from coxless.runtime.patience import Patience
 from coxless.runtime.peers import Peers
 from coxless_traces.simulation.network.tcp_store import CANCELED, STOP_WAITING
@@ -152,6 +153,8 @@ class Rank:
             case CompareSet(step, key, expected, desired):
                 if step in ("create_register", "restore_register"):
                     yield None, "compare_set", keys.RUN, b"", RUN.encode()
+                elif step == "propose_new_epoch":
+                    yield from self._read(PERMIT)
                 return (yield None, "compare_set", key, expected.encode(), desired.encode()).decode()
             case Read(_, key):
                 return (yield from self._read(key))
