@@ -12,6 +12,8 @@ import torch
 from torch.distributed.distributed_c10d import Store
 
 from coxless.protocol.operations import ConnectionBroken
+from coxless.protocol.variables import variable
+from coxless.runtime.peers.links import INTERFACE
 from coxless.stores.connection import LazyConnection, quiet_connection
 from coxless.training.group.crew_interface import CrewLike, IterationLike
 from coxless.training.group.epoch_group import EpochGroup, IsCalm, MakeBackend, Watch, open_group, prefix_of_meeting
@@ -134,7 +136,7 @@ class Cleaner:
 
     def _delete(self, epoch: str, indices: list[int], backend: str | MakeBackend) -> None:
         connection, prefix = self._connection.get(), f"{prefix_of_meeting(epoch)}/"
-        interfaces = os.environ.get("GLOO_SOCKET_IFNAME", "").count(",") + 1
+        interfaces = (variable(INTERFACE, os.environ) or "").count(",") + 1
         names = [f"{prefix}{interface}/{index}" for interface in range(interfaces) for index in indices]
         for key in names if backend == "gloo" else connection.list_keys():
             if key.startswith(prefix):
