@@ -100,21 +100,20 @@ def first_failure(seed):
 
 
 def statements_run():
-    """Of the statements in the functions of each file of `training/`: how many a search runs, and their number."""
+    """Of the statements in the functions of `training/`: how many a search runs, and how many there are."""
     import coverage
 
     folder = Path(import_module("coxless.training").__file__).parent
     tracer = coverage.Coverage(None, config_file=False, concurrency=["greenlet", "thread"], include=f"{folder}/*")
     with tracer.collect():
         assert first_failure(0) == (None, SCRIPTS)
-    run, total = Counter(), Counter()
+    run = total = 0
     for path in folder.rglob("*.py"):
         functions = (each for each in ast.walk(ast.parse(path.read_text())) if isinstance(each, ast.FunctionDef))
         inside = {line for each in functions for line in range(each.body[0].lineno, each.end_lineno + 1)}
         _, statements, _, missing, _ = tracer.analysis2(str(path))
-        name = path.relative_to(folder).as_posix()
-        total[name] = len(inside.intersection(statements))
-        run[name] = len(inside.intersection(statements).difference(missing))
+        total += len(inside.intersection(statements))
+        run += len(inside.intersection(statements).difference(missing))
     return run, total
 
 
@@ -196,8 +195,5 @@ def test_the_default_search_finds_a_known_fault(fault, tmp_path):
 @pytest.mark.long
 def test_the_default_search_passes_and_runs_four_fifths_of_the_training():
     run, total = apart(statements_run)
-    # The simulated ranks have no FSDP, so `generated.sharded` has scripts of its own for these files.
-    flat = [name for name in total if not name.startswith(("sharded/", "driver/shard_"))]
-    reached, reachable = (sum(each[name] for name in flat) for each in (run, total))
-    print(f"{run.total()} of {total.total()} statements, and {reached} of {reachable} without the sharded model's")
-    assert reached >= 0.8 * reachable
+    print(f"{run} of {total} statements")
+    assert run >= 0.8 * total
