@@ -29,5 +29,11 @@ def test_data_parallel_survives_a_kill_with_the_weights_of_plain_torch(gpus, bac
     check_weights(job, 2)
 
 
+def test_the_survivors_keep_their_gpus_when_their_places_in_the_group_change(gpus):
+    job = gpus.run("data_parallel.py", 3, *FLAGS, FAULTS="kill:0:6", BACKEND="nccl")
+    assert job.told("rank_restarted", "rank") == [0]
+    check_weights(job, 3)
+
+
 def test_data_parallel_trains_on_one_gpu(gpus):
     check_weights(gpus.run("data_parallel.py", 1, BACKEND="nccl"), 1)

@@ -17,7 +17,7 @@ from coxless._internal.pytorch.private import custom_device_type
 from coxless.protocol.variables import set_default, variable
 
 ALIASES = {"nccl-legacy": "nccl"}
-"""From torch 2.15 on, "nccl-legacy" names the backend that `make_nccl` creates, and "nccl" a new one."""
+"""Torch 2.15 has two backends for NCCL. For both names `make_nccl` takes `ProcessGroupNCCL`: from 2.16 on, the new."""
 _NONBLOCKING = "TORCH_NCCL_USE_COMM_NONBLOCKING"
 _HANGS_WHEN_NONBLOCKING = (2, 26)
 """The version of NCCL that hangs at random in non-blocking mode: pytorch/pytorch#153960."""
@@ -48,7 +48,7 @@ def _version() -> tuple[int, ...]:
 
 
 def make_nccl(store: Store, rank: int, size: int, timeout: timedelta) -> Any:
-    """Create an NCCL process group, which connects in its first collective. Raises ValueError without NCCL."""
+    """Create an NCCL process group for this thread's current GPU. Raises ValueError without NCCL."""
     if not hasattr(dist, "ProcessGroupNCCL"):
         raise ValueError(
             f'the backend is "nccl", and torch {torch.__version__} was built without it: install a torch for CUDA, or '
@@ -57,6 +57,9 @@ def make_nccl(store: Store, rank: int, size: int, timeout: timedelta) -> Any:
     options = dist.ProcessGroupNCCL.Options()
     set_timeout(options, timeout)
     options.config.blocking = int(variable(_NONBLOCKING, os.environ) == "0")
+    if dist.ProcessGroupNCCL is getattr(dist, "ProcessGroupNCCL2", None):
+        # Unless it is told, this backend takes the GPU whose number is `rank`.
+        return dist.ProcessGroupNCCL(store, rank, size, options, torch.device("cuda", torch.cuda.current_device()))
     return dist.ProcessGroupNCCL(store, rank, size, options)
 
 
