@@ -45,7 +45,16 @@ class ShardAttempt(Attempt):
 
     def _average(self, *, early: bool) -> tuple[Update, Mapping[str, Any], int | None]:
         update, sums, buffers_from = super()._average(early=early)
+        if early and self._is_split():
+            self._postpone_first_part()
         return update, reported_of(sums), buffers_from
+
+    def _postpone_first_part(self) -> None:
+        """Make the buffers of the replica's first rank the pending ones, which a `break` takes without a collective."""
+        pending = self.pending_buffers.values
+        changed = self._siblings.gather("the buffers", sorted({*self._changed_buffers(), *pending}))
+        if came := self._of_first_part(changed, self._state.contents.buffers() | pending):
+            self._postpone(came)
 
     def _before_average(self) -> list[float]:
         report = self._replica.combine(super()._before_average())
@@ -95,15 +104,20 @@ class ShardAttempt(Attempt):
             )
         return all(finite)
 
+    def _is_split(self) -> bool:
+        """Whether the model has buffers, and the ranks of this replica have different samples to change them with."""
+        return self._siblings.parts > 1 and bool(self._state.contents.buffers())
+
     def _changed_buffers(self) -> list[str]:
-        is_split = self._siblings.parts > 1 and self._state.contents.buffers()
-        return sorted(self._host.snapshot.buffers.kept.changed()) if is_split else []
+        return sorted(self._host.snapshot.buffers.kept.changed()) if self._is_split() else []
 
     def _share_buffers(self, changed: list[list[str]]) -> None:
-        if names := {name for each in changed for name in each}:
-            own = {name: each for name, each in self._state.contents.buffers().items() if name in names}
-            came = self._siblings.of_first_part(own)
-            if self._siblings.part:
-                put_buffers(
-                    self._state.model, {name: each.to(own.get(name, each).device) for name, each in came.items()}
-                )
+        if came := self._of_first_part(changed, self._state.contents.buffers()):
+            put_buffers(self._state.model, came)
+
+    def _of_first_part(self, changed: list[list[str]], own: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Broadcast the buffers that any rank has `changed` from the first data-parallel rank, which itself gets {}."""
+        if not (names := {name for each in changed for name in each}):
+            return {}
+        came = self._siblings.of_first_part({name: each for name, each in own.items() if name in names})
+        return {name: each.to(own.get(name, each).device) for name, each in came.items() if self._siblings.part}
