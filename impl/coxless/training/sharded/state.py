@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from coxless._internal.pytorch.dtensors import is_dtensor, local, offsets_of, with_local
@@ -77,6 +78,8 @@ class ShardedState(TrainingState):
         """
         super().__init__(*arguments)
         self.layout, self.siblings, self.contents = layout, siblings, _ShardedContents(self.model)
+        # An optimizer that draws has to update a parameter alike on all ranks that have a copy of it.
+        self.seed = siblings.decide("the set-up", torch.initial_seed)
         self.scale = GradientScale(layout)
         self.has_partial_gradients = False
         """Whether `complete_gradients` has ever redistributed a gradient. The all-reduce then waits for backward()."""
