@@ -43,10 +43,9 @@ def restore(context: Context) -> Event:
     if ending is not None:
         # A rank that returns after an eviction may have the final state, but must not repeat what the others have done
         # since. It exits before the rendezvous, where it would fail a rank that has to run the code after the loop.
-        outlived = (
-            context.health is not None and context.health.was_in_quarantine and context.machine.kind is not Kind.CLOSE
-        )
-        if outlived and not ending.is_owed_by(context.machine.rank):
+        health = context.health  # in a sharded replica only the first rank has one
+        was_evicted = context.siblings.decide("a late return", lambda: health is not None and health.was_in_quarantine)
+        if was_evicted and context.machine.kind is not Kind.CLOSE and not ending.is_owed_by(context.machine.rank):
             _late(context, ending)
         return machine.Restored(ending.floor)
     finished = context.progress.loop_ending(context.machine.total) is not None

@@ -67,14 +67,14 @@ class Siblings(Alone):
         """Called during waits. On the replica's leader it relays a fault to ranks that wait for other replicas."""
         self._timeout, self._since, self._deadline = timeout.total_seconds(), 0.0, math.inf
         self._longest = longest.total_seconds()
-        self._leaving = threading.Event()
+        self._leaving, self._background = threading.Event(), Background()
         self._group = open_group(
             lane.local.store,
             f"siblings:{lane.meeting}",
             self.index,
             self.size,
             watch=self._trouble,
-            background=Background(),
+            background=self._background,
             timeout=_FOR_EVER,
         )
         deaths, overdue = watch_deaths(lane.local), overdue_after(lane.timing)
@@ -222,6 +222,7 @@ class Siblings(Alone):
             with suppress(CollectiveError):
                 self._exchange(_LEAVING, "")
         self._group.close(last=True)
+        self._background.end(lambda: None)
 
     def _trouble(self) -> str | None:
         if time.monotonic() > self._deadline:
