@@ -112,15 +112,13 @@ class Director:
         if fault.kind in GRAY and all_train:
             return True  # the library itself has to spare a holder
         struck = self._struck(fault)
-        units = world.hosts if world.setup.hosts else [[place] for place in places]
-        spared = (unit for unit in units if not any(place in struck for place in unit))
+        spared = (unit for unit in world.units if not any(place in struck for place in unit))
         return places[fault.rank].runs and any(all(map(self._trains, unit)) for unit in spared)
 
     def _spares_the_last_decision(self, fault: Fault) -> bool:
         """Whether the ranks that stay know all that was told to any rank. Else they would rightly decide it again."""
         world, struck = self._world, self._struck(fault)
-        units = world.hosts if world.setup.hosts else [[place] for place in world.places]
-        spared = [place for unit in units if not any(each in struck for each in unit) for place in unit]
+        spared = [place for unit in world.units if not any(each in struck for each in unit) for place in unit]
         told = {place.rank: place.iteration.number for place in world.places if place.iteration}
         return any(told[place.rank] == max(told.values()) for place in spared)
 

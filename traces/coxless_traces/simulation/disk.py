@@ -8,6 +8,7 @@ from typing import Any
 
 from coxless.training.driver import storage
 from coxless.training.restart.checkpoints import Checkpoints
+from coxless.training.sharded.saver import ShardCheckpoints
 from coxless.training.state.structure import Words
 from coxless_traces.simulation.machine.scheduler import Process, Scheduler
 from coxless_traces.simulation.machine.standins import OfEachProcess
@@ -38,6 +39,8 @@ class Disk:
         """The weights that the script has saved at its end."""
         self._failed = 0
         """The furthest position whose checkpoint has failed."""
+        self._stamps: dict[int, list[object]] = {}
+        """By position, the update that the file of each shard is from."""
         self._iteration = self._position = 0
         """The latest iteration with a known position, and that position."""
         self._floor: int | None = None
@@ -51,6 +54,7 @@ class Disk:
         """What the library has to find in place of its own."""
         return [
             (Checkpoints, type("Checkpoints", (_Checkpoints,), {"disk": self})),
+            (ShardCheckpoints, type("ShardCheckpoints", (ShardCheckpoints, _Checkpoints), {"disk": self})),
             (storage._named, OfEachProcess(self._scheduler, Counter)),  # or no process would find another's rescue
         ]
 
@@ -69,6 +73,13 @@ class Disk:
             self.newest = max(self.newest, position)
         else:
             self._failed = max(self._failed, position)
+
+    def shard_written(self, position: int, shard: Mapping[str, Any]) -> None:
+        """Note that one file of a sharded checkpoint is complete. `shard` is its entry of that name."""
+        stamps = self._stamps.setdefault(position, [None] * shard["size"])
+        stamps[shard["index"]] = shard["stamp"]
+        if len(set(stamps)) == 1:
+            self.written(position, whole=True)
 
     def waits_while_it_hangs(self, position: int) -> None:
         """The training goes on without such a checkpoint, so it counts as failed until it is complete."""
@@ -109,12 +120,16 @@ class _Checkpoints(Checkpoints):
         disk = self.disk
         disk.on_write()
         disk.takes_time()
-        if self.folder == disk.folder:
-            disk.waits_while_it_hangs(state["position"])
+        folder, position = Path(str(self.folder)), state["position"]
+        is_shared = folder.is_relative_to(disk.folder)  # and not a supervisor's rescue folder
+        if is_shared:
+            disk.waits_while_it_hangs(position)
         if not (full := disk.full):
             super().write(state, trains)
-            disk.on_written(Path(str(self.folder), f"position-{state['position']:09d}.pt"))
-        if self.folder == disk.folder:  # and not a supervisor's rescue folder
-            disk.written(state["position"], whole=not full)
+            disk.on_written(folder / f"position-{position:09d}.pt")
+        if is_shared and "shard" in state and not full:
+            disk.shard_written(position, state["shard"])
+        elif is_shared:
+            disk.written(position, whole=not full)
         if full:
             raise OSError(ENOSPC, "No space left on device")

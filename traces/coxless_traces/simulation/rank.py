@@ -61,6 +61,10 @@ class WatchedCrew:
             self._place.iteration, self._place.entered = iteration, world.scheduler.now
             return iteration
 
+    def _lane(self) -> Any:
+        """The crew of a sharded model. It advances through this one."""
+        return type(self._crew)._lane(self)
+
     def trouble(self) -> str | None:
         with _within(self._world, "trouble", A_FEW_SECONDS):
             trouble: str | None = self._crew.trouble()
@@ -105,6 +109,7 @@ def main(loop: Loop, world: World, place: Place) -> None:
             # A crew of hosts does not wait for a first participant that has died after its last call.
             if not world.setup.hosts or world.job_has_ended:
                 raise
+            world.observer.ending = True
             raise SystemExit(LEFT_ALONE) from None
         _check_time(world, process, "leave", leaving, LEAVE_PATIENCE)
     if not finished:
@@ -166,7 +171,7 @@ def _check_time(world: World, process: Process, call: str, began: float, seconds
 def _leaves_nothing(world: World) -> None:
     """No thread, connection or file of the crew stays, once all that was in flight has had its time."""
     scheduler, process = world.scheduler, world.scheduler.running()
-    until = scheduler.now + 3 * world.collective_timeout
+    until, before = scheduler.now + 3 * world.collective_timeout, list[str]()
     while scheduler.now < until:
         scheduler.sleep(2.0)
         # Nothing can end torch's attempt to connect to a host that has vanished: see stores/blocking_calls.py.
@@ -178,4 +183,7 @@ def _leaves_nothing(world: World) -> None:
         left += ["a file"] * len(process.files)
         if not left:
             return
+        if left != before:
+            gc.collect()  # a thread that has ended since, or a finalizer, may have held a cycle
+        before = left
     world.observer.say(scheduler.now, f"{process.name} has left, and still has {', '.join(left)}")

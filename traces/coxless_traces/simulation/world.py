@@ -146,6 +146,7 @@ class World:
         self.network, self.scheduler, self.main, self.setup = network, network.scheduler, main, setup
         self.pace, self.ends, self.folder = pace, ends, folder
         self.collective_timeout, self.rejoin_timeout = 60.0 + 15 * pace.step, REJOINS
+        self.supervisor = Supervisor
         self.calm = 0.0
         """When (s) the last fault that was done is over."""
         self.orphaned: set[str] = set()
@@ -161,6 +162,8 @@ class World:
         hosts = setup.hosts or 2
         self.places = [Place(rank, rank * hosts // setup.ranks) for rank in range(setup.ranks)]
         self.hosts = [[place for place in self.places if place.host == host] for host in range(hosts)]
+        self.units = self.hosts if setup.hosts else [[place] for place in self.places]
+        """The ranks that fail together, for each member of the job's crew."""
         self.supervisors: dict[int, Process] = {}
         self.standins: list[tuple[object, object]] = [
             (RankProcess, partial(SimulatedRank, self)),
@@ -198,9 +201,9 @@ class World:
     def _written(self, key: str, value: bytes) -> None:
         self.observer.register(self.scheduler.now, key, value)
         self.observer.ending |= key.endswith(keys.published(ENDED))
-        for place in self.places if b"cause" in value else ():
-            if key.endswith(keys.eviction(place.rank)) and (mark := parse_as(Eviction, value.decode())):
-                self._check_eviction(place, mark)
+        for number, unit in enumerate(self.units) if b"cause" in value else ():
+            if key.endswith(keys.eviction(number)) and (mark := parse_as(Eviction, value.decode())):
+                self._check_eviction(number, unit, mark)
         if member := key.partition(keys.heartbeat(""))[2]:
             self._heartbeats[member] = value.decode(), self.scheduler.now
         if key.endswith(self._report_keys):
@@ -220,10 +223,11 @@ class World:
         if is_valid and not self.network.was_unreachable(process, since=written):
             self.observer.say(now, f"{member} is reported as silent, and its kernel has answered all the time")
 
-    def _check_eviction(self, place: Place, mark: Eviction) -> None:
-        now, (process, since) = self.scheduler.now, place.hung
-        if mark.cause == HUNG and (process is not place.process or now - since < self.collective_timeout):
-            self.observer.say(now, f"rank {place.rank} is evicted, and has not hung for the timeout: {mark.reason}")
+    def _check_eviction(self, number: int, unit: list[Place], mark: Eviction) -> None:
+        now = self.scheduler.now
+        hangs = (now - place.hung[1] for place in unit if place.hung[0] is place.process)
+        if mark.cause == HUNG and max(hangs, default=0.0) < self.collective_timeout:
+            self.observer.say(now, f"rank {number} is evicted, and has not hung for the timeout: {mark.reason}")
 
     def start(self, host: int) -> None:
         """Start the supervisor of a host, which starts its ranks."""
@@ -251,7 +255,7 @@ class World:
 
         self.scheduler.running().handlers[signal.SIGTERM] = stop
         while not stopped:
-            supervisor = Supervisor(["train"], ranks=len(places), restart=restart, **where)
+            supervisor = self.supervisor(["train"], ranks=len(places), restart=restart, **where)
             try:
                 code = supervisor.run()
                 raise SystemExit(0 if supervisor._lacks_checkpoint and self.disk.has_failed_last else code)
@@ -334,6 +338,15 @@ class World:
         self._lines += 1
         with (self.folder / "supervisor-of-the-store.jsonl").open("a") as file:
             file.write(json.dumps(line) + "\n")
+
+
+class ShardSupervisor(Supervisor):
+    """Restarts all ranks of its host when one fails, as `coxless run --sharded` and torchrun do."""
+
+    def start(self) -> None:
+        super().start()
+        assert self._watcher is not None
+        self._watcher.groups.despite_a_crew = True
 
 
 class SimulatedRank:

@@ -20,6 +20,7 @@ AT_THE_END_OF_A_BODY = Injection("die", 1, step=3, line=-3, at="line", after=0, 
 AFTER_THE_LOOP = Injection("kill", 2, step=0, line=-2, at="line", after=0, lasts=0.1)
 FAULTS = IN_A_COLLECTIVE, AT_THE_END_OF_A_BODY, AFTER_THE_LOOP
 THREE_RANKS = Cluster(3)
+TWO_REPLICAS = Cluster(4, hosts=2, sharded=True)
 BUFFERS = frozenset({"norm", "counts", "dropout", "buckets", "checkpoints"})
 
 
@@ -136,6 +137,28 @@ def test_a_rollback_in_a_step_with_a_break_is_not_held_against_the_next_loop():
     kill = Injection("kill", 0, step=2, line=0, at="line", after=0, lasts=0.1)
     first = Loop(2, before=statements("lower the rate"), with_step=True, stop="sum", faults=(kill,))
     assert survives(first, Loop(1), features=(), cluster=Cluster(2)).counts["failed attempts"]
+
+
+def test_sharded_replicas_survive_a_kill_and_resume_from_their_shards():
+    faults = IN_A_COLLECTIVE, Injection("kill all", 0, step=5, line=0, at="line", after=0, lasts=0.1)
+    loop = Loop(6, "micro-batches of tokens", averages=True, after=statements("clip"), faults=faults)
+    verdict = survives(loop, cluster=TWO_REPLICAS, optimizer="two")
+    assert verdict.faults.total() == 2 and verdict.counts["restarts"] >= 6
+
+
+def test_the_ranks_of_a_replica_have_the_same_buffers_after_a_break_that_follows_the_average():
+    loop = Loop(2, with_step=True, stop="sum", then=("evaluate",))
+    assert survives(loop, cluster=TWO_REPLICAS).counts["updates"] == 2
+
+
+def test_the_optimizers_of_a_replica_draw_the_same_numbers_although_its_ranks_have_their_own_seeds():
+    assert survives(Loop(1), features={"own seeds"}, cluster=TWO_REPLICAS).counts["updates"] == 1
+
+
+def test_all_ranks_of_a_replica_end_well_that_was_cut_off_until_the_job_had_ended():
+    cut = Injection("cut host", 2, step=1, line=0, at="line", after=0, lasts=8.0)
+    verdict = survives(Loop(2, faults=(cut,)), features=(), cluster=TWO_REPLICAS)
+    assert sum("this rank ends without a trained model" in line for line in verdict.log) == 2
 
 
 def complaint_of(script):

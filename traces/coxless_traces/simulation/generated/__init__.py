@@ -12,5 +12,5 @@ watched.py reads the values in both runs, and search.py drives Hypothesis. The r
 It takes three things from the simulated run: the participants, the order of the samples, and the states of the random
 generators. `History` checks the last two against what the manual promises of them.
 
-sharded.py runs scripts with a sharded model, on real processes.
+A sharded model runs on the real FSDP2. sharded.py runs such scripts on real processes too.
 """

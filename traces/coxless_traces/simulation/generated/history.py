@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import product
 from typing import Any, NamedTuple
@@ -85,11 +85,21 @@ class Saved(NamedTuple):
     def of(cls, state: Mapping[str, Any]) -> "Saved":
         """Copy the parts of a checkpoint that are compared."""
         names = ("model", "buffers", "modes", "optimizer", "scheduler", "registered", "values")
-        return cls(state["position"], {name: flat(state.get(name) or {}, name) for name in names})
+        parts = {name: flat(state.get(name) or {}, name) for name in names}
+        if shard := state.get("shard"):
+            del parts["optimizer"]  # its moments are compared when a job resumes from them
+            for name, (shape, _) in shard["cuts"].items():
+                parts["model"][f"model.{name}"] = _placed(state["model"][name], shape, shard["index"], shard["size"])
+        return cls(state["position"], parts)
 
 
 def flat(value: Any, path: str = "") -> Flat:
-    """Return a copy of the numbers in nested containers and tensors. A tensor becomes a list."""
+    """Return a copy of the numbers in nested containers and tensors.
+
+    A tensor becomes a list. That of a DTensor has None for the elements of other ranks.
+    """
+    if (mesh := getattr(value, "device_mesh", None)) is not None:
+        return {path: _placed(value.to_local(), value.shape, mesh.get_local_rank(), mesh.size())}
     if isinstance(value, torch.Tensor):
         return {path: value.flatten().tolist()}
     if isinstance(value, list | tuple):
@@ -100,6 +110,12 @@ def flat(value: Any, path: str = "") -> Flat:
     for key, each in value.items():
         result |= flat(each, f"{path}.{key}" if path else str(key))
     return result
+
+
+def _placed(shard: torch.Tensor, shape: Sequence[int], index: int, size: int) -> list[float | None]:
+    """Return the elements of a tensor whose rows FSDP has cut into `size` shards, with None outside of this one."""
+    before = min(index * math.ceil(shape[0] / size), shape[0]) * math.prod(shape[1:])
+    return [None] * before + shard.flatten().tolist() + [None] * (math.prod(shape) - before - shard.numel())
 
 
 def difference(seen: Flat, wanted: Flat) -> str:
@@ -113,7 +129,7 @@ def difference(seen: Flat, wanted: Flat) -> str:
 
 def _is_close(own: Any, other: Any) -> bool:
     if isinstance(own, list) and isinstance(other, list):
-        return len(own) == len(other) and all(map(_is_close, own, other))
+        return len(own) == len(other) and all(a is None or _is_close(a, b) for a, b in zip(own, other, strict=True))
     if isinstance(own, float) and isinstance(other, float):
         return math.isclose(own, other, rel_tol=TOLERANCE, abs_tol=TOLERANCE) or (math.isnan(own) and math.isnan(other))
     return bool(own == other)

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
+import torch
 from hypothesis import strategies as st
 
 from coxless_traces.simulation.faults import kinds_in
@@ -18,6 +19,10 @@ _KINDS = (
     *("freeze", "hang", "cut pair", "refuse peers", "cut", "lose store", "forget connections"),
 )
 _OF_CHECKPOINTS = ("kill all", "kill all", "kill all", "preempt", "preempt", "slow disk", "full disk", "hang disk")
+_SIZES = ((2, 0, False), (3, 0, False), (3, 0, False), (3, 0, False), (4, 0, False), (4, 2, False), (4, 2, True))
+"""The ranks, the hosts, and whether the model is sharded."""
+_OF_REPLICAS = ("hang", "cut host")
+"""Faults for which a host is evicted only if it holds a sharded model."""
 _USUAL = (False, False, True)
 _CHANCES = {"checkpoints": (False, True), "buckets": (False, True), "nccl": (False, False, False, False, True)}
 """Of the features: each script has a feature if one of these, drawn at random, is true."""
@@ -74,6 +79,18 @@ class Cluster(NamedTuple):
     """The library takes the tiny state for a large one."""
     seed: int = 0
     """Decides the order of the threads and messages."""
+    sharded: bool = False
+    """Each host is a replica, over whose ranks FSDP2 shards the model."""
+
+    @property
+    def shards(self) -> int:
+        """How many ranks share one copy of the model."""
+        return self.ranks // self.hosts if self.sharded else 1
+
+    @property
+    def kinds(self) -> tuple[str, ...]:
+        """The kinds of faults that a script can have here."""
+        return (ERROR, *kinds_in(self.setup), *_OF_REPLICAS * self.sharded)
 
     @property
     def setup(self) -> Setup:
@@ -91,6 +108,10 @@ class Program(NamedTuple):
     loader: str = "batch_at"
     batch_size: int = 5
     mistake: str = ""
+
+
+def _allowed(names: Iterable[str], cluster: Cluster) -> list[str]:
+    return [name for name in names if not (cluster.sharded and name in words.NOT_SHARDED)]
 
 
 def _statements(names: Iterable[str]) -> st.SearchStrategy[tuple[Statement, ...]]:
@@ -114,18 +135,18 @@ def _injections(draw: Any, kinds: list[str], cluster: Cluster) -> tuple[Injectio
 
 @st.composite
 def _loops(draw: Any, cluster: Cluster, features: frozenset[str]) -> Loop:
-    kinds = [*_KINDS, *_OF_CHECKPOINTS * ("checkpoints" in features)]
-    kinds = [kind for kind in kinds if kind in (ERROR, *kinds_in(cluster.setup))]
+    kinds = [*_KINDS, *_OF_CHECKPOINTS * ("checkpoints" in features), *_OF_REPLICAS * cluster.sharded]
+    kinds = [kind for kind in kinds if kind in cluster.kinds]
     # With different seeds, the ranks would add different noise.
-    after = [name for name in words.AFTER if name != "add noise" or "own seeds" not in features]
+    after = [name for name in _allowed(words.AFTER, cluster) if name != "add noise" or "own seeds" not in features]
     loop = Loop(
         steps=draw(st.sampled_from(range(1, 7))),
-        passes=draw(st.sampled_from(["plain", "plain", *words.PASSES])),
-        before=draw(_statements(words.BEFORE)),
+        passes=draw(st.sampled_from(["plain", "plain", *_allowed(words.PASSES, cluster)])),
+        before=draw(_statements(_allowed(words.BEFORE, cluster))),
         averages=draw(st.booleans()),
         with_step=draw(st.booleans()),
         stop=draw(st.sampled_from(("", "", "", "position", "report", "sum"))),
-        then=tuple(draw(st.lists(st.sampled_from(list(words.BETWEEN)), max_size=2))),
+        then=tuple(draw(st.lists(st.sampled_from(_allowed(words.BETWEEN, cluster)), max_size=2))),
         faults=sum(draw(st.lists(_injections(kinds, cluster), max_size=4)), ()),
     )
     loop = loop._replace(after=draw(_statements(after)) if loop.averages else ())
@@ -139,11 +160,13 @@ def _loops(draw: Any, cluster: Cluster, features: frozenset[str]) -> Loop:
 @st.composite
 def programs(draw: Any, store: str) -> Program:
     """Draw a script for this kind of store. It shrinks to one step of a linear model on two ranks."""
-    ranks, hosts = draw(st.sampled_from(((2, 0), (3, 0), (3, 0), (3, 0), (4, 0), (4, 2))))
+    ranks, hosts, sharded = draw(st.sampled_from(_SIZES))
+    sharded = sharded and torch.__version__ >= "2.10"  # as the manual asks
     launcher = bool(hosts) or draw(st.sampled_from((True, True, False)))
-    cluster = Cluster(ranks, hosts, store, launcher, draw(st.booleans()), draw(st.sampled_from(range(100))))
-    features = frozenset(name for name in words.OPTIONAL if draw(st.sampled_from(_CHANCES.get(name, _USUAL))))
-    if mistake := draw(st.sampled_from([""] * 12 * len(words.MISTAKES) + list(words.MISTAKES))):
+    cluster = Cluster(ranks, hosts, store, launcher, draw(st.booleans()), draw(st.sampled_from(range(100))), sharded)
+    optional = _allowed(words.OPTIONAL, cluster)
+    features = frozenset(name for name in optional if draw(st.sampled_from(_CHANCES.get(name, _USUAL))))
+    if mistake := draw(st.sampled_from([""] * 12 * len(words.MISTAKES) + _allowed(words.MISTAKES, cluster))):
         loops = [Loop(3, with_step=words.MISTAKES[mistake].with_step)]
     else:
         loops = draw(st.lists(_loops(cluster, features), min_size=1, max_size=2))
@@ -151,7 +174,7 @@ def programs(draw: Any, store: str) -> Program:
         cluster,
         tuple(loops),
         features,
-        optimizer=draw(st.sampled_from(list(words.OPTIMIZERS))),
+        optimizer=draw(st.sampled_from(_allowed(words.OPTIMIZERS, cluster))),
         scheduler=draw(st.sampled_from(list(words.SCHEDULERS))),
         loader=draw(st.sampled_from(list(words.LOADERS))),
         batch_size=draw(st.sampled_from((5, 7, 2))),

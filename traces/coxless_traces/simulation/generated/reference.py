@@ -14,13 +14,14 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from coxless_traces.simulation.generated.history import History, Place, Results, Roster, Rosters, Site, flat
+from coxless_traces.simulation.generated.program import Cluster
 from coxless_traces.simulation.generated.watched import Job, Train, generator_states, listed, set_generator_states
 
 
-def run_reference(train: Train, ranks: int, history: History, rosters: Rosters) -> Results:
+def run_reference(train: Train, cluster: Cluster, history: History, rosters: Rosters) -> Results:
     """Run the script as far as the rosters go, and return the values that it gets."""
     results: Results = {}
-    replicas = [Replica(rank, history, rosters, results) for rank in range(ranks)]
+    replicas = [Replica(rank, cluster.shards, history, rosters, results) for rank in range(cluster.ranks)]
     threads = [greenlet(lambda _, each=each: each.run(train, None)) for each in replicas]
     parts: list[Any] = []
     try:
@@ -35,7 +36,9 @@ def run_reference(train: Train, ranks: int, history: History, rosters: Rosters) 
 class Replica(Job):
     """One rank of the reference."""
 
-    def __init__(self, rank: int, history: History, rosters: Rosters, results: Results) -> None:
+    def __init__(self, rank: int, shards: int, history: History, rosters: Rosters, results: Results) -> None:
+        self.shards = shards
+        """So many ranks would share one sharded model. They take the buffers of the first, and pad their passes."""
         self.rank, self._history, self._rosters, self._results = rank, history, rosters, results
         self._hub = getcurrent()
         self.roster: Roster | None = None
@@ -144,7 +147,8 @@ class Step:
     @property
     def lowest(self) -> int:
         """The index of the lowest rank with samples, whose buffers count."""
-        return next((index for index, part in enumerate(self.parts) if part.weight), 0)
+        index = next((index for index, part in enumerate(self.parts) if part.weight), 0)
+        return index - index % self._replica.shards
 
     @property
     def first(self) -> bool:
@@ -166,8 +170,12 @@ class Step:
         weights = [float((weight or len)(piece)) for piece in pieces]
         self.weight = sum(weights) if weight else self.weight
         parameters = self._trainer.parameters
-        for piece, own in ((piece, own) for piece, own in zip(pieces, weights, strict=True) if own):
-            earlier, self._share = [each.grad for each in parameters], own / sum(weights)
+        passes = [(piece, own) for piece, own in zip(pieces, weights, strict=True) if own]
+        if (shards := self._replica.shards) > 1:
+            counts = self.gather(len(passes))[self.index - self.index % shards :][:shards]
+            passes += [([rows, *pieces][-1], 0.0)] * (max(counts) - len(passes))
+        for piece, own in passes:
+            earlier, self._share = [each.grad for each in parameters], own and own / sum(weights)
             self._trainer.drop_gradients()
             yield piece
             for each, before in zip(parameters, earlier, strict=True):
@@ -175,7 +183,8 @@ class Step:
         self._share = 1.0
 
     def report(self, **numbers: Any) -> None:
-        self._reports += [(name, float(torch.as_tensor(each).detach()), self._share) for name, each in numbers.items()]
+        for name, each in numbers.items() if self._share else ():
+            self._reports.append((name, float(torch.as_tensor(each).detach()), self._share))
 
     def all_gather(self, tensor: Tensor) -> Tensor:
         parts = self.gather(tensor.detach())

@@ -1,4 +1,4 @@
-"""Generated scripts with a sharded model. FSDP needs real process groups, so these run under real launchers.
+"""Generated scripts with a sharded model. These run under real launchers, as a check of the simulated ones.
 
     python -m coxless_traces.simulation.generated.sharded --seed 1 --scripts 5
 
@@ -7,7 +7,6 @@ single rank of plain torch, whoever took part. Each rank notes what it sees, of 
 """
 
 import json
-import math
 import os
 import random
 import signal
@@ -24,8 +23,6 @@ import click
 import torch
 
 from coxless import hosts
-from coxless._internal.pytorch.dtensors import is_dtensor, local, offsets_of
-from coxless._internal.pytorch.private import tree_map
 from coxless.stores.server import start_server
 from coxless.training import Batches, DataParallel, batch_at
 from coxless_traces.simulation.generated import vocabulary as words
@@ -73,9 +70,9 @@ def draw(seed: int) -> Program:
         )
 
     return Program(
-        Cluster(REPLICAS * SHARDS, REPLICAS),
+        Cluster(REPLICAS * SHARDS, REPLICAS, sharded=True),
         tuple(loop() for _ in range(chance.randint(1, 2))),
-        frozenset({"sharded", *(name for name in _FEATURES if chance.random() < 0.4)}),
+        frozenset(name for name in _FEATURES if chance.random() < 0.4),
         optimizer=chance.choice(("sgd", "adam", "two")),
         scheduler=chance.choice(("none", "steps")),
         loader=chance.choice(("batch_at", "dataset", "list")),
@@ -93,13 +90,6 @@ class RealJob(Job):
 
     def __init__(self, crew: hosts.CrewOfHosts, folder: Path) -> None:
         self._crew, self._folder, self.rank, self.folder = crew, folder, crew.rank, folder / "checkpoints"
-
-    def shard(self, model: Any) -> None:
-        from torch.distributed.fsdp import fully_shard
-
-        mesh = self._crew.device_mesh("cpu")
-        for module in (model.head, model):
-            fully_shard(module, mesh=mesh)
 
     def make_trainer(self, crew: Any, *arguments: Any, **options: Any) -> DataParallel:
         self._trainer = DataParallel(crew, *arguments, **options)
@@ -129,21 +119,12 @@ class RealJob(Job):
 
     def saw(self, site: Site, value: Callable[[], Any], *, in_attempt: bool, if_committed: bool = False) -> None:
         if not (if_committed and self._trainer._driver.attempt.failure):  # type: ignore[union-attr]
-            seen = flat(tree_map(_own_elements, value()))
+            seen = flat(value())
             with (self._folder / f"seen-{self.rank}").open("a") as file:
                 print(json.dumps([site, seen]), file=file)
 
     def draws(self, site: Site, seed: int | None) -> None:
         """These scripts draw nothing."""
-
-
-def _own_elements(value: Any) -> Any:
-    """Return a DTensor as a whole one, with infinity for the elements of other ranks."""
-    if not is_dtensor(value):
-        return value
-    whole, shard = torch.full(value.shape, math.inf, dtype=value.dtype), local(value).detach()
-    whole[tuple(slice(at, at + n) for at, n in zip(offsets_of(value), shard.shape, strict=True))] = shard
-    return whole
 
 
 def _train_of(source: str) -> Train:
@@ -177,18 +158,12 @@ def differences(source: str, folder: Path) -> Iterator[str]:
     history = History()
     history.samples = dict(enumerate(batch_at(0, samples=11, batch_size=200).tolist()))
     places = (Place(call, position, loop) for call in range(9) for position in range(16) for loop in range(3))
-    wanted: Results = run_reference(_train_of(source), 1, history, dict.fromkeys(places, (0,)))
+    wanted: Results = run_reference(_train_of(source), Cluster(1), history, dict.fromkeys(places, (0,)))
     last = 0
     for file in sorted(folder.glob("seen-*")):
         for (place, ordinal, what), seen in map(json.loads, file.read_text().splitlines()):
             site, last = Site(Place(*place), ordinal, what), max(last, place[1])
-            plain = json.loads(json.dumps(wanted.get(site, {})))
-            for path, each in seen.items():
-                if isinstance(each, list) and len(each) == len(plain.get(path, ())):
-                    seen[path] = [
-                        other if own == math.inf else own for own, other in zip(each, plain[path], strict=True)
-                    ]
-            if told := difference(seen, plain):
+            if told := difference(seen, json.loads(json.dumps(wanted.get(site, {})))):
                 yield f"rank {file.name.removeprefix('seen-')} sees {site}: {told}"
     if last < (end := max(site.place.position for site in wanted) - 1):
         yield f"no rank has come to position {end}"

@@ -20,12 +20,12 @@ import torch
 from coxless._internal.trees import digests
 from coxless.errors import CoxlessError, CrewEndedError, IncompleteSumError, StateLostError, UnfinishedJobError
 from coxless.runtime.config import REJOIN_TIMEOUT, RESCUE
-from coxless.training import Batches, DataParallel, batch_at
+from coxless.training import Batches, DataParallel, batch_at, whole_weights
 from coxless.training.group import pending_work
 from coxless.training.state import rollback
 from coxless_traces.simulation import rank
 from coxless_traces.simulation.coverage import noting
-from coxless_traces.simulation.faults import GRAY, Fault, kinds_in
+from coxless_traces.simulation.faults import GRAY, Fault
 from coxless_traces.simulation.generated.history import OUTSIDE, Attempt, History, Place, Saved, Site, flat
 from coxless_traces.simulation.generated.injector import MOMENTS, Injector
 from coxless_traces.simulation.generated.program import ERROR, NEVER, Cluster
@@ -36,7 +36,7 @@ from coxless_traces.simulation.machine.real_thread import on_a_real_thread
 from coxless_traces.simulation.machine.scheduler import Scheduler
 from coxless_traces.simulation.network.links import Network
 from coxless_traces.simulation.run import Outcome, as_a_large_state, installed
-from coxless_traces.simulation.world import Pace, World
+from coxless_traces.simulation.world import Pace, ShardSupervisor, World
 from coxless_traces.simulation.world import Place as Seat
 
 PACE = Pace(step=0.5, heartbeat_interval=1.0, heartbeat_timeout=5.0, join_timeout=20.0)
@@ -134,6 +134,8 @@ class Run:
         """Return whether the manual allows a rank to end with this error, and note one that ends the job."""
         if isinstance(error, InjectedError) or "gone on without this rank" in str(error):
             return True
+        if re.search("of this replica has left.*: (InjectedError|KeyboardInterrupt)", str(error)):
+            return True
         if isinstance(error, CrewEndedError) and not self.mistake and "lacks its ranks" in str(error):
             return any(each.lasts > PACE.join_timeout for each in self.injector.done)
         ends_the_job = CoxlessError if self._errors else IncompleteSumError | UnfinishedJobError
@@ -148,7 +150,11 @@ class Run:
 
     def _loop(self, world: World, seat: Seat, crew: Any) -> bool:
         self.verdict.counts["processes"] += 1
-        SimulatedJob(self, seat, crew).run(self.train, crew)
+        script = partial(SimulatedJob(self, seat, crew).run, self.train, crew)
+        if self.cluster.sharded:  # FSDP waits for its collectives inside of torch
+            on_a_real_thread(self.scheduler, script)
+        else:
+            script()
         self._finished.add(seat.rank)
         return True
 
@@ -157,11 +163,10 @@ class Run:
         world = self.world
         if self._errors and all(seat.process and seat.process.code is not None for seat in world.places):
             return True
-        units = world.hosts if self.cluster.hosts else [[seat] for seat in world.places]
         codes = {seat.rank: seat.process and seat.process.code for seat in world.places}
         return all(
             any(seat.rank in self._gone for seat in unit) or all(codes[seat.rank] == 0 for seat in unit)
-            for unit in units
+            for unit in world.units
         )
 
     def watch(self) -> list[str]:
@@ -190,7 +195,7 @@ class Run:
             yield from self._judge_mistake(*self.mistake)
             return
         history, done, error = self.history, self.injector.done, next(iter(self._errors), None)
-        reference = partial(run_reference, self.train, self.cluster.ranks, history)
+        reference = partial(run_reference, self.train, self.cluster, history)
         yield from history.differences(reference, is_complete=error is None)
         for line in filter(_WARNINGS_OF_MISTAKES.search, self.verdict.log):
             yield f"the library has warned of a mistake, although the script is correct: {line.strip()}"
@@ -208,6 +213,11 @@ class Run:
             yield f"the job ends although each rank came back in time: {error!r}"
         elif isinstance(error, IncompleteSumError) and end and not is_saved and not disk_failed:
             yield f"the job ends with an error, and has not saved its state of position {end}: {error!r}"
+
+    def export_whole_weights(self) -> None:
+        """Have the weights that a user would export from the newest sharded checkpoint compared too."""
+        if self.cluster.sharded and not self.mistake and (disk := self.world.disk).newest:
+            self.history.saved.append(Saved(disk.newest, {"model": flat(whole_weights(disk.folder), "model")}))
 
     def _judge_mistake(self, name: str, words: str) -> Iterator[str]:
         if not any(type(each).__name__ == name and words in str(each) for each in self._errors):
@@ -275,12 +285,13 @@ class SimulatedJob(Job):
         elif kind != ERROR:
             run.scheduler.call_at(run.scheduler.now, partial(run.injector.strike, fault, at))
             run.scheduler.sleep(1e-3)
-        elif (is_caught := self.is_in_loop() and self._step._work.unwinds) or run.injector.strike(
-            fault._replace(kind="leave"), at
-        ):
+        elif (is_caught := self._retries_errors()) or run.injector.strike(fault._replace(kind="leave"), at):
             run.verdict.faults[ERROR] += 1
             run.injector.moments[at] += bool(is_caught)  # `strike` has counted the other
             raise InjectedError("an injected error")
+
+    def _retries_errors(self) -> bool:
+        return self.is_in_loop() and self._step._work.unwinds and not self._run.cluster.sharded
 
     def mistake(self, error: str, *, saying: str) -> None:
         self._run.mistake = error, saying
@@ -292,6 +303,8 @@ class SimulatedJob(Job):
 
     def began(self, place: Place, step: Any) -> None:
         run, roster = self._run, tuple(step._work.roster)
+        if run.cluster.sharded:  # the library counts replicas
+            roster = tuple(seat.rank for replica in roster for seat in run.world.hosts[replica])
         self._step, self._attempt = step, Attempt(place, roster)
         run.history.began(self._attempt)
         run.injector.in_body.add(self._process)
@@ -302,8 +315,9 @@ class SimulatedJob(Job):
     def committed(self, *, first: bool) -> None:
         run, now, place = self._run, self._run.scheduler.now, self._attempt.place
         run.history.committed(self._attempt)
+        voters = len(self._step.iteration.participants) * run.cluster.shards
         (firsts := run.firsts[self._step.iteration.number]).append(first)
-        if sum(firsts) > 1 or (len(firsts) == len(self._step.iteration.participants) and not any(firsts)):
+        if sum(firsts) > 1 or (len(firsts) == voters and not any(firsts)):
             run.history.wrong.append(f"trainer.first is true on {sum(firsts)} ranks after position {place.position}")
         since = self._applied[1] if self._applied and self._applied[0].call == place.call else now
         others = [each for each in run.injector.done if each.kind not in _DEATHS and each.at + each.lasts > since - 30]
@@ -348,7 +362,7 @@ class SimulatedJob(Job):
 
 def _why_invalid(cluster: Cluster, kind: str, rank: int, at: str, lasts: float | None) -> str:
     """Return what is wrong with these arguments of `job.fault`, or ""."""
-    if kind not in (kinds := (ERROR, *kinds_in(cluster.setup))):
+    if kind not in (kinds := cluster.kinds):
         return f"the kind {kind!r} is not one of {', '.join(kinds)}. `coxless simulate --list-faults` explains them"
     if rank not in range(cluster.ranks):
         return f"there is no rank {rank!r}: this job has the ranks 0 to {cluster.ranks - 1}"
@@ -387,9 +401,15 @@ def check(train: Train, cluster: Cluster) -> Verdict:
             stack.enter_context(as_a_large_state(Outcome(cluster.seed)))
             stack.enter_context(patch.object(rollback, "SMALL", 0))
             stack.enter_context(patch.object(digests, "SMALL", 128))
+        if cluster.sharded:
+            from coxless_traces.simulation.network.default_group import default_groups  # slow to import
+
+            run.world.supervisor = ShardSupervisor
+            run.world.standins.append(stack.enter_context(default_groups(run.world.gloo)))
         verdict, recorder = run.verdict, noting(run.scheduler, lambda *_: None, writes=False)
         with _gathers_may_block(run.scheduler, train), installed(run.world, recorder, verdict.log, named=True):
             verdict.wrong = run.watch()
+        run.export_whole_weights()
     verdict.wrong = verdict.wrong or list(run.judge())
     verdict.counts.update(updates=len(run.firsts), restarts=max(0, verdict.counts["processes"] - cluster.ranks))
     if not run.mistake:  # else only its error is checked

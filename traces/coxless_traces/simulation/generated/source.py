@@ -62,7 +62,7 @@ def source_of(program: Program) -> str:
     features = _features(program)
     optimizers = ["optimizer", "second"] if program.optimizer == "two" else ["optimizer"]
     arguments = ["crew", "model", _several(optimizers)]
-    set_up = ["job.shard(model)" * ("sharded" in program.features), *(each.set_up for each in features)]
+    set_up = ["job.shard(model)" * program.cluster.sharded, *(each.set_up for each in features)]
     if scheduler := words.SCHEDULERS[program.scheduler]:
         set_up.append(f"scheduler = {_several([scheduler.format(each) for each in optimizers])}")
         arguments.append("scheduler")

@@ -115,11 +115,10 @@ FEATURES = {
     "observer": Feature(set_up=_OBSERVER, option="observer=observer", needs=("average",)),
     "kept": Feature(state="kept = trainer.keep(total=0.0, log=[], counts=torch.zeros(2))"),
     "score": Feature(set_up=_SCORE),
-    "sharded": Feature(),  # its line comes before the optimizer's: see source.py
 }
 """In the order of their lines."""
-OPTIONAL = tuple(name for name in FEATURES if name not in ("table", "average", "kept", "score", "sharded"))
-"""The features that make sense without a statement that uses them, and that the simulation can run."""
+OPTIONAL = tuple(name for name in FEATURES if name not in ("table", "average", "kept", "score"))
+"""The features that make sense without a statement that uses them."""
 
 _ALL = "[*model.parameters(), *model.loose]"
 OPTIMIZERS = {
@@ -217,6 +216,15 @@ BETWEEN = {
 }
 """What a script does after a loop."""
 CONDITIONS = ("", "step.position % 2 == 0", "step.position % 3 == 1")
+NOT_SHARDED = frozenset(
+    (
+        *("scaler", "loose", "gather"),  # refused
+        "always fail",  # an error ends the replica
+        *("expert", "out of memory"),  # the ranks of a replica would make different passes
+        *("noisy", "observer", "update the average", "evaluate the average", "save the average"),  # not for DTensors
+    )
+)
+"""The words above that a script with a sharded model cannot have."""
 
 
 class Mistake(NamedTuple):

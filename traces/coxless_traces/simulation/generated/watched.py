@@ -40,6 +40,7 @@ class Job(ABC):
     nccl: Any = None
     """A backend that fails as NCCL does."""
     trainer: "WatchedTrainer"
+    _crew: Any = None
 
     def run(self, train: Train, crew: Any) -> None:
         """Call the script's function, with the names that it has imported from `coxless.training` replaced."""
@@ -59,8 +60,14 @@ class Job(ABC):
     def fault(self, kind: str, **details: Any) -> None:  # noqa: B027
         """Inject a fault. The reference has none."""
 
-    def shard(self, model: nn.Module) -> None:  # noqa: B027
-        """Shard the model over the ranks of this replica. The reference has one rank."""
+    def shard(self, model: Any) -> None:
+        """Shard the model over the ranks of this host. Each replica of the reference has the whole one."""
+        if self._crew is not None:
+            from torch.distributed.fsdp import fully_shard
+
+            mesh = self._crew.device_mesh("cpu")
+            for module in (model.head, model):
+                fully_shard(module, mesh=mesh)
 
     def mistake(self, error: str, *, saying: str) -> None:  # noqa: B027
         """Announce that the script is about to break a rule, so that some rank has to end with an exception.

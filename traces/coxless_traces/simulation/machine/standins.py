@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from types import ModuleType
-from typing import Any
+from typing import Any, NoReturn
 
 from coxless.stores.watchdog import Watchdog, watchdog
 from coxless_traces.simulation.machine.scheduler import Killed, Process, Scheduler, Task
@@ -116,6 +116,11 @@ class Os(Overlay):
         assert pid == self.getpid()
         self._scheduler.send_signal(self._process, number)
         self._scheduler.block(0.0)
+
+    def _exit(self, code: int) -> NoReturn:
+        self._scheduler.kill(self._process, code)
+        self._scheduler.block()
+        raise Killed
 
     def write(self, descriptor: int, data: bytes) -> int:
         if self._process.code is not None:

@@ -37,12 +37,12 @@ class Gloo:
     def __init__(self, network: Network) -> None:
         self.network = network
         self.peers: list[Peer] = []
+        self.process_group = type("ProcessGroupGloo", (ProcessGroup,), {"gloo": self})
 
     def standins(self) -> list[tuple[object, object]]:
         """What the library has to find in place of torch's own."""
-        group = type("ProcessGroupGloo", (ProcessGroup,), {"gloo": self})
         return [
-            (dist, Overlay(dist, self.network.scheduler, ProcessGroupGloo=group)),
+            (dist, Overlay(dist, self.network.scheduler, ProcessGroupGloo=self.process_group)),
             (NamedPrefix, Prefixed),
             (gloo_sockets.keep_gloo_alive, self._keep_alive),
         ]
