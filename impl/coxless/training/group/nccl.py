@@ -57,10 +57,10 @@ def make_nccl(store: Store, rank: int, size: int, timeout: timedelta) -> Any:
     options = dist.ProcessGroupNCCL.Options()
     set_timeout(options, timeout)
     options.config.blocking = int(variable(_NONBLOCKING, os.environ) == "0")
-    if dist.ProcessGroupNCCL is getattr(dist, "ProcessGroupNCCL2", None):
-        # Unless it is told, this backend takes the GPU whose number is `rank`.
-        return dist.ProcessGroupNCCL(store, rank, size, options, torch.device("cuda", torch.cuda.current_device()))
-    return dist.ProcessGroupNCCL(store, rank, size, options)
+    # Unless it is told, the new backend takes the GPU whose number is `rank`.
+    is_new = dist.ProcessGroupNCCL is getattr(dist, "ProcessGroupNCCL2", None)
+    device = [torch.device("cuda", torch.cuda.current_device())] if is_new else []
+    return dist.ProcessGroupNCCL(store, rank, size, options, *device)
 
 
 def current_accelerator() -> torch.device | None:

@@ -115,7 +115,7 @@ def flat(value: Any, path: str = "") -> Flat:
 def _placed(shard: torch.Tensor, shape: Sequence[int], index: int, size: int) -> list[float | None]:
     """Return the elements of a tensor whose rows FSDP has cut into `size` shards, with None outside of this one."""
     before = min(index * math.ceil(shape[0] / size), shape[0]) * math.prod(shape[1:])
-    return [None] * before + shard.flatten().tolist() + [None] * (math.prod(shape) - before - shard.numel())
+    return [*[None] * before, *shard.flatten().tolist(), *[None] * (math.prod(shape) - before - shard.numel())]
 
 
 def difference(seen: Flat, wanted: Flat) -> str:

@@ -14,14 +14,13 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from coxless_traces.simulation.generated.history import History, Place, Results, Roster, Rosters, Site, flat
-from coxless_traces.simulation.generated.program import Cluster
 from coxless_traces.simulation.generated.watched import Job, Train, generator_states, listed, set_generator_states
 
 
-def run_reference(train: Train, cluster: Cluster, history: History, rosters: Rosters) -> Results:
-    """Run the script as far as the rosters go, and return the values that it gets."""
+def run_reference(train: Train, ranks: int, history: History, rosters: Rosters, *, shards: int = 1) -> Results:
+    """Run the script as far as the rosters go, and return the values that it gets. For `shards`, see `Replica`."""
     results: Results = {}
-    replicas = [Replica(rank, cluster.shards, history, rosters, results) for rank in range(cluster.ranks)]
+    replicas = [Replica(rank, shards, history, rosters, results) for rank in range(ranks)]
     threads = [greenlet(lambda _, each=each: each.run(train, None)) for each in replicas]
     parts: list[Any] = []
     try:

@@ -158,7 +158,7 @@ def differences(source: str, folder: Path) -> Iterator[str]:
     history = History()
     history.samples = dict(enumerate(batch_at(0, samples=11, batch_size=200).tolist()))
     places = (Place(call, position, loop) for call in range(9) for position in range(16) for loop in range(3))
-    wanted: Results = run_reference(_train_of(source), Cluster(1), history, dict.fromkeys(places, (0,)))
+    wanted: Results = run_reference(_train_of(source), 1, history, dict.fromkeys(places, (0,)))
     last = 0
     for file in sorted(folder.glob("seen-*")):
         for (place, ordinal, what), seen in map(json.loads, file.read_text().splitlines()):

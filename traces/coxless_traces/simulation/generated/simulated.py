@@ -195,7 +195,7 @@ class Run:
             yield from self._judge_mistake(*self.mistake)
             return
         history, done, error = self.history, self.injector.done, next(iter(self._errors), None)
-        reference = partial(run_reference, self.train, self.cluster, history)
+        reference = partial(run_reference, self.train, self.cluster.ranks, history, shards=self.cluster.shards)
         yield from history.differences(reference, is_complete=error is None)
         for line in filter(_WARNINGS_OF_MISTAKES.search, self.verdict.log):
             yield f"the library has warned of a mistake, although the script is correct: {line.strip()}"
