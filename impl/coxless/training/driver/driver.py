@@ -190,7 +190,7 @@ class Driver(Context):
                 self.publish_result()
                 self._run(machine.Called(Kind.CLOSE))
             elif isinstance(error, Exception) and self.siblings.leave(error):  # one shard alone is of no use
-                self.rescue(error)
+                self.rescue(self.siblings.common_error(error))
             clean = error is None
         finally:
             self.siblings.leave(error)
@@ -259,7 +259,10 @@ class Driver(Context):
                     if isinstance(event, machine.Called):  # check that all ranks of this replica make the same call
                         kind, event = event.kind, machine.Done()
                         place = f"{CALLS[kind]} after position {before.position}"
-                        self.siblings.gather(place, patient=kind is Kind.CLOSE)
+                        # An optimizer that draws has to update a parameter alike on all ranks that have a copy of it.
+                        self.state.seed = self.siblings.gather(place, self.state.seed, patient=kind is Kind.CLOSE)[0]
+                        if kind is not Kind.CLOSE:
+                            self.state.align_buffers()
                     self.feed(effect(self))
                 except CollectiveError as error:
                     self._note_failure(error)

@@ -7,6 +7,7 @@ from typing import Any, cast
 
 from torch import Tensor
 
+from coxless.errors import StateMismatchError
 from coxless.training.driver.attempt import Attempt, Host, OnError
 from coxless.training.sharded.state import ShardedState
 from coxless.training.sharded.weights import ReplicaStep, reported_of
@@ -45,7 +46,7 @@ class ShardAttempt(Attempt):
 
     def _average(self, *, early: bool) -> tuple[Update, Mapping[str, Any], int | None]:
         update, sums, buffers_from = super()._average(early=early)
-        if early and self._is_split():
+        if early and self._state.has_split_buffers:
             self._postpone_first_part()
         return update, reported_of(sums), buffers_from
 
@@ -88,12 +89,17 @@ class ShardAttempt(Attempt):
         """Return whether the gradients are finite on all ranks of this replica, given `is_finite` for this rank's.
 
         This collective also makes those ranks' model buffers, hyperparameters and `DataParallel.keep` values equal, by
-        taking the first rank's.
+        taking the first rank's. Raises StateMismatchError on all of them if their data loaders differ.
         """
         host, position = self._host, self.step.position
-        own = [is_finite, host.snapshot.settings_digest(), self._changed_buffers()]
+        own = [is_finite, host.snapshot.settings_digest(), self._changed_buffers(), self.step.samples]
         place = f"the end of the step at position {position}, with step.positions = {self.step.positions}"
-        finite, settings, changed = zip(*self._siblings.gather(place, own), strict=True)
+        finite, settings, changed, samples = zip(*self._siblings.gather(place, own), strict=True)
+        if len(sources := sorted(set(samples) - {""})) > 1:
+            raise StateMismatchError(
+                f"the ranks of this replica load other samples at position {position}: {sources[0]}, and {sources[1]}. "
+                "Give `Batches` the same dataset, batch size and seed on every rank, and do not split a stream by rank"
+            )
         self._share_buffers(list(changed))
         if len(set(settings)) > 1:
             host.snapshot.take_settings(self._siblings.of_first(host.snapshot.settings()))
@@ -104,12 +110,8 @@ class ShardAttempt(Attempt):
             )
         return all(finite)
 
-    def _is_split(self) -> bool:
-        """Whether the model has buffers, and the ranks of this replica have different samples to change them with."""
-        return self._siblings.parts > 1 and bool(self._state.contents.buffers())
-
     def _changed_buffers(self) -> list[str]:
-        return sorted(self._host.snapshot.buffers.kept.changed()) if self._is_split() else []
+        return sorted(self._host.snapshot.buffers.kept.changed()) if self._state.has_split_buffers else []
 
     def _share_buffers(self, changed: list[list[str]]) -> None:
         if came := self._of_first_part(changed, self._state.contents.buffers()):
@@ -117,7 +119,5 @@ class ShardAttempt(Attempt):
 
     def _of_first_part(self, changed: list[list[str]], own: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Broadcast the buffers that any rank has `changed` from the first data-parallel rank, which itself gets {}."""
-        if not (names := {name for each in changed for name in each}):
-            return {}
-        came = self._siblings.of_first_part({name: each for name, each in own.items() if name in names})
-        return {name: each.to(own.get(name, each).device) for name, each in came.items() if self._siblings.part}
+        names = {name for each in changed for name in each}
+        return self._state.of_first_part({name: each for name, each in own.items() if name in names}) if names else {}

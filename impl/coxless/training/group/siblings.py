@@ -40,7 +40,7 @@ class Alone:
     def decide(self, place: str, function: Callable[[], T]) -> T:
         """Call `function` on the first rank of this replica, and return its result, a JSON value, on all its ranks.
 
-        If it raises CollectiveError, all of them do. `place` names the call, and must be the same on all of them.
+        If it raises a CoxlessError, all of them do. `place` names the call, and must be the same on all of them.
         """
         return function()
 
@@ -63,6 +63,10 @@ class Alone:
         `error` is the exception that ends this rank, or None for a normal end.
         """
         return True
+
+    def common_error(self, own: BaseException) -> BaseException:
+        """After `leave`, return the error by which all ranks of this replica decide what to save, or else `own`."""
+        return own
 
     def among(self, index: int, size: int, first: bool) -> tuple[int, int, bool]:
         """Convert the replica's data-parallel index, size and `first` flag in a step into those of this rank.

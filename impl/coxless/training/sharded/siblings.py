@@ -16,6 +16,7 @@ from typing import Any, NoReturn, TypeVar
 import torch
 from torch import Tensor
 
+from coxless import errors
 from coxless._internal.pytorch.error_texts import reason_of
 from coxless._internal.reasons import Elsewhere
 from coxless.errors import CollectiveError, CoxlessError, StateMismatchError
@@ -34,6 +35,7 @@ T = TypeVar("T")
 _ROW = 512
 """The bytes that each rank sends in a `gather`. A longer value costs a second collective."""
 _LEAVING = "the end"
+_HAS_LEFT = "rank {} of this replica has left, so all its ranks end: {}"
 _LINGER, _LINGER_AFTER_OWN_ERROR = 10.0, 1.0
 """Seconds that an exiting rank waits for the others of its replica. After its own error they may be stuck in FSDP."""
 _FOR_EVER = timedelta(days=365)
@@ -68,6 +70,8 @@ class Siblings(Alone):
         self._timeout, self._since, self._deadline = timeout.total_seconds(), 0.0, math.inf
         self._longest = longest.total_seconds()
         self._leaving, self._background = threading.Event(), Background()
+        self._cause: CoxlessError | None = None
+        """The error of coxless with which the lowest rank of this replica has left, if any has."""
         self._group = open_group(
             lane.local.store,
             f"siblings:{lane.meeting}",
@@ -98,6 +102,7 @@ class Siblings(Alone):
 
         Raises:
             Terminated: Another rank of the replica is exiting after a SIGTERM.
+            CoxlessError: Another rank of the replica exits with an error of this class.
             StateMismatchError: Another rank of the replica has given another `place`, or exits for another reason.
         """
         with self._or_end(patient=patient):
@@ -114,8 +119,18 @@ class Siblings(Alone):
             )
         if any(signalled):
             raise Terminated
+        self._note_cause(places, values)
         gone = places.index(_LEAVING)
-        raise StateMismatchError(f"rank {gone} of this replica has left, so all its ranks end: {values[gone]}")
+        raise self._cause or StateMismatchError(_HAS_LEFT.format(gone, values[gone][1]))
+
+    def _note_cause(self, places: list[str], values: list[Any]) -> None:
+        for index, (place, value) in enumerate(zip(places, values, strict=True)):
+            if place == _LEAVING and value[0] and self._cause is None:
+                self._cause = getattr(errors, value[0])(_HAS_LEFT.format(index, value[1]))
+
+    def common_error(self, own: BaseException) -> BaseException:
+        """After `leave`, return the error by which all ranks of this replica decide what to save, or else `own`."""
+        return self._cause or own
 
     def _exchange(self, place: str, value: Any) -> tuple[list[str], list[bool], list[Any]]:
         own, width = json.dumps([place, self.termination.asked, value]).encode(), _ROW
@@ -134,17 +149,17 @@ class Siblings(Alone):
     def decide(self, place: str, function: Callable[[], T]) -> T:
         """Call `function` only on this replica's lowest rank, and return its result, a JSON value, on all its ranks.
 
-        A CollectiveError from `function` is raised on all of them. `place` names the call, and must be equal on all.
+        A CoxlessError from `function` is raised on all of them. `place` names the call, and must be equal on all.
         """
         try:
-            own = [function() if self.index == 0 else None, None]
-        except CollectiveError as error:
-            self.gather(place, [None, str(error)])
+            own = [function() if self.index == 0 else None, ""]
+        except CoxlessError as error:
+            self.gather(place, [str(error), _class_of(error)])
             raise
         result: T
         result, failure = self.gather(place, own)[0]
-        if failure is not None:
-            raise CollectiveError(Elsewhere(failure))
+        if failure:
+            raise getattr(errors, failure)(Elsewhere(result))
         return result
 
     @contextmanager
@@ -209,18 +224,22 @@ class Siblings(Alone):
             is_own = isinstance(error, Exception) and not isinstance(error, CoxlessError)
             self._deadline = time.monotonic() + (_LINGER_AFTER_OWN_ERROR if is_own else _LINGER)
             told = "its script has ended" if error is None else repr(error)[:300]
+            # The other ranks would retry after a CollectiveError.
+            is_final = isinstance(error, CoxlessError) and not isinstance(error, CollectiveError)
             try:
-                self._exchange(_LEAVING, told)
+                places, _, values = self._exchange(_LEAVING, [_class_of(error) if is_final else "", told])
             except CollectiveError:
                 if error and is_own and time.monotonic() < self._deadline:  # Gloo has told FSDP of the death first
                     _exit_process(f"another rank of this replica is gone ({reason_of(error)})")
+            else:
+                self._note_cause(places, values)
         return not self._group.closed
 
     def _close(self, error: BaseException | None) -> None:
         if self.leave(error):  # a launcher ends the other ranks when one exits, so wait until all have saved
             self._deadline = time.monotonic() + self._timeout
             with suppress(CollectiveError):
-                self._exchange(_LEAVING, "")
+                self._exchange(_LEAVING, ["", ""])
         self._group.close(last=True)
         self._background.end(lambda: None)
 
@@ -259,6 +278,11 @@ class Siblings(Alone):
                     heard = time.monotonic()
                 elif (not is_silent or time.monotonic() - heard > overdue) and not self._leaving.is_set():
                     _exit_process("another rank of this replica is gone")
+
+
+def _class_of(error: object) -> str:
+    """Return the name in `coxless.errors` of this error's class, or of its nearest base class there."""
+    return next(each.__name__ for each in type(error).__mro__ if getattr(errors, each.__name__, None) is each)
 
 
 def _exit_process(reason: str) -> NoReturn:

@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
 from coxless._internal.pytorch.dtensors import is_dtensor, local, offsets_of, with_local
+from coxless._internal.trees.checksum import checksum
 from coxless.errors import StateMismatchError
 from coxless.training.sharded.layout import Layout
 from coxless.training.sharded.siblings import Siblings
 from coxless.training.sharded.weights import GradientScale
+from coxless.training.state.buffers import put_buffers
 from coxless.training.state.contents import Contents
 from coxless.training.state.several import Optimizers, optimizers_of
 from coxless.training.state.structure import Structure
@@ -78,8 +79,6 @@ class ShardedState(TrainingState):
         """
         super().__init__(*arguments)
         self.layout, self.siblings, self.contents = layout, siblings, _ShardedContents(self.model)
-        # An optimizer that draws has to update a parameter alike on all ranks that have a copy of it.
-        self.seed = siblings.decide("the set-up", torch.initial_seed)
         self.scale = GradientScale(layout)
         self.has_partial_gradients = False
         """Whether `complete_gradients` has ever redistributed a gradient. The all-reduce then waits for backward()."""
@@ -95,6 +94,23 @@ class ShardedState(TrainingState):
     def reshard(self) -> None:
         """Frees the parameters that FSDP has gathered."""
         self.layout.reshard()
+
+    @property
+    def has_split_buffers(self) -> bool:
+        """Whether the model has buffers, and the ranks of this replica have different samples to change them with."""
+        return self.siblings.parts > 1 and bool(self.contents.buffers())
+
+    def align_buffers(self) -> None:
+        """Gives the ranks of this replica the buffers of the first, if they differ. It is a collective of them all."""
+        if self.has_split_buffers:
+            own = self.contents.buffers()
+            if len(set(self.siblings.gather("the buffers", checksum(own, thorough=True)[0]))) > 1:
+                put_buffers(self.model, self.of_first_part(own))
+
+    def of_first_part(self, own: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Broadcasts buffers from the first data-parallel rank, which itself gets {}. Call it after a `gather`."""
+        came = self.siblings.of_first_part(dict(own))
+        return {name: each.to(own.get(name, each).device) for name, each in came.items() if self.siblings.part}
 
     def complete_gradients(self) -> None:
         """Redistributes each DTensor gradient to the placements of its parameter, which may be a collective.

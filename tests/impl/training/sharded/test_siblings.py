@@ -2,14 +2,22 @@
 
 import time
 from itertools import product
+from unittest.mock import Mock
 
 import pytest
 import torch
 
-from coxless.errors import CollectiveError, StateMismatchError
+from coxless.errors import (
+    CollectiveError,
+    DivergedError,
+    IterationTimeoutError,
+    StateMismatchError,
+    StoreUnreachableError,
+)
 from coxless.training import Step
 from coxless.training.reports import Names, OwnReport, Reported, totals_of
 from coxless.training.restart.termination import Terminated
+from coxless.training.sharded.health import ReplicaHealth
 from coxless.training.sharded.weights import ReplicaStep, reported_of
 from coxless_model.hosts import APPLY, FAILED, SKIP, Host, Rank, steps
 from tests.impl.training.sharded.threads import on_siblings
@@ -74,6 +82,38 @@ def test_ranks_at_different_places_all_get_an_error():
 def test_a_rank_that_leaves_tells_the_others_why():
     left, told = on_siblings(lambda own, _: own.gather("a sum") if own.index else own.leave(OSError("a bad sample")))
     assert left is True and isinstance(told, StateMismatchError) and "a bad sample" in str(told)
+
+
+def test_an_error_of_coxless_that_ends_one_rank_is_raised_on_the_others():
+    _, told = on_siblings(lambda own, _: own.leave(DivergedError("a bit")) if own.index == 0 else own.gather("a sum"))
+    assert type(told) is DivergedError and "a bit" in str(told)
+
+
+def test_ranks_that_leave_with_different_errors_all_save_as_after_that_of_the_first():
+    def main(siblings, _):
+        own = (StoreUnreachableError("no store"), IterationTimeoutError("no leader"))[siblings.index]
+        return siblings.leave(own), type(siblings.common_error(own))
+
+    assert on_siblings(main) == [(True, StoreUnreachableError)] * 2
+
+
+@pytest.mark.parametrize("last", ["an iteration", StoreUnreachableError("no store")], ids=["decided", "given up"])
+def test_all_ranks_repeat_a_vote_as_often_as_the_leader_and_end_as_it_does(last):
+    def twice_more(vote):
+        for _ in range(2):
+            with pytest.raises(IterationTimeoutError):
+                vote()
+        return vote()
+
+    def main(siblings, lane):
+        timeout = IterationTimeoutError("nobody has come")
+        vote = Mock(side_effect=[timeout, timeout, timeout if siblings.index and isinstance(last, Exception) else last])
+        try:
+            return ReplicaHealth(lane, siblings, None).advance(vote, twice_more), vote.call_count
+        except StoreUnreachableError as error:
+            return str(error), vote.call_count
+
+    assert on_siblings(main) == [(str(last), 3)] * 2
 
 
 def test_sigterm_counts_on_no_rank_until_they_have_met_and_then_on_all():

@@ -1,5 +1,7 @@
 """Real jobs whose replicas are sharded. Each ends with the weights, losses and evaluations of a single process."""
 
+import re
+
 import pytest
 import torch
 
@@ -140,6 +142,20 @@ def test_the_replicas_go_on_when_the_machine_with_the_store_is_lost(job):
     (job.folder / "hurry").touch()
     assert [each.wait() for each in others] == [0, 0]
     job.check(replicas=[1, 2])
+
+
+@pytest.mark.long
+def test_a_replica_that_loses_the_store_and_the_writer_for_good_saves_all_its_shards(job):
+    job.machines.use_endpoint()
+    first, other = job.start(2, 2, "--advance-timeout 8 --restarts 0", steps=40, gate=2, waits=False, keep=3)
+    first.until(lambda: job.notes("applied", position=4))
+    first.kill()
+    assert other.wait() == 1
+    made = 1 + max(job.replicas_by_update(1))
+    folders = re.findall(rf"the state of position {made} is saved in (\S+)/shard-(\d)-of-2", other.output)
+    assert sorted(shard for _, shard in folders) == ["0", "1"], other.output
+    expected = task.alone(job.options | {"steps": made})[0].state_dict()
+    torch.testing.assert_close(whole_weights(folders[0][0]), expected, rtol=0, atol=1e-10)
 
 
 @pytest.mark.long

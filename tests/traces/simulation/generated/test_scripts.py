@@ -1,6 +1,7 @@
 """Each word of the vocabulary gives the values of plain torch through faults, and so do the loops that once failed."""
 
 import runpy
+from collections import Counter
 from contextlib import redirect_stderr
 from io import StringIO
 
@@ -159,6 +160,35 @@ def test_all_ranks_of_a_replica_end_well_that_was_cut_off_until_the_job_had_ende
     cut = Injection("cut host", 2, step=1, line=0, at="line", after=0, lasts=8.0)
     verdict = survives(Loop(2, faults=(cut,)), features=(), cluster=TWO_REPLICAS)
     assert sum("this rank ends without a trained model" in line for line in verdict.log) == 2
+
+
+def test_replicas_that_diverge_in_one_shard_save_all_their_shards():
+    verdict = survives(Loop(3), features=(), cluster=TWO_REPLICAS, mistake="diverge")
+    folders = Counter(line.partition(" is saved in ")[2] for line in verdict.log if "To go on from it" in line)
+    assert sorted(folders.values()) == [2, 2]
+
+
+def edited(program, old, new):
+    source = source_of(program)
+    assert old in source
+    exec(source.replace(old, new), script := {"__name__": "script"})
+    return check(script["train"], program.cluster)
+
+
+def test_the_ranks_of_a_replica_take_the_constant_buffers_of_the_first():
+    program = Program(TWO_REPLICAS, (Loop(2),), frozenset({"table"}))
+    # The reference has no crew, and gets what the first rank has.
+    shift = "    job.shard(model)\n    model.table += job.rank * (crew is not None)\n"
+    verdict = apart(edited, program, "    job.shard(model)\n", shift)
+    assert verdict.wrong == [] and verdict.counts["updates"] == 2
+
+
+def test_the_ranks_of_a_replica_that_load_other_samples_are_refused():
+    declares = (
+        "step.loads(f'samples {job.rank % 2}')\n        job.mistake('StateMismatchError', saying='other samples')"
+    )
+    verdict = apart(edited, Program(TWO_REPLICAS, (Loop(2),)), "loss.backward()", f"loss.backward(); {declares}")
+    assert verdict.wrong == [] and verdict.counts["updates"] == 0
 
 
 def complaint_of(script):
