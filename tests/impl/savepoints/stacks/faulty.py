@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.impl.savepoints.jobs import Job, unmodified
 
 SCRIPTS, ROOT = Path(__file__).parent / "scripts", Path(__file__).parents[4]
-_NOISE = r"cannot carry|not tracked|can differ|[Ss]avepoint|Exception ignored"
+_NOISE = r"cannot carry|not tracked|can differ|[Ss]avepoint(?!s/)|Exception ignored"
 
 
 def check_kill_and_stop(script, ranks, folder, faults, **variables):
