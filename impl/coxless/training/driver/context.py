@@ -127,7 +127,7 @@ class Context(ABC):
         if isinstance(crew, Crew):
             self.health = monitor_of(crew)
         elif isinstance(self.siblings, Siblings):
-            self.replica_health = ReplicaHealth(crew, self.siblings, monitor_of)
+            self.replica_health = ReplicaHealth(crew, monitor_of)
             self.siblings.poll = self.replica_health.trouble
         health = self.health or self.replica_health
         self.watch = self.termination.or_trouble((health or crew).trouble)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import operator
 import time
 from collections.abc import Callable
 from functools import partial
@@ -21,7 +20,6 @@ from coxless.training.machine import rendezvous
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Ballot, Event, Freshness, Kind
 from coxless.training.machine.steps import may_checkpoint, may_save, vote_takes_effect
-from coxless.training.sharded.health import Vote
 from coxless.training.state.delta.replica import prepared
 
 logger = logging.getLogger(__name__)
@@ -85,25 +83,21 @@ def _advance(context: Context) -> IterationLike:
             saver.keep_up(context.state.position + context.update.positions)
         if now.stopped and now.gap and hasattr(context.crew, "expect_no_update"):
             context.crew.expect_no_update()
-        if context.health is not None and context.iteration is not None:
-            context.health.before_vote(Standing(now.position, _stake(now), context.budget.attempt))
-        if not now.ready:
-            _back_off(context)
-        if now.ready or context.replica_health is None:
-            return _cast_vote(context)
-    # The leader of a sharded replica may have been in quarantine for longer than the vote of its other ranks may take.
-    context.siblings.gather("a vote against an iteration", patient=context.siblings.index > 0)
-    with context.termination:
-        return _cast_vote(context)
+        advance: Callable[[], Iteration] = partial(context.crew.advance, now.ready, holds=now.ready or now.holds)
+        if context.replica_health is None:
+            return _cast_vote(context, advance)
+        return context.replica_health.advance(partial(_cast_vote, context), advance, has_failed=not now.ready)
 
 
-def _cast_vote(context: Context) -> IterationLike:
+def _cast_vote(context: Context, advance: Callable[[], Iteration]) -> Iteration:
     now, health = context.machine, context.health
-    advance: Vote = partial(context.crew.advance, now.ready, holds=now.ready or now.holds)
-    monitored: Callable[[Vote], Iteration] = operator.call
-    if health is not None and now.kind is not Kind.CLOSE:  # the code after the script's last call has no time limit
-        monitored = partial(health.advance, in_loop=now.kind is Kind.LOOP and not now.gap)
-    return monitored(advance) if context.replica_health is None else context.replica_health.advance(advance, monitored)
+    if health is not None and context.iteration is not None:
+        health.before_vote(Standing(now.position, _stake(now), context.budget.attempt))
+    if not now.ready:
+        _back_off(context)
+    if health is None or now.kind is Kind.CLOSE:  # the code after the script's last call has no time limit
+        return advance()
+    return health.advance(advance, in_loop=now.kind is Kind.LOOP and not now.gap)
 
 
 def _stake(now: machine.State) -> int:

@@ -40,7 +40,7 @@ class Alone:
     def decide(self, place: str, function: Callable[[], T]) -> T:
         """Call `function` on the first rank of this replica, and return its result, a JSON value, on all its ranks.
 
-        If it raises a CoxlessError, all of them do. `place` names the call, and must be the same on all of them.
+        If it raises CollectiveError, all of them do. `place` names the call, and must be the same on all of them.
         """
         return function()
 

@@ -2,31 +2,32 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import Any, NoReturn
+from typing import Any
 
-from coxless.errors import IterationTimeoutError, StoreUnreachableError
+from coxless.errors import IterationTimeoutError
 from coxless.runtime.crew import Crew
 from coxless.runtime.iteration import Iteration
-from coxless.training.group.siblings import Alone
 from coxless.training.health.monitor import Monitor
 
 Vote = Callable[[], Iteration]
-_TIMEOUTS = IterationTimeoutError, StoreUnreachableError
-_TIMED_OUT = "a vote that has timed out"
+_DELAYED = "leader_delays_the_vote"
+"""In the replica's own store: the name of its present processes while the leader does so, and otherwise empty."""
+_SKEW = 2.0
+"""Seconds by which the leader's vote may time out later than another rank's."""
 
 
 class ReplicaHealth:
     """Runs a `Monitor` for hangs and cut links on a replica's leader, and relays its findings to the other ranks."""
 
-    def __init__(self, lane: Any, siblings: Alone, monitor_of: Callable[[Crew], Monitor]) -> None:
-        self._lane, self._siblings, self._monitor_of = lane, siblings, monitor_of
+    def __init__(self, lane: Any, monitor_of: Callable[[Crew], Monitor]) -> None:
+        self._lane, self._monitor_of = lane, monitor_of
         self._crew: Crew | None = None
         self._monitor: Monitor | None = None
-        self._told_in = 0
+        self._told_in, self._is_delayed = 0, False
 
     def monitor(self) -> Monitor | None:
         """Return the health monitor on the replica's leader (local rank 0), else None. A rejoin makes a new one."""
@@ -44,32 +45,41 @@ class ReplicaHealth:
             self._lane.relay(told)
         return told
 
-    def advance(self, vote: Vote, monitored: Callable[[Vote], Iteration]) -> Iteration:
-        """Call `vote` on all ranks of the replica, and return the next iteration. The leader decides on a timeout.
+    def advance(self, cast: Callable[[Vote], Iteration], vote: Vote, *, has_failed: bool) -> Iteration:
+        """Return `cast(vote)`. The other ranks outlast a timeout while the leader says that it delays the vote.
 
-        It votes through `monitored`, which may repeat the vote. The other ranks repeat it as often, or raise its error.
+        It may do so by a quarantine after an attempt that `has_failed`, or by calling `vote` again.
         """
-        siblings, calls = self._siblings, count()
+        calls = count()
 
-        def repeatable() -> Iteration:
+        def lead() -> Iteration:
             if next(calls):
-                siblings.decide(_TIMED_OUT, bool)
+                self._set_delayed(True)
             return vote()
 
-        while siblings.index:
-            with suppress(*_TIMEOUTS):
-                return vote()
-            siblings.decide(_TIMED_OUT, bool)
+        if self._lane.lane:
+            return cast(partial(self._follow, vote))
         try:
-            return monitored(repeatable)
-        except _TIMEOUTS as error:
-            return siblings.decide(_TIMED_OUT, partial(_raise, error))
+            self._set_delayed(has_failed)
+            return cast(lead)
+        finally:
+            self._set_delayed(False)
+
+    def _set_delayed(self, is_delayed: bool) -> None:
+        if is_delayed != self._is_delayed:
+            self._is_delayed = is_delayed
+            self._lane.local.publish(_DELAYED, self._lane.meeting if is_delayed else "")
+
+    def _follow(self, vote: Vote) -> Iteration:
+        while True:
+            try:
+                return vote()
+            except IterationTimeoutError:
+                time.sleep(_SKEW)
+                if self._lane.local.published(_DELAYED) != self._lane.meeting:
+                    raise
 
     def links_work(self) -> None:
         """Tell the health monitor, if this rank has one, that a collective has completed, so the network works."""
         if self._monitor is not None:
             self._monitor.links_work()
-
-
-def _raise(error: Exception) -> NoReturn:
-    raise error

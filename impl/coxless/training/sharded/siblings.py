@@ -149,17 +149,17 @@ class Siblings(Alone):
     def decide(self, place: str, function: Callable[[], T]) -> T:
         """Call `function` only on this replica's lowest rank, and return its result, a JSON value, on all its ranks.
 
-        A CoxlessError from `function` is raised on all of them. `place` names the call, and must be equal on all.
+        A CollectiveError from `function` is raised on all of them. `place` names the call, and must be equal on all.
         """
         try:
-            own = [function() if self.index == 0 else None, ""]
-        except CoxlessError as error:
-            self.gather(place, [str(error), _class_of(error)])
+            own = [function() if self.index == 0 else None, None]
+        except CollectiveError as error:
+            self.gather(place, [None, str(error)])
             raise
         result: T
         result, failure = self.gather(place, own)[0]
-        if failure:
-            raise getattr(errors, failure)(Elsewhere(result))
+        if failure is not None:
+            raise CollectiveError(Elsewhere(failure))
         return result
 
     @contextmanager
@@ -282,7 +282,7 @@ class Siblings(Alone):
 
 def _class_of(error: object) -> str:
     """Return the name in `coxless.errors` of this error's class, or of its nearest base class there."""
-    return next(each.__name__ for each in type(error).__mro__ if getattr(errors, each.__name__, None) is each)
+    return next(each.__name__ for each in type(error).__mro__ if each.__module__ == errors.__name__)
 
 
 def _exit_process(reason: str) -> NoReturn:

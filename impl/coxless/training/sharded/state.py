@@ -101,7 +101,7 @@ class ShardedState(TrainingState):
         return self.siblings.parts > 1 and bool(self.contents.buffers())
 
     def align_buffers(self) -> None:
-        """Gives the ranks of this replica the buffers of the first, if they differ. It is a collective of them all."""
+        """Gives each rank the buffers of the first data-parallel one, if they differ. All ranks have to call it."""
         if self.has_split_buffers:
             own = self.contents.buffers()
             if len(set(self.siblings.gather("the buffers", checksum(own, thorough=True)[0]))) > 1:

@@ -101,7 +101,7 @@ class TrainingState:
         """Frees the full parameters that FSDP has all-gathered. Does nothing if the model is not sharded."""
 
     def align_buffers(self) -> None:
-        """Gives the ranks of this replica the same buffers. Does nothing if the model is not sharded."""
+        """Gives the data-parallel ranks of this replica the same buffers. Does nothing if the model is not sharded."""
 
     def register(self, name: str, thing: Stateful) -> None:
         """Adds `thing` to the training state under `name`, so that it is rolled back, transferred and checkpointed."""

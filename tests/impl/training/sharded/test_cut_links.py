@@ -9,6 +9,7 @@ from tests.impl.launcher.cluster.hosts import Cluster
 from tests.impl.training.sharded.jobs import SCRIPT
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]
+ADVANCE_TIMEOUT = 20
 
 
 def test_a_replica_behind_a_cut_link_is_evicted_and_returns_without_a_restart_when_it_heals(job, monkeypatch):
@@ -22,6 +23,7 @@ def test_a_replica_behind_a_cut_link_is_evicted_and_returns_without_a_restart_wh
         cluster.fix_neighbours()
         cluster.serve()
         line = f"coxless run --sharded --store {cluster.store.endpoint(29400)} --run-id job --nnodes 2 --ranks 2"
+        line += f" --advance-timeout {ADVANCE_TIMEOUT}"
         variables = {
             "OPTIONS": json.dumps(job.options),
             "FOLDER": job.folder,
@@ -33,6 +35,9 @@ def test_a_replica_behind_a_cut_link_is_evicted_and_returns_without_a_restart_wh
         cluster.until(lambda: latest() == [2] * 6, "both replicas train")
         cluster.cut(*cluster.hosts)
         cluster.until(lambda: latest() == [1] * 6, "one goes on", seconds=30)  # the collective timeout is twice that
+        held = len(job.notes("applied"))
+        # Two ranks make at most two updates a second, so the quarantine outlasts a vote.
+        cluster.until(lambda: len(job.notes("applied")) > held + 4 * (ADVANCE_TIMEOUT + 3), "it goes on", seconds=90)
         cluster.heal()
         cluster.until(lambda: latest() == [2] * 6, "the other is back")
         (job.folder / "hurry").touch()

@@ -1,7 +1,9 @@
 """The ranks of a replica agree on each failure, on SIGTERM and on their weights."""
 
+import operator
 import time
 from itertools import product
+from threading import Event
 from unittest.mock import Mock
 
 import pytest
@@ -17,6 +19,7 @@ from coxless.errors import (
 from coxless.training import Step
 from coxless.training.reports import Names, OwnReport, Reported, totals_of
 from coxless.training.restart.termination import Terminated
+from coxless.training.sharded import health
 from coxless.training.sharded.health import ReplicaHealth
 from coxless.training.sharded.weights import ReplicaStep, reported_of
 from coxless_model.hosts import APPLY, FAILED, SKIP, Host, Rank, steps
@@ -97,23 +100,33 @@ def test_ranks_that_leave_with_different_errors_all_save_as_after_that_of_the_fi
     assert on_siblings(main) == [(True, StoreUnreachableError)] * 2
 
 
-@pytest.mark.parametrize("last", ["an iteration", StoreUnreachableError("no store")], ids=["decided", "given up"])
-def test_all_ranks_repeat_a_vote_as_often_as_the_leader_and_end_as_it_does(last):
-    def twice_more(vote):
-        for _ in range(2):
-            with pytest.raises(IterationTimeoutError):
-                vote()
+@pytest.mark.parametrize("leader", ["is in quarantine", "repeats its vote", "gives up"])
+def test_a_rank_outlasts_the_timeout_of_its_vote_only_while_the_leader_delays_it(leader, monkeypatch):
+    monkeypatch.setattr(health, "_SKEW", 0)
+    timeout, follower_is_done = IterationTimeoutError("nobody has come"), Event()
+
+    def cast(vote):
+        if leader == "repeats its vote":
+            vote()
         return vote()
 
     def main(siblings, lane):
-        timeout = IterationTimeoutError("nobody has come")
-        vote = Mock(side_effect=[timeout, timeout, timeout if siblings.index and isinstance(last, Exception) else last])
-        try:
-            return ReplicaHealth(lane, siblings, None).advance(vote, twice_more), vote.call_count
-        except StoreUnreachableError as error:
-            return str(error), vote.call_count
+        def follows():
+            until(lambda: leader == "gives up" or lane.local.published(health._DELAYED), "the leader says so")
+            return outcomes()
 
-    assert on_siblings(main) == [(str(last), 3)] * 2
+        outcomes, own = Mock(side_effect=[timeout, "decided"]), ReplicaHealth(lane, None)
+        if siblings.index == 0:
+            waits = iter([0, 20] if leader == "repeats its vote" else [20])
+            return own.advance(
+                cast, lambda: follower_is_done.wait(next(waits)), has_failed=leader == "is in quarantine"
+            )
+        try:
+            return own.advance(operator.call, follows, has_failed=False)
+        finally:
+            follower_is_done.set()
+
+    assert on_siblings(main) == [True, timeout if leader == "gives up" else "decided"]
 
 
 def test_sigterm_counts_on_no_rank_until_they_have_met_and_then_on_all():
