@@ -3,7 +3,6 @@
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-import torch
 from hypothesis import strategies as st
 
 from coxless_traces.simulation.faults import kinds_in
@@ -19,8 +18,6 @@ _KINDS = (
     *("freeze", "hang", "cut pair", "refuse peers", "cut", "lose store", "forget connections"),
 )
 _OF_CHECKPOINTS = ("kill all", "kill all", "kill all", "preempt", "preempt", "slow disk", "full disk", "hang disk")
-_SIZES = ((2, 0, False), (3, 0, False), (3, 0, False), (3, 0, False), (4, 0, False), (4, 2, False), (4, 2, True))
-"""The ranks, the hosts, and whether the model is sharded."""
 _OF_REPLICAS = ("hang", "cut host")
 """Faults for which a host is evicted only if it holds a sharded model."""
 _USUAL = (False, False, True)
@@ -158,10 +155,9 @@ def _loops(draw: Any, cluster: Cluster, features: frozenset[str]) -> Loop:
 
 
 @st.composite
-def programs(draw: Any, store: str) -> Program:
+def programs(draw: Any, store: str, *, sharded: bool = False) -> Program:
     """Draw a script for this kind of store. It shrinks to one step of a linear model on two ranks."""
-    ranks, hosts, sharded = draw(st.sampled_from(_SIZES))
-    sharded = sharded and torch.__version__ >= "2.10"  # as the manual asks
+    ranks, hosts = (4, 2) if sharded else draw(st.sampled_from(((2, 0), (3, 0), (3, 0), (3, 0), (4, 0), (4, 2))))
     launcher = bool(hosts) or draw(st.sampled_from((True, True, False)))
     cluster = Cluster(ranks, hosts, store, launcher, draw(st.booleans()), draw(st.sampled_from(range(100))), sharded)
     optional = _allowed(words.OPTIONAL, cluster)

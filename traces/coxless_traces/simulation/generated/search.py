@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import hypothesis
+import torch
 from hypothesis import HealthCheck, Phase, Verbosity
 
 from coxless_model.testing.isolation import without_local_constants
@@ -20,6 +21,8 @@ from coxless_traces.simulation.run import frozen_heap
 
 _BATCH = 10
 """Examples for each call of Hypothesis. Beyond ten it spends half of them on near copies, and one takes 0.2 s."""
+_SHARDED_EVERY = 6
+"""So many batches come for each half batch with a sharded model, whose scripts take twice as long."""
 _SETTINGS = hypothesis.settings(
     max_examples=_BATCH,
     deadline=None,
@@ -93,11 +96,17 @@ class Search:
             warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")  # after a scaler has skipped one
             with suppress(_Stop, _FailedError):
                 for batch in batches:
-                    test = hypothesis.given(programs(self.store))(lambda program: self._try(program, on_progress))
-                    hypothesis.seed(f"{self.seed} {batch}")(_SETTINGS(test))()
+                    self._try_batch(batch, on_progress, sharded=False)
+                    if batch % _SHARDED_EVERY == 2 and torch.__version__ >= "2.10":  # as the manual asks
+                        self._try_batch(batch, on_progress, sharded=True)
             while self.shrinks and self._drop_a_fault():
                 on_progress()
         return self.failure
+
+    def _try_batch(self, batch: int, on_progress: Callable[[], object], *, sharded: bool) -> None:
+        test = hypothesis.given(programs(self.store, sharded=sharded))(lambda program: self._try(program, on_progress))
+        settings = hypothesis.settings(_SETTINGS, max_examples=_BATCH // 2 if sharded else _BATCH)
+        hypothesis.seed(f"{self.seed} {batch}")(settings(test))()
 
     def _drop_a_fault(self) -> bool:
         """Drop a fault that the failure does not need, and return whether there was one.

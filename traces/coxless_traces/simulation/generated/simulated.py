@@ -396,6 +396,8 @@ def check(train: Train, cluster: Cluster) -> Verdict:
         stack.enter_context(
             patch.object(pending_work, "LONGEST_NAP", 0.05)
         )  # or a long wait for NCCL takes real seconds
+        stack.callback(torch.set_num_threads, torch.get_num_threads())
+        torch.set_num_threads(1)  # on such tiny tensors more threads only wait for each other
         run = Run(train, cluster, folder)
         if cluster.large:
             stack.enter_context(as_a_large_state(Outcome(cluster.seed)))
