@@ -388,6 +388,18 @@ def _gathers_may_block(scheduler: Scheduler, train: Train) -> Iterator[None]:
         yield
 
 
+@contextlib.contextmanager
+def _one_thread() -> Iterator[None]:
+    """On such tiny tensors, more threads of torch only wait for each other."""
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(threads)
+
+
+@_one_thread()
 def check(train: Train, cluster: Cluster) -> Verdict:
     """Run a script's function on simulated ranks, and compare all that they see with plain torch."""
     with contextlib.ExitStack() as stack:
@@ -396,8 +408,6 @@ def check(train: Train, cluster: Cluster) -> Verdict:
         stack.enter_context(
             patch.object(pending_work, "LONGEST_NAP", 0.05)
         )  # or a long wait for NCCL takes real seconds
-        stack.callback(torch.set_num_threads, torch.get_num_threads())
-        torch.set_num_threads(1)  # on such tiny tensors more threads only wait for each other
         run = Run(train, cluster, folder)
         if cluster.large:
             stack.enter_context(as_a_large_state(Outcome(cluster.seed)))
