@@ -21,7 +21,7 @@ from tests.project.faults.fault import LIBRARY, Fault
 from tests.traces.simulation.apart import apart
 
 SCRIPTS = 145
-"""About as many as the command runs in its default time, on two idle cores."""
+"""About as many as the command runs in one to two minutes, on an idle core."""
 OF_THE_CATALOGUE = (
     "the loop body sums the buffers of the lowest rank",
     "a rank that joins takes a swapped-in EMA for the weights",
