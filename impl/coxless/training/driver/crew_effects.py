@@ -83,10 +83,11 @@ def _advance(context: Context) -> IterationLike:
             saver.keep_up(context.state.position + context.update.positions)
         if now.stopped and now.gap and hasattr(context.crew, "expect_no_update"):
             context.crew.expect_no_update()
-        advance: Callable[[], Iteration] = partial(context.crew.advance, now.ready, holds=now.ready or now.holds)
+        yes = now.ready
+        advance: Callable[[], Iteration] = partial(context.crew.advance, yes, holds=yes or now.holds)
         if context.replica_health is None:
             return _cast_vote(context, advance)
-        return context.replica_health.advance(partial(_cast_vote, context), advance, has_failed=not now.ready)
+        return context.replica_health.advance(partial(_cast_vote, context), advance, has_failed=not yes)
 
 
 def _cast_vote(context: Context, advance: Callable[[], Iteration]) -> Iteration:

@@ -15,7 +15,7 @@ from coxless.training.health.monitor import Monitor
 
 Vote = Callable[[], Iteration]
 _DELAYED = "leader_delays_the_vote"
-"""In the replica's own store: the name of its present processes while the leader does so, and otherwise empty."""
+"""A key of the replica's own store. It has `Lane.meeting` while the leader delays a vote, and is otherwise empty."""
 _SKEW = 2.0
 """Seconds by which the leader's vote may time out later than another rank's."""
 
@@ -46,9 +46,14 @@ class ReplicaHealth:
         return told
 
     def advance(self, cast: Callable[[Vote], Iteration], vote: Vote, *, has_failed: bool) -> Iteration:
-        """Return `cast(vote)`. The other ranks outlast a timeout while the leader says that it delays the vote.
+        """Vote on all ranks of the replica, and return the next iteration.
 
-        It may do so by a quarantine after an attempt that `has_failed`, or by calling `vote` again.
+        The other ranks repeat a vote that times out while the leader is in quarantine, or repeats its own.
+
+        Args:
+            cast: Calls the vote that it gets. On the leader it may first serve a quarantine, and may call it again.
+            vote: Advances the crew.
+            has_failed: This rank votes no, so a quarantine may come first.
         """
         calls = count()
 
