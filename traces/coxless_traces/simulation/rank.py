@@ -105,12 +105,11 @@ def main(loop: Loop, world: World, place: Place) -> None:
             finished = True
         try:
             crew.leave()
-        except UnfinishedJobError:
+        except UnfinishedJobError as error:
             # A crew of hosts does not wait for a first participant that has died after its last call.
             if not world.setup.hosts or world.job_has_ended:
                 raise
-            world.observer.ending = True
-            raise SystemExit(LEFT_ALONE) from None
+            raise SystemExit(LEFT_ALONE) from error
         _check_time(world, process, "leave", leaving, LEAVE_PATIENCE)
     if not finished:
         raise SystemExit(LEFT_ALONE)

@@ -125,6 +125,10 @@ class Run:
         random.seed(0)
         try:
             rank.main(self._loop, world, seat)
+        except SystemExit as end:
+            if isinstance(end.__cause__, UnfinishedJobError):  # from `crew.leave()`
+                self._expects(end.__cause__, seat)
+            raise
         except Exception as error:
             if not self._expects(error, seat):
                 raise
@@ -390,7 +394,7 @@ def _gathers_may_block(scheduler: Scheduler, train: Train) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _one_thread() -> Iterator[None]:
-    """On such tiny tensors, more threads of torch only wait for each other."""
+    """Limit torch to one thread. On such tiny tensors, more threads only wait for each other."""
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
