@@ -47,14 +47,17 @@ class ShardAttempt(Attempt):
     def _average(self, *, early: bool) -> tuple[Update, Mapping[str, Any], int | None]:
         update, sums, buffers_from = super()._average(early=early)
         if early and self._state.has_split_buffers:
-            self._postpone_first_part()
+            self._share_pending_buffers()
         return update, reported_of(sums), buffers_from
 
-    def _postpone_first_part(self) -> None:
-        """Make the buffers of the replica's first rank the pending ones, which a `break` takes without a collective."""
+    def _share_pending_buffers(self) -> None:
+        """Replace `pending_buffers` by the buffers of the replica's first data-parallel rank.
+
+        A `break` after `step.average()` loads the pending buffers, and cannot run a collective to make them equal.
+        """
         pending = self.pending_buffers.values
         changed = self._siblings.gather("the buffers", sorted({*self._changed_buffers(), *pending}))
-        if came := self._of_first_part(changed, self._state.contents.buffers() | pending):
+        if came := self._broadcast_changed(changed, self._state.contents.buffers() | pending):
             self._postpone(came)
 
     def _before_average(self) -> list[float]:
@@ -114,10 +117,13 @@ class ShardAttempt(Attempt):
         return sorted(self._host.snapshot.buffers.kept.changed()) if self._state.has_split_buffers else []
 
     def _share_buffers(self, changed: list[list[str]]) -> None:
-        if came := self._of_first_part(changed, self._state.contents.buffers()):
+        if came := self._broadcast_changed(changed, self._state.contents.buffers()):
             put_buffers(self._state.model, came)
 
-    def _of_first_part(self, changed: list[list[str]], own: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Broadcast the buffers that any rank has `changed` from the first data-parallel rank, which itself gets {}."""
+    def _broadcast_changed(self, changed: list[list[str]], own: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Broadcast the changed buffers from the replica's first data-parallel rank, and return those received.
+
+        `changed` has a list of buffer names from each rank, and `own` this rank's buffers. The sender receives {}.
+        """
         names = {name for each in changed for name in each}
-        return self._state.of_first_part({name: each for name, each in own.items() if name in names}) if names else {}
+        return self._state.broadcast_buffers({name: own[name] for name in own if name in names}) if names else {}

@@ -101,14 +101,19 @@ class ShardedState(TrainingState):
         return self.siblings.parts > 1 and bool(self.contents.buffers())
 
     def align_buffers(self) -> None:
-        """Gives each rank the buffers of the first data-parallel one, if they differ. All ranks have to call it."""
+        """Copies the first data-parallel rank's buffers to the others, unless they are equal. This is a collective."""
         if self.has_split_buffers:
             own = self.contents.buffers()
-            if len(set(self.siblings.gather("the buffers", checksum(own, thorough=True)[0]))) > 1:
-                put_buffers(self.model, self.of_first_part(own))
+            digest, is_whole = checksum(own, thorough=True)
+            digests = set(self.siblings.gather("the buffers", digest if is_whole else None))
+            if len(digests) > 1 or None in digests:
+                put_buffers(self.model, self.broadcast_buffers(own))
 
-    def of_first_part(self, own: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Broadcasts buffers from the first data-parallel rank, which itself gets {}. Call it after a `gather`."""
+    def broadcast_buffers(self, own: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Broadcasts the buffers `own` of the replica's first data-parallel rank, and returns what this rank receives.
+
+        The sender receives {}. Call it right after a `gather`.
+        """
         came = self.siblings.of_first_part(dict(own))
         return {name: each.to(own.get(name, each).device) for name, each in came.items() if self.siblings.part}
 

@@ -4,6 +4,7 @@ import runpy
 from collections import Counter
 from contextlib import redirect_stderr
 from io import StringIO
+from unittest.mock import patch
 
 import pytest
 
@@ -162,6 +163,14 @@ def test_all_ranks_of_a_replica_end_well_that_was_cut_off_until_the_job_had_ende
     assert sum("this rank ends without a trained model" in line for line in verdict.log) == 2
 
 
+def test_a_replica_that_can_save_nothing_ends_the_job_with_an_error_if_the_other_is_gone_for_good():
+    full_disk = Injection("full disk", 0, step=0, line=0, at="line", after=0, lasts=90.0)
+    gone = Injection("kill", 0, step=1, line=-2, at="line", after=0, lasts=NEVER)
+    verdict = survives(Loop(2, faults=(full_disk, gone)), features={"checkpoints"}, cluster=TWO_REPLICAS)
+    assert verdict.faults.total() == 2
+    assert any("rank2" in line and "the state cannot be saved" in line for line in verdict.log)
+
+
 def test_replicas_that_diverge_in_one_shard_save_all_their_shards():
     verdict = survives(Loop(3), features=(), cluster=TWO_REPLICAS, mistake="diverge")
     folders = Counter(line.partition(" is saved in ")[2] for line in verdict.log if "To go on from it" in line)
@@ -175,11 +184,17 @@ def edited(program, old, new):
     return check(script["train"], program.cluster)
 
 
-def test_the_ranks_of_a_replica_take_the_constant_buffers_of_the_first():
+def edited_where_hashes_fail(*arguments):
+    with patch("coxless.training.sharded.state.checksum", return_value=(0, False)):
+        return edited(*arguments)
+
+
+@pytest.mark.parametrize("run", [edited, edited_where_hashes_fail])
+def test_the_ranks_of_a_replica_take_the_constant_buffers_of_the_first(run):
     program = Program(TWO_REPLICAS, (Loop(2),), frozenset({"table"}))
     # The reference has no crew, and gets what the first rank has.
     shift = "    job.shard(model)\n    model.table += job.rank * (crew is not None)\n"
-    verdict = apart(edited, program, "    job.shard(model)\n", shift)
+    verdict = apart(run, program, "    job.shard(model)\n", shift)
     assert verdict.wrong == [] and verdict.counts["updates"] == 2
 
 
