@@ -81,7 +81,7 @@ class Readable(Protocol):
         """Whether all keys are there."""
 
     def multi_get(self, keys: list[str], /) -> list[bytes]:
-        """Return the values of keys that are there. Raises DistStoreError, perhaps after a pause, if one is not."""
+        """Return the values of all `keys`. Raises DistStoreError if one is missing, perhaps after waiting for it."""
 
 
 class StoreKind:
@@ -110,22 +110,22 @@ class StoreKind:
         return False
 
     def parse(self, address: str) -> Address:
-        """Parse an address with this adapter's scheme. Raises ValueError for a text that is not one.
+        """Parse an address with this adapter's scheme. Raises ValueError if it is malformed.
 
-        Here and in `connect`, `address` has no space around it, no slash at its end, and the scheme as it is
-        registered.
+        Here and in `connect`, `address` is normalized: it has no space around it, its scheme is in the registered
+        letter case, and a trailing slash was removed unless it ends a `?` option.
         """
         raise NotImplementedError
 
     def connect(self, address: str, timeout: timedelta) -> "Store":
-        """Return a store for the address. Raises StoreUnreachableError if there is none within `timeout`."""
+        """Return a client of the store at `address`. Raises StoreUnreachableError if it cannot connect in `timeout`."""
         raise NotImplementedError
 
     def connect_to_read(self, address: str, timeout: timedelta) -> Readable:
         """Return a read-only connection, to inspect a job. Raises what `connect` does.
 
         It should not write anything, not even while it connects. The default is `connect`. The result is passed to
-        `list_keys`, `socket_of` and `close`.
+        `list_keys`, `lack_of_space`, `socket_of` and `close`.
         """
         return self.connect(address, timeout)  # type: ignore[no-any-return]  # torch's types are not followed
 
@@ -206,7 +206,8 @@ def kind_owning(store_class: type) -> StoreKind:
 def register(store_class: type, kind: StoreKind) -> None:
     """Register a `Store` subclass of your own, so that `coxless.join` accepts its instances in this process.
 
-    `kind` describes how these stores behave. A store that is named by an address is registered by an entry point.
+    `kind` is the adapter for exactly this class, not for its subclasses. This adds no address scheme: that takes an
+    entry point, as the module's docstring shows.
     """
     _known[store_class] = kind
 
@@ -234,7 +235,7 @@ def address_forms() -> str:
 def _entries() -> Iterator[EntryPoint]:
     """Yield the entry points of all store adapters, the built-in ones first.
 
-    So those need no slow search of the installed packages, and cannot be replaced.
+    So finding a built-in adapter needs no slow search of the installed packages, and no package can override one.
     """
     yield from _OWN
     yield from entry_points(group=GROUP)

@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 
 
 def resolve(host: str) -> str:
-    """Return the IP address of `host`, an IPv4 one if the name has several. Raises AddressError if it has none."""
+    """Return an IP address of `host`, preferring IPv4 to IPv6. Raises AddressError if it has none."""
     try:
         return str(ipaddress.ip_address(host))
     except ValueError:
@@ -54,9 +54,10 @@ def reachable(address: str) -> str:
 
 
 def takes_a_socket() -> bool:
-    """Whether this torch's TCPStore server accepts a bound socket (`master_listen_fd`). Does not import torch.
+    """Whether torch is 2.8 or later, whose libuv TCPStore server accepts a bound socket (`master_listen_fd`).
 
-    Before torch 2.8 only the server without libuv did, whose compare_set wakes no waiting client.
+    Before, only the server without libuv did, whose compare_set wakes no waiting client. torch is imported only if it
+    has no package metadata.
     """
     numbers = re.findall("[0-9]+", _torch_version())
     return [int(number) for number in numbers[:2]] >= [2, 8]
@@ -73,7 +74,7 @@ def _torch_version() -> str:
 
 
 def listen(bound: socket.socket, host: str, **options: Any) -> "TCPStore":
-    """Start a TCPStore server in this process, and return its store.
+    """Start a TCPStore server in this process on the socket `bound`, and return the TCPStore that owns the server.
 
     Before torch 2.8, the server cannot take the socket, and listens on every address of the machine.
 

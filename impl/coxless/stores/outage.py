@@ -36,10 +36,11 @@ class Outage:
         self._ended = 0.0
 
     def noticed(self, where: str, since: float, reason: str) -> None:
-        """Log that the store does not answer, unless this outage was logged already.
+        """Log that the store does not answer, once for each outage.
 
-        An idle connection may notice an outage long after the others have found the store again. So a request from
-        before the end of the last outage belongs to that outage.
+        If `first` is False, that is at INFO, and again at the full level when the outage has lasted `WARN_AFTER`. A
+        request from before the end of the last outage is ignored: an idle connection may notice an outage long after
+        the others have reconnected.
 
         Args:
             where: The address of the store.
@@ -76,7 +77,7 @@ class Outage:
         )
 
     def moved(self, where: str) -> None:
-        """Log the end of the current outage, if any, and no later outages: the store has moved to address `where`."""
+        """Stop logging outages, since the store has moved to address `where`. A current outage is logged as over."""
         self.over(where)
         self._ended = math.inf
 

@@ -41,7 +41,10 @@ def without_dns() -> Iterator[None]:
 
 
 def needs_dns(host: str) -> bool:
-    """Whether the host is neither an IP address nor in /etc/hosts."""
+    """Whether `host` fails to resolve with DNS disabled: as a rule, it is neither an IP address nor in /etc/hosts.
+
+    Without glibc, or through a daemon such as nscd, DNS is still asked, so every name that resolves gives False.
+    """
     try:
         with without_dns():
             socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)

@@ -107,6 +107,7 @@ def serve(
 
     Raises:
         AddressError: The server cannot listen at this address.
+        CoxlessError: `log_file` cannot be opened for writing.
     """
     _serve(host, port, log_file, until_stdin_closes, parent=None, all_of_torch=True)
 
@@ -114,9 +115,10 @@ def serve(
 def _serve(
     host: str, port: int, log_file: Path | None, until_stdin_closes: bool, parent: int | None, *, all_of_torch: bool
 ) -> None:
-    """Run a store server until SIGTERM or SIGINT. With `parent`, only signals from that pid or this process count.
+    """Run a store server until SIGTERM or SIGINT.
 
-    A scheduler sends SIGTERM to all processes of a job, and the job needs its store to save its state. Without
+    With `parent`, signals from any process but that pid and this one are ignored, where the system has `sigwaitinfo`: a
+    scheduler sends SIGTERM to all processes of a job, and the job needs its store to save its state. Without
     `all_of_torch`, only torch's TCPStore is imported, which is faster. The other arguments are those of `serve`.
     """
     # The signals are blocked and waited for, not handled: a handler could run at any point, also while a lock is held
@@ -178,7 +180,7 @@ def _stderr_to(log_file: Path | None) -> Iterator[None]:
 
 
 def allow_many_clients() -> None:
-    """Raise the limit of open files to the hard limit: a silent client keeps a descriptor for as long as it likes."""
+    """Increase the soft limit of open files to the hard limit, since each client, even an idle one, takes one."""
     if sys.platform == "win32":
         return
     import resource
@@ -249,11 +251,11 @@ class StoreServer:
         self._process = self._starting = process
 
     def start(self, *, timeout: timedelta = READY_TIMEOUT) -> None:
-        """Start the server and wait until it serves. A restarted server has the same port and is empty.
+        """Start the server unless it runs, and wait until it serves. A restarted one has the same port and is empty.
 
         Raises:
             AddressError: Another process has the port.
-            StoreUnreachableError: The server was not ready within `timeout`.
+            StoreUnreachableError: The server ended while it started, or was not ready within `timeout`.
         """
         self._spawn()
         if (process := self._starting) is None:
@@ -344,7 +346,7 @@ def start_server(
 
     Raises:
         AddressError: The server cannot listen at this address.
-        StoreUnreachableError: The server was not ready within `timeout`.
+        StoreUnreachableError: The server ended while it started, or was not ready within `timeout`.
     """
     server = StoreServer(host, port, log_file=log_file)
     try:

@@ -99,7 +99,10 @@ class TcpStoreKind(StoreKind):
             return _kept_alive(store.clone())
 
     def refuse_unfit(self, store: TCPStore, timeout: timedelta) -> None:
-        """Raise UnfitStoreError for a server without libuv, or of an older torch. It uses a connection of its own."""
+        """Raise UnfitStoreError if the server lacks libuv, or the queues or the barrier that this torch has.
+
+        The check uses a connection of its own. Raises StoreUnreachableError if no store answers within `timeout`.
+        """
         if not store.libuvBackend:
             raise UnfitStoreError(f"the TCPStore at {store.host}:{store.port} {_NO_LIBUV}")
         deadline = time.monotonic() + timeout.total_seconds()
@@ -110,10 +113,10 @@ class TcpStoreKind(StoreKind):
         return f"{_where(store).host}:{store.port}"
 
     def list_keys(self, store: Store) -> list[str]:
-        """Return all keys. Raises DistNetworkError if the server does not answer soon.
+        """Return all keys. Raises DistNetworkError if the server falls silent for `GIL_HELD_LIMIT` while it lists them.
 
         torch holds the GIL until the list has come. So a request that releases the GIL first checks that the server
-        answers.
+        answers. That limit does not apply to this request, which the watchdog can end.
         """
         store.check([keys.REGISTER])
         with reply_within(base_of(store)):
@@ -191,7 +194,7 @@ def _kept_alive(client: T) -> T:
 def _wait_for_listener(where: TcpAddress, deadline: float, timeout: timedelta) -> str:
     """Wait until `where` accepts a TCP connection, and return its IP address.
 
-    Raises StoreUnreachableError at `deadline`, on time.monotonic(). `timeout` is the whole wait, only for the message.
+    Raises StoreUnreachableError at `deadline`, on time.monotonic(). `timeout` is only quoted in its message.
     """
     pause = 0.02
     while True:
@@ -252,7 +255,7 @@ def _connected(
 
 
 def _refuse_unfit_server(client: TCPStore) -> TCPStore:
-    """Raise UnfitStoreError if the server lacks libuv or is of an older torch. Else return `client` or a clone of it.
+    """Raise UnfitStoreError if the server lacks libuv, queues or the barrier. Else return `client` or a clone of it.
 
     `libuvBackend` is only the client's own setting, and a server cannot be asked for its version. But it hangs up on a
     command that it does not know, which breaks the client. Only the server with libuv knows queues, and only a newer

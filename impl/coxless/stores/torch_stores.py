@@ -33,7 +33,7 @@ def kind_of(store: Store) -> StoreKind:
 
 
 def fresh_clone(origin: Store) -> Store:
-    """Return another store with the same keys, once its server has answered. `origin` may be broken.
+    """Clone `origin`, even if its connection is broken, and return the clone once the server has answered on it.
 
     It blocks for as long as the server is stopped, so call it in a thread of its own (`Attempt`). Raises OSError and
     RuntimeError.
@@ -59,7 +59,7 @@ def close_store(store: Store) -> None:
 
 
 def interrupt_waits(store: Store) -> None:
-    """Unblock the threads that wait in this store, if its class allows that. The store is unusable afterwards."""
+    """Unblock the threads that wait in this store, if its class allows that. Do not use the store afterwards."""
     getattr(base_of(store), "interrupt_waits", lambda: None)()
     with suppress(OSError):  # it is cut already
         if (own_socket := socket_of(store)) is not None:
@@ -83,7 +83,7 @@ def runs_server(store: Store) -> bool:
 
 
 def socket_of(store: Store) -> socket.socket | None:
-    """Return a duplicate of the store's socket, whose shutdown ends a blocked call; None if the store needs none."""
+    """Return a duplicate of the store's socket, whose shutdown ends a blocked call; None if it exposes no socket."""
     return kind_of(store).socket_of(base_of(store))
 
 

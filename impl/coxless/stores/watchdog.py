@@ -46,7 +46,7 @@ class Watched(Protocol):
 
     @property
     def deadline(self) -> float:
-        """The time, on time.monotonic(), soon after which the watchdog aborts a call in flight."""
+        """The caller's deadline, on time.monotonic(). The watchdog aborts a call that is in flight shortly past it."""
 
     @property
     def reply_limit(self) -> float:
@@ -59,7 +59,8 @@ class Watched(Protocol):
     def shut_down(self, silent: float = 0.0) -> None:
         """Break the connection, so that a blocked call returns.
 
-        `silent` is the seconds for which the store has not answered, or 0 if the reason is another.
+        `silent` is how long (s) an overdue call has had no reply; 0 if the connection is broken for another reason.
+        Nothing happens if the server is known to be slow and is allowed that long.
         """
 
 

@@ -139,7 +139,7 @@ class Deadline:
         self._at, self._wait_at = now + self.total, now + seconds
 
     def left(self) -> float:
-        """Return the seconds left for round trips to etcd. The countdown starts at `GRACE` or more."""
+        """Return the seconds left for requests to etcd. A timeout below `GRACE` seconds counts as `GRACE` here."""
         return max(0.0, self._at - time.monotonic())
 
     def left_to_wait(self) -> float:
@@ -233,7 +233,7 @@ class Cluster:
     def space(self, deadline: Deadline, *, everywhere: bool = True) -> Space | None:
         """Return the database size and quota of the fullest etcd member that answers; None if none answers.
 
-        Without `everywhere`, only the currently selected member is asked. A failure does not change that selection.
+        Without `everywhere`, only the currently selected member is asked. Only a failed login changes that selection.
         """
         found, members = [], range(len(self._channels)) if everywhere else [self.current]
         for asked, member in enumerate(members):
@@ -268,9 +268,10 @@ class Cluster:
         return quota
 
     def saw(self, header: Any) -> bool:
-        """Record the revision in an etcd response header, and return whether it comes from the expected cluster.
+        """Return whether an etcd response header is from the expected cluster, and if so, record its revision as seen.
 
-        The expected cluster is the first that answered. Answers with an older revision are rejected from now on.
+        The expected cluster is the first that answered; a header without a cluster ID passes. Later reads must be
+        answered from at least the highest revision seen.
         """
         if header.cluster_id != self._id:
             if not header.cluster_id:
@@ -292,7 +293,7 @@ class Cluster:
         Raises:
             Behind: A read was answered from a revision before `seen`.
             Unanswered: The member has lost data or belongs to another cluster, and other members remain to be asked.
-            Replaced: The same, but all other members have failed, too.
+            Replaced: The member has lost data or belongs to another cluster, and all other members have failed.
         """
         ours = self.saw(header)
         if ours and header.revision >= seen:

@@ -75,7 +75,7 @@ class _Slot:
     """Whether an unanswered attempt at a write may still take effect."""
 
     def token(self) -> bytes:
-        """Return a new sequence number, which a write stores in this etcd key to show that it has taken effect."""
+        """Return the next write's sequence number, which the write puts into `key` to record that it took effect."""
         self.writes += 1
         return b"%d" % self.writes
 
@@ -159,9 +159,9 @@ class Session:
         self.read([read(self.layout.lease)], deadline)
 
     def check_room(self, deadline: Deadline) -> None:
-        """Raise DistNetworkError at once if etcd has refused a write because its database is full, and still does.
+        """Raise DistNetworkError if etcd's database was full at this session's last write, and is still full.
 
-        To find out whether it still does, send a trial write, at most every `_TRIAL_PAUSE` seconds.
+        One trial write, at most every `_TRIAL_PAUSE` seconds, tests whether space has been freed. It is not retried.
         """
         if self.full and time.monotonic() >= self._trial_at:
             self._trial_at = time.monotonic() + _TRIAL_PAUSE
@@ -309,10 +309,11 @@ class Session:
     def _take_lease(self, deadline: Deadline, after: int) -> tuple[int, int, int]:
         """Find or create the etcd lease that all of the job's keys are attached to, and renew it.
 
-        `after` is the ID of this process's previous lease (0: none), which a new lease records in its key.
+        `after` is the ID of this process's previous lease (0: none). A new lease's ID and `after` are written to the
+        key `layout.lease`, where the other processes find them.
 
         Returns:
-            The lease's ID, the revision at which its key was created, and its time to live in seconds.
+            The lease's ID, the revision at which that key was created, and the lease's time to live in seconds.
         """
         cluster, key = self.cluster, self.layout.lease
         granted = 0
@@ -374,9 +375,9 @@ class Session:
         Return the error for the caller to raise, with `reason` in its message. Revoking deletes all keys of the job, so
         no process continues from the old data: neither one that starts now, nor one that has not noticed the rollback.
 
-        A lease that names this session's lease as its predecessor is kept: another process was quicker, and has made it
-        since. A newly started process names no predecessor, so its lease is revoked like an old one. That costs the
-        crew another recovery, but no process does it twice.
+        A lease that names this session's lease as its predecessor is kept: another process has created it after the
+        rollback. A newly started process names no predecessor, so its lease is revoked like an old one. That costs the
+        ranks another recovery, but no process revokes twice for one rollback.
 
         Raises DistNetworkError or Refused if the lease cannot be revoked now. Then the session is not marked as lost,
         and the next call tries again.

@@ -56,8 +56,9 @@ class Space(NamedTuple):
 
     @property
     def share(self) -> float:
-        """The used fraction of etcd's quota; 0 if the quota is unknown and evidently larger than the default.
+        """The used fraction of etcd's quota, or of the default quota if the member reports none.
 
+        It is 0 if no quota is reported and the file has outgrown the default without an alarm.
         Free pages in the database file count as used only if the file itself exceeds 95 % of the quota.
         """
         quota = self.quota or DEFAULT_QUOTA
@@ -70,7 +71,8 @@ def space_in_metrics(address: EtcdAddress, endpoint: str, limit: float) -> Space
     """Return the database size and quota from the /metrics page of the etcd member at `endpoint`; None on failure.
 
     `address` supplies the TLS settings, and `limit` is the timeout in seconds. The result's `alarm` is always False,
-    since the page lacks it. Before 3.6, etcd reports its quota nowhere else. And 3.5.30 shows its status only to root.
+    since the page lacks it. This is the fallback for etcd's Status call, which has no quota before etcd 3.6, and which
+    etcd 3.5.30 allows only to root.
     """
     try:
         if address.tls:

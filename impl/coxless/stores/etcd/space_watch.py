@@ -23,8 +23,9 @@ _ROOMY = NEARLY_FULL - 0.1
 def watch_space(cluster: Cluster, layout: Layout, lease: int, stop: threading.Event) -> None:
     """Poll the size of etcd's database until `stop` is set, and log a warning if it is nearly full.
 
-    Of a job's processes, only the one that creates the key `layout.warned`, under the lease with the ID `lease`, warns.
-    That key is deleted when space has been freed, so that the warning can come again.
+    So that a job warns once, its processes race to create the key `layout.warned`, under the lease with the ID `lease`.
+    The winner warns, and so does one that got no reply. The key is deleted when space has been freed, so that the
+    warning can come again.
     """
     pause, share, told = SHORTEST_PAUSE, 0.0, False
     while not stop.wait(pause):

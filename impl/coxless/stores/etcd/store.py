@@ -66,8 +66,8 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
             timeout: The time limit of every operation that is not given its own.
 
         Raises:
-            ValueError: `address` is malformed.
-            DistNetworkError: No member of etcd answered in time.
+            ValueError: `address` is malformed, or a file that it names cannot be read.
+            DistNetworkError: No member of etcd answered in time, or a write failed because etcd is full.
             DistError: etcd refuses, for example the login.
         """
         if not normalized(address).startswith("etcd://"):
@@ -216,7 +216,7 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
     # --- several keys
 
     def multi_set(self, keys: Sequence[str], values: Sequence[str | bytes]) -> None:
-        """Set all keys in one transaction, or in several if there are more than `OPS` / 2 or the values are large."""
+        """Set each key to its value: atomically up to 50 keys and 1 MiB of values, else in several transactions."""
         if len(keys) != len(values):
             raise ValueError(f"multi_set: {len(keys)} keys and {len(values)} values")
         deadline = self._deadline()
@@ -276,7 +276,7 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
         return FULL if self._session.full else ""
 
     def space(self, timeout: timedelta) -> Space | None:
-        """Return the size and quota of etcd's fullest member; None if none answers within `timeout`."""
+        """Return the database size and quota of etcd's fullest member; None if none answers within `timeout`."""
         self._here()
         return self._session.cluster.space(Deadline(timeout))
 

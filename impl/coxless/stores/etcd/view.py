@@ -46,7 +46,7 @@ class EtcdView:
         return self._layout.names(response.response_range.kvs)
 
     def space(self, timeout: timedelta) -> Space | None:
-        """Return the size and quota of etcd's fullest member; None if none answers within `timeout`."""
+        """Return the database size and quota of etcd's fullest member; None if none answers within `timeout`."""
         return self._cluster.space(Deadline(timeout))
 
     def close(self) -> None:

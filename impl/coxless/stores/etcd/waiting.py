@@ -28,7 +28,7 @@ class Interrupt:
         self._watches: list[Watch] = []
 
     def fire(self) -> None:
-        """Interrupt all present and future waits of the store."""
+        """Make the store's present and future waits for keys raise DistStoreError. Barriers are not interrupted."""
         self._fired = True
         for watch in list(self._watches):
             watch.close()

@@ -27,7 +27,7 @@ class Watch:
             first: The first key of the range.
             end: The exclusive end of the range, or empty for `first` alone.
             limit: After how many seconds the watch ends; None: when it is closed.
-            deadline: The caller's deadline.
+            deadline: The caller's deadline, not earlier than the end of a `limit`. It bounds only the login, if any.
         """
         self._cluster = cluster
         self._lease = lease
@@ -45,9 +45,9 @@ class Watch:
         """Wait until etcd confirms the watch, and return the revision after which the watch sees every put.
 
         Raises:
-            Unanswered: The member did not answer, or the watch was closed.
-            Refused: etcd does not allow it.
-            TimeoutError: The watch's `limit` is over.
+            Unanswered: The member failed or did not answer within the watch's `limit`, or the watch was closed.
+            Refused: etcd does not allow the watch.
+            TimeoutError: No answer came within a `limit` below `PROMPT` seconds, too short to blame the member.
         """
         answer = self._next()
         self._confirmed = True
