@@ -199,7 +199,7 @@ class CrewOfHosts:
         return None
 
     def _round(self, yes: bool, deadline: float) -> Iteration:
-        """Vote `yes` in the crew of this host's ranks, and return that crew's next iteration.
+        """Vote yes or no, as `yes` says, in the crew of this host's ranks, and return that crew's next iteration.
 
         Its `holders` is True for each rank that also took part in the previous vote, whatever its training state. While
         the host's leader waits, it passes faults of other hosts on to its ranks. `deadline` is on time.monotonic().
@@ -228,7 +228,7 @@ class CrewOfHosts:
         """Pass the encoded next iteration, `decision`, from local rank 0 to the other ranks, through the host's store.
 
         The other ranks give None. Returns the decision, or None on a rank that has not received it. Local rank 0 tries
-        to write it up to `attempts` times. `deadline` is on time.monotonic().
+        to write it up to `attempts` times, then raises StoreUnreachableError. `deadline` is on time.monotonic().
         """
         local, connection = self._local, self._connection
         assert local.iteration is not None
@@ -356,10 +356,10 @@ class CrewOfHosts:
             crew.send_heartbeat()
 
     def evict_after(self, timeout: timedelta | None) -> None:
-        """Set how long a hung rank or host may keep the others waiting in `advance` before they go on without it.
+        """Set how long a hung rank or host may keep the others waiting in `advance` before they evict it.
 
-        The hung rank's supervisor then ends it. The value is capped at half the timeout of `advance`, which must
-        outlast the hang. None: nobody is evicted, as at the start.
+        The hung rank's supervisor then ends it, and its whole host is out of the job until that rank is back. The value
+        is capped at half the timeout of `advance`, which must outlast the hang. None: nobody is evicted, as at first.
         """
         seconds = math.inf if timeout is None else min(timeout, self._local.timing.timeout / 2).total_seconds()
         self._membership.evict_after(seconds)

@@ -33,7 +33,10 @@ def encode(iteration: Iteration, previous: Iteration | None) -> str:
 
 
 def encode_error(error: CoxlessError) -> str:
-    """Encode an error that a host's leader got as JSON, so that `decode` raises it on each rank of the host."""
+    """Encode an error that a host's leader got as JSON, so that `decode` raises it on each rank of the host.
+
+    An error of a class that is not in `_ERRORS` is raised there as a plain CoxlessError.
+    """
     return json.dumps({"error": type(error).__name__, "message": f"in the crew of hosts, a rank is a host: {error}"})
 
 

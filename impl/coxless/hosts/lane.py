@@ -67,7 +67,7 @@ class Lane:
         return self.iteration
 
     def await_return(self, replicas: Iterable[int], timeout: timedelta) -> frozenset[int]:
-        """Wait until these replicas are back, and return those that have not come."""
+        """Wait at most `timeout` for these replicas (hosts) to ask to rejoin, and return those that have not."""
         away = self._crew.await_return([each * self._lanes for each in replicas], timeout)
         return frozenset(rank // self._lanes for rank in away)
 

@@ -37,7 +37,7 @@ class Membership:
     """One rank's access to the job's store. On a host's leader (local rank 0), it also joins the crew of hosts."""
 
     def __init__(self, store: Store, hosts: World, timing: Timing, run_id: str, *, size: int) -> None:
-        """Keep the arguments, without connecting to `store`, the job's store.
+        """Prepare this rank's access to `store`, the job's store, without connecting to it or joining the job.
 
         `hosts` has this host's index, the number of hosts and their minimum. `size` is the number of ranks per host.
         """

@@ -43,7 +43,7 @@ Steps = Generator[Request, Any, str]
 
 
 def enter() -> Steps:
-    """Yield the requests with which this host joins the job as a new member, without training state.
+    """Join this host to the job as a new member without training state, by yielding `Request`s for the caller to run.
 
     The generator returns the host's first iteration, or a final error, as the JSON text that `decision.decode` reads.
     """
@@ -54,7 +54,7 @@ def enter() -> Steps:
 
 
 def advance(ok: bool, holds: bool) -> Steps:
-    """Yield the requests with which all ranks of this host cast one joint vote on an iteration.
+    """Cast one joint vote of this host's ranks on an iteration, by yielding `Request`s for the caller to run.
 
     `ok` says whether this rank's step worked, and `holds` whether it has the up-to-date training state. The host votes
     for either only if each of its ranks does. If a rank of the host has come or gone, the host rejoins the job instead.

@@ -39,7 +39,7 @@ def normalized(address: str) -> str:
 
 
 def kind_at(address: str) -> StoreKind:
-    """Return the `StoreKind` (adapter) for the address's scheme, "tcp" by default. Raises ValueError if none has it."""
+    """Return the `StoreKind` (adapter) for the address's scheme, "tcp" if it has none. Raises ValueError if unknown."""
     scheme, separator, _ = normalized(address).partition("://")
     kind = kind_named(scheme if separator else "tcp")
     if kind is None:
@@ -61,7 +61,10 @@ def is_local(address: str) -> bool:
 
 
 def redacted(address: str) -> str:
-    """Return the address without user, password and everything after a question mark: for messages and logs."""
+    """Return the address without its user, password and query string, for messages and logs.
+
+    Everything between the scheme and the last "@" counts as the login, even if that "@" is in the query string.
+    """
     # Split at the last @: a password may contain a question mark, a line end, or what looks like a scheme.
     head, at, rest = address.rpartition("@")
     scheme = re.match(r"[A-Za-z0-9+.-]{1,20}://", head)
@@ -72,7 +75,7 @@ def redacted(address: str) -> str:
 
 
 def not_an_address(address: str, why: str) -> ValueError:
-    """Return the error for a text that is not an address, without its password."""
+    """Return a ValueError that rejects `address` for the reason `why`. Only `address` is redacted in its message."""
     return ValueError(f"{redacted(address)!r} is not the address of a store: {why}")
 
 
@@ -96,7 +99,7 @@ def host_and_port(text: str, default: int | None = None) -> TcpAddress | None:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether the host is a loopback address, or its usual name."""
+    """Whether `host` is "localhost" or "::1", or begins with "127.". No name is resolved."""
     return host.lower() in ("localhost", "::1") or host.startswith("127.")
 
 

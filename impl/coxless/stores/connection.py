@@ -187,6 +187,7 @@ class Connection:
         """Return the value, or None if the key is missing.
 
         It is a compare_set with a value that no key holds: one round trip that neither blocks nor creates the key.
+        While the store refuses writes, it breaks the connection and raises ConnectionBroken, as in an outage.
         """
         if self._refuses_writes():  # treat it as an outage: without heartbeat writes, all ranks would look dead
             self.broken = True
@@ -225,7 +226,7 @@ class Connection:
         return True
 
     def timed_out(self, error: RuntimeError) -> bool:
-        """Return False, the result of a wait that has timed out, if `error` is such a timeout. Otherwise raise it."""
+        """Re-raise `error` unless it is the timeout of a store's wait. For a timeout return False, as `wait` does."""
         if isinstance(error, CoxlessError):
             raise error
         # On a store whose timeouts are DistStoreErrors, a plain RuntimeError comes from a signal handler.
@@ -414,7 +415,7 @@ class Connection:
         return self
 
     def store_moved(self, where: str) -> None:
-        """Log the end of the current store outage, if any, and no later outages: the store has moved to `where`."""
+        """Stop logging outages, as the store has moved to the address `where`. A current one is logged as over."""
         self._outage.moved(where)
 
     def _hold_off(self) -> None:
@@ -464,7 +465,10 @@ class LazyConnection:
         self._connection: Connection | None = None
 
     def get(self) -> Connection:
-        """Return a working connection. Raises what `make` or `Connection.reconnect` does, and may then be retried."""
+        """Return the connection, after opening it at the first use, or reconnecting it if it is known to be broken.
+
+        Raises what `make` or `Connection.reconnect` does, and may then be retried.
+        """
         self._connection = self._connection or self._make()
         return self._connection.mend(self._patience)
 

@@ -171,9 +171,10 @@ class DataParallel:
                 the seeds that the script has given them before its first loop.
 
         Raises:
-            ValueError: A number is below 1, `timeout` is not positive, `reduce_dtype` is no floating-point type,
-                `checkpoint` is a file, a parameter has no shape yet, or the model's sharding is not supported.
-            RuntimeError: Another DataParallel trains with this crew.
+            ValueError: `max_attempts`, `compare_every`, `every` or (with checkpoints) `keep` is below 1, `timeout` is
+                not positive, `reduce_dtype` is no floating-point type, `checkpoint` is a file, a parameter has no shape
+                yet, or the model's sharding is not supported.
+            RuntimeError: This crew has another DataParallel, or has trained with one.
             TypeError: `timeout` is no timedelta, an optimizer needs a closure or is one of `torch.distributed.optim`,
                 the state cannot be sent to a rank that joins, or a sharded model has a `scaler` or no crew of hosts.
         """
@@ -240,12 +241,12 @@ class DataParallel:
 
     @property
     def scheduler(self) -> LRScheduler | None:
-        """The learning rate scheduler, if one was given."""
+        """The learning rate scheduler that was given, one wrapper around all if a sequence was given, or None."""
         return self._state.scheduler
 
     @property
     def position(self) -> int:
-        """The global step: the number of updates applied to the model so far."""
+        """The global step: the number of committed updates, skipped ones included. Each adds its `step.positions`."""
         return self._state.position
 
     @property
@@ -269,7 +270,7 @@ class DataParallel:
         return self._driver.place()[2]
 
     def steps(self, total: int) -> Loop[Step]:
-        """Yields a `Step` for each attempt at an optimizer update, until all ranks have applied `total` updates.
+        """Yields a `Step` for each attempt at an optimizer update, until the global step (`position`) reaches `total`.
 
         `break` ends the loop for the whole crew, once all the ranks that have been in the job longest have left it. It
         rolls nothing back. To take only this rank out of the job, call `crew.leave()` before the `break`.

@@ -126,7 +126,7 @@ class Layout:
         self._keys = self.root + b"key/"
 
     def cell(self, key: str | bytes) -> Cell:
-        """Return the etcd keys that represent the store key `key`. Raises TypeError if it is neither str nor bytes."""
+        """Return the `Cell` that names the etcd keys of the store key `key`. Raises TypeError unless str or bytes."""
         if not isinstance(key, str | bytes):
             raise TypeError(f"a key is str or bytes, not {type(key).__name__}")
         name = key.encode() if isinstance(key, str) else key

@@ -110,7 +110,10 @@ class Averager:
 
     @property
     def overlap(self) -> bool:
-        """Whether gradients are still sent during the backward pass. That stops if the script edits sent ones."""
+        """Whether the gradient all-reduce may overlap with the backward pass.
+
+        It turns False for good if the script changes, or may have changed, gradients or a step's weight after sending.
+        """
         return self._options.overlap
 
     def close(self) -> None:
@@ -152,7 +155,7 @@ class Averager:
                 equal. It returns whether that is so for all shards of this replica, or raises if one has failed.
 
         Returns:
-            The sum of the ranks' weights, and what else is needed to apply the step. The means are in `.grad`.
+            An `Update`, with the sum of the ranks' `step.weight`. The mean gradients are in the parameters' `.grad`.
 
         Raises ValueError for an invalid weight, TypeError for a sparse gradient, StateMismatchError, DivergedError or
         `CollectiveError`. Gradients and buffers are then still this rank's own.

@@ -63,7 +63,10 @@ class BucketPool:
         self._idle, self._lent = [*self._lent, *self._idle], []
 
     def trim(self) -> None:
-        """Free the pool's idle memory. What `lend` has handed out since the last `recall` stays."""
+        """Drop the pool's references to its idle memory, which is freed once no tensor refers to it.
+
+        What `lend` has handed out since the last `recall` stays in the pool.
+        """
         self._idle = []
 
 

@@ -71,11 +71,11 @@ class Consistency:
         self._fingerprints, self.parameters = state.fingerprints(), state.parameters()
 
     def look(self, digest: int | None = None) -> tuple[bool, tuple[int, int, int, int, int, int]]:
-        """Returns whether the model is unchanged since this object was created, and three hashes for the other ranks.
+        """Returns whether the model is unchanged since this object was created, and the first six fields of a `Row`.
 
-        Unchanged means the same structure and the same parameter objects. The hashes are the two of the structure and
-        `digest`, each split into 32-bit halves: the first six fields of a `Row`. `digest` is the checksum of the
-        weights, or None if they are not compared in this step.
+        Unchanged means the same structure and the same parameter objects. The fields are the high and low 32 bits of
+        the two structure hashes and of `digest`. That is the checksum of the weights, or None (sent as 0) if they are
+        not compared in this step.
         """
         fingerprints, now, then = self._state.fingerprints(), self._state.parameters(), self.parameters
         same = fingerprints == self._fingerprints and len(now) == len(then) and all(map(operator.is_, now, then))
@@ -135,7 +135,7 @@ class Consistency:
 
 
 def is_plain_update(rows: Sequence[Row]) -> bool:
-    """Whether the ranks' metadata rows describe an ordinary step, in which no rank acts on them before the vote.
+    """Whether the ranks' metadata rows describe an ordinary step, which needs no further action before the commit vote.
 
     That means no mismatch, no implausible number, no resend, no comparison of the weights, and no `step.average()`.
     Only such rows may skip the check for an aborted collective (`EpochGroup.confirm`), since the vote reveals an abort.

@@ -121,7 +121,10 @@ class Reducer:
         self._attachment = Attachment(last.extra, index=self._group.index, **said)
 
     def _plan(self) -> None:
-        """Installs hooks that send each bucket when its last gradient is ready, as predicted from earlier steps."""
+        """Installs hooks that all-reduce a bucket when its gradients are ready, as predicted from earlier steps.
+
+        The last bucket gets no hook: `start_rest` sends it, with the metadata.
+        """
         self._remove_hooks()
         # One hook for each bucket is cheapest. It is enough on the CPU, which has no streams, until a prediction fails.
         self._all_hooked = bool(self._most) or not all(parameter.is_cpu for parameter in self.trained)
@@ -157,7 +160,8 @@ class Reducer:
     def _start_complete(self, step: Step) -> None:
         """Starts the all-reduce of the buckets in order, up to the first whose gradients are not all computed.
 
-        A CollectiveError is kept in `failure` instead of being raised.
+        The first bucket starts only if `steady` and the overlap are on, the sum of the ranks' weights is predicted, and
+        the model's structure is unchanged. A CollectiveError is kept in `failure` instead of being raised.
         """
         while self.steady and self._next < len(self._left) and not self._left[self._next]:
             if self._next == 0:
@@ -197,9 +201,10 @@ class Reducer:
         return True
 
     def _start(self, weight: float, whole: float) -> None:
-        """Starts the all-reduce of the next bucket, scaled by `weight / whole`. Call that bucket's `look` first.
+        """Starts the all-reduce of the next bucket, with its gradients scaled by `weight / whole`.
 
-        `weight` is this rank's weight in the average, and `whole` the expected sum of all ranks' weights.
+        `weight` is this rank's weight in the average, and `whole` the expected sum of all ranks' weights. Call the
+        bucket's `look` first, which records the gradients that this rank contributes.
         """
         self._options.on_bucket(self._next)
         bucket = self.buckets[self._next]
@@ -252,7 +257,8 @@ class Reducer:
         """All-reduces all gradients, scaled by `weight / whole`, into the buckets, and waits for the result.
 
         `weight` is this rank's weight in the average, and `whole` the expected sum of all ranks' weights. This is for
-        steps in which the metadata was exchanged beforehand (`steady` is false).
+        steps in which the metadata was exchanged beforehand (`steady` is false). A group of one rank only calls
+        `on_bucket(0)`, and makes no buckets.
         """
         if self._group.size == 1:
             self._options.on_bucket(0)
@@ -268,6 +274,7 @@ class Reducer:
         """Sets each trained parameter's `.grad` to its all-reduced sum: a copy with `copy`, or else a view if possible.
 
         `flags` says for each parameter in `trained` whether any rank had a gradient. If none had, `.grad` becomes None.
+        Without buckets, as in a group of one rank, the gradients stay as they are, unless all flags are false.
         """
         place = 0
         for bucket in self.buckets:
