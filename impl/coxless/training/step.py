@@ -21,7 +21,7 @@ class StepWork(Protocol):
 
     @property
     def place(self) -> tuple[int, int, bool]:
-        """A tuple: this rank's index in the step, the number of ranks, and whether this rank has served longest."""
+        """This rank's data-parallel index in the step, the data-parallel size, and whether this rank writes logs."""
 
     def average(self, *, again: bool) -> None:
         """Averages the gradients over the ranks. A second call in one step does nothing, unless `again` is true."""

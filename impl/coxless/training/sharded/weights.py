@@ -39,7 +39,10 @@ class GradientScale:
             weakref.finalize(self, module.register_forward_pre_hook(hook).remove).atexit = False
 
     def hook(self, groups: Sequence[Any]) -> None:
-        """Register the gradient-scaling hook on each trained, gathered parameter of FSDP's `groups` that lacks it."""
+        """Register a hook that multiplies the gradient by `factor()` on each all-gathered parameter that has none yet.
+
+        `groups` are FSDP's parameter groups. Frozen parameters, and those that were never all-gathered, are skipped.
+        """
         for sharded, gathered in (pair for group in groups for pair in fsdp2.parameters_of(group)):
             if gathered is not None and gathered.requires_grad and self._hooked.get(id(sharded)) is not gathered:
                 self._hooked[id(sharded)] = gathered
@@ -84,7 +87,8 @@ class ReplicaStep:
     def weight(self) -> float:
         """This replica's weight in the gradient average: the sum of `Step.weight` over its data-parallel ranks.
 
-        Until they have exchanged their weights it is this rank's own, which without FSDP is already that sum.
+        Before `factor` or `combine` has gathered those weights, it is only this rank's `Step.weight`. That equals the
+        sum if the replica does not split its batch, as with tensor parallelism alone.
         """
         return self._step.weight if self._agreed is None else self._agreed[0]
 
@@ -93,7 +97,7 @@ class ReplicaStep:
         return self._step.whole() if self._agreed is None else self._agreed[1]
 
     def factor(self) -> float:
-        """Return what this rank's gradients are multiplied by, so that FSDP's plain mean is weighted by samples.
+        """Return what this rank's gradients are multiplied by, so that FSDP's plain mean is weighted by `Step.weight`.
 
         The first call in a step is a collective of the replica's ranks.
         """
@@ -103,12 +107,13 @@ class ReplicaStep:
         return self._used[self._siblings.part] * len(self._used) / total if total else 0.0
 
     def combine(self, report: Sequence[float]) -> list[float]:
-        """Combine the weights, metrics and reports of this replica's ranks, in a collective before the average.
+        """All-gather within this replica to set its `weight` and `metric`, and return its merged `Step.report` numbers.
 
-        `report` has this rank's numbers from `Step.report`, as `OwnReport.row` encodes them. Returns such a row for the
-        whole replica, with extra keys that `reported_of` decodes.
+        `report` has this rank's numbers as a flat list of (name's hash, sum, mean) triples. The result has the same
+        form, with extra keys that `reported_of` decodes. Call it before the gradients are averaged across replicas.
 
-        Raises RuntimeError if a rank's `Step.weight` has changed since the first backward pass.
+        Raises RuntimeError if the replica has several data-parallel ranks, and a `Step.weight` has changed since the
+        first backward pass, unless all have become 0.
         """
         metric = None if self._step.metric is None else float(self._step.metric)
         weights, everybody = self._gather("an average of the gradients", [metric, report])

@@ -44,7 +44,10 @@ def shares_memory(tensor: Tensor, backup: Tensor) -> bool:
 
 
 def differs(tensor: Tensor, backup: Tensor) -> bool:
-    """Whether a tensor has other bits, another shape or another dtype than its backup."""
+    """Whether a tensor has other bits, another shape or another dtype than its backup.
+
+    False, without a comparison, while the two still share their memory.
+    """
     return not shares_memory(tensor, backup) and not same_bits(tensor.detach(), backup)
 
 
@@ -69,7 +72,8 @@ class ParameterBackup:
     def __init__(self, parameters: Iterable[Tensor], *, copies_on_device: bool) -> None:
         """Backs the parameters up now. Those on the CPU always get a copy, which is copy-on-write if possible.
 
-        Without `copies_on_device`, plain ones on a GPU get only a checksum: a change is noticed, but cannot be undone.
+        Without `copies_on_device`, those on a GPU get only a checksum, so a change to them cannot be undone. Wrapper
+        subclasses, such as quantized weights, and dtypes of other than 2, 4 or 8 bytes are copied even then.
         """
         self._copies: list[tuple[Tensor, Tensor, Tensor]] = []  # the parameter, its memory, its backup
         self._checksums: list[tuple[Tensor, _Checksum]] = []
@@ -89,7 +93,10 @@ class ParameterBackup:
         return any(version_of(each) != checksum.version for each, checksum in self._checksums)
 
     def is_complete(self) -> bool:
-        """Whether `restore` can undo all changes: each parameter has a copy or is unchanged. Waits for the GPU."""
+        """Whether `restore` can undo all changes: each parameter has a copy, or still has the same checksum.
+
+        The checksum is a plain sum, so it misses a permutation, for example. Comparing it waits for the GPU.
+        """
         same = [(_sum_of_words(each.detach()).to(then.device) == then) for each, (then, _) in self._checksums]
         return not same or bool(torch.stack([each.to(same[0].device) for each in same]).all())
 

@@ -32,8 +32,8 @@ class Delivery:
     def start(self, group: EpochGroup, source: int, *, fits: bool = True) -> None:
         """Starts the asynchronous broadcast of the chosen model buffers from the rank with group index `source`.
 
-        Pass `fits=False` if their dtypes or shapes have changed since construction: the original number of bytes is
-        then sent, as a dummy.
+        Pass `fits=False` if this rank's buffers have changed their dtypes or shapes since construction. A source then
+        sends stale bytes of the original length, so that the collective still matches. Discard that result.
         """
         if fits and group.index == source:
             self._copies.fill(self._buffers())

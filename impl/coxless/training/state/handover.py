@@ -42,10 +42,10 @@ def refuse_odd_ones(
     *,
     device: torch.device,
 ) -> None:
-    """Raises an error on all ranks if there are any in `odd`, whose model or optimizer differs from `reference`'s.
+    """Raises StateMismatchError on the ranks in `odd`, and CollectiveError on the rest. Does nothing if `odd` is empty.
 
-    `odd` and `reference` are indices in the process group, all of whose ranks must call this. The ranks in `odd` get a
-    StateMismatchError that lists the differences, and all others a CollectiveError.
+    `odd` has the ranks whose model, optimizer or options were found to differ from those of `reference`. Both are
+    indices in the process group, all of whose ranks must call this. The StateMismatchError lists the differences.
     """
     if not odd:
         return
@@ -117,7 +117,8 @@ def hand_over(
         iteration: The current iteration, which maps group indices to ranks.
         source: The sender's group index.
         give: Returns the state dict to send. Called only on `source` and `holders`.
-        take: Loads a received state dict, and returns this rank's state dict afterwards. None if this rank needs none.
+        take: Loads a received state dict, and returns this rank's state dict afterwards, which must equal it. Pass
+            None on a rank that loads nothing.
         device: The device on which the backend takes tensors.
         receivers: The receivers' group indices. By default all but the source.
         holders: The group indices of the ranks that have the same training state, and may help to send.
@@ -126,8 +127,9 @@ def hand_over(
         home: The device for new tensors, by default `device`. Those on the CPU at the sender stay on the CPU.
 
     Raises:
-        StateTransferError: On a rank that could not load the state. It must not continue.
-        CollectiveError: On all other ranks in that case.
+        StateTransferError: On a receiver that could not store or load the state, and on every receiver if `source`
+            cannot serialize it. Such a rank must not continue.
+        CollectiveError: On all other ranks in those cases, or if a collective fails.
     """
     me, given = rank_of(iteration, group.index), f"the state of rank {rank_of(iteration, source)}"
     failure: BaseException | None = None

@@ -110,17 +110,18 @@ class StepSnapshot:
         return self.weights.is_complete() and all(part.is_complete() for part in self._objects)
 
     def can_roll_back(self) -> bool:
-        """Whether a rollback would undo all writes: each tensor has a copy or is unchanged since the snapshot.
+        """Whether a rollback would undo all writes: each tensor has a copy, or is unchanged going by its checksum.
 
         This hashes all tensors that have no copy.
         """
         return self.weights.can_roll_back() and all(part.is_complete() for part in self._objects)
 
     def changes(self, *, lasting: bool) -> set[str]:
-        """Return descriptions, for a warning, of what a rollback would undo and a script often changes only once.
+        """Return which of hyperparameters, weights and train/eval modes differ from the snapshot, in words for a log.
 
-        Hyperparameters always count. Weights and train/eval modes count only with `lasting`, which means that the loop
-        body ran to its end: one that was cut short may have been about to restore them.
+        A script often changes these only once, so a rollback may lose the change. Weights (those with a backup copy)
+        and modes are checked only with `lasting`. Pass it if the loop body ran to its end: a body that was cut short
+        may have been about to restore them.
         """
         found = {"a hyperparameter, such as the learning rate": self.hyperparameters.changed()}
         if lasting:
@@ -128,7 +129,11 @@ class StepSnapshot:
         return {name for name, changed in found.items() if changed}
 
     def roll_back(self) -> None:
-        """Restore the training state from the snapshot."""
+        """Restore the training state from the snapshot, as far as it has copies.
+
+        A changed tensor that was too large to copy stays changed, with a warning. If it belongs to a registered object,
+        none of that object is restored.
+        """
         for part in self._parts:
             part.roll_back()
         self.restores += 1
@@ -156,7 +161,7 @@ class StepSnapshot:
         """Add to the snapshot copies of the large tensors that it has only checksums of, if they are still unchanged.
 
         Call it before user code runs whose writes may have to be rolled back. It leaves out the trained parameters, and
-        frozen ones above `FROZEN_BODY` bytes.
+        the frozen ones if their total exceeds `FROZEN_BODY` bytes. An object with a changed tensor gets no copies.
         """
         frozen = [] if self._frozen.independent else [self._frozen]
         for part in (*frozen, self._values, *self._registered.values()):
@@ -213,7 +218,7 @@ class _Weights:
             self.can_roll_back()
 
     def can_roll_back(self) -> bool:
-        """Whether each trained parameter has a backup copy or is unchanged. If not, later snapshots copy them all."""
+        """Whether each trained parameter has a copy or an unchanged checksum. If not, later snapshots copy them all."""
         complete = self._backup.is_complete()
         self._is_written |= not complete
         return complete
@@ -514,9 +519,9 @@ class _Values(_Object):
 
 
 def _needing_no_copy(tensors: list[Tensor]) -> list[Tensor]:
-    """Return those of these large tensors that a snapshot need not copy at once.
+    """Return `tensors` without the dense CPU ones whose storage is not resizable, such as those read from a checkpoint.
 
-    That is all but the plain CPU tensors that cannot get a copy-on-write clone, such as those read from a checkpoint.
+    The omitted ones cannot get a copy-on-write clone, so a snapshot copies them at once, however large they are.
     """
     return [
         each for each in tensors if not each.is_cpu or not can_be_watched(each) or each.untyped_storage().resizable()

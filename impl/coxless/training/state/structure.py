@@ -47,9 +47,10 @@ class Structure(NamedTuple):
         return {**self.fixed, **self.settings}
 
     def digests(self) -> tuple[int, int]:
-        """Returns two 64-bit hashes: of what must match before a state is loaded, and of what a load can change.
+        """Returns the 64-bit hashes of `agreed` and of `carried`. The order of their entries counts.
 
-        These are the entries of `agreed` and of `carried`.
+        The first must match before a state is loaded. The second covers what a load can change: which parameters are
+        frozen, the parameter groups, and the buffers' dtypes and shapes.
         """
         return _digest(self.agreed), _digest(self.carried)
 

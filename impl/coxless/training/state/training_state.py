@@ -94,7 +94,7 @@ class TrainingState:
         return self.optimized()
 
     def optimized(self) -> list[nn.Parameter]:
-        """Returns the optimizer's parameters in its order, including frozen ones."""
+        """Returns the optimizer's parameters in its order, including frozen ones. Sharded ones stay DTensors."""
         return [parameter for group in self.optimizer.param_groups for parameter in group["params"]]
 
     def reshard(self) -> None:
@@ -345,14 +345,14 @@ class TrainingState:
         return weights_digest(self.weights(), by_torch=self.schedule.by_torch)
 
     def sampled_digest(self) -> int:
-        """Returns a 64-bit checksum of the parameters and buffers: of a large model, only of each tensor's start."""
+        """Returns a 64-bit checksum of the parameters and buffers. In a large model it reads only each one's start."""
         return sampled_digest(self.weights(), by_torch=self.schedule.by_torch)
 
     def due_digest(self, every: int, *, whole: bool = False) -> int:
         """Returns a checksum of the weights that the ranks compare in this step, or 0 if they compare none.
 
-        Each weight is compared once in `every` global steps. For a large model that work is spread over those steps,
-        in slices of each tensor. `whole` forces a comparison of all of a large model now.
+        Each weight is compared at least once in `every` global steps. For a large model that work is spread over those
+        steps, in slices of each tensor. `whole` makes all of a large model due now, but not a small one.
         """
         if not (whole or self.schedule.slices(every)):
             return 0

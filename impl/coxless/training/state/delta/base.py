@@ -32,7 +32,8 @@ class Base:
 
         Args:
             tree: The receiver's state dict. Each tensor is compared with the one at the same path in the sender's.
-            writable: Says by its path whether a tensor may be reused in the received state. The others are copied.
+            writable: Says by its path whether a tensor may be overwritten, and itself become part of the received
+                state. The others are only read.
             before_write: Called once, before the first in-place write. With None, nothing is written in place.
         """
         self.tensors = tensors_by_path(tree)
@@ -137,7 +138,7 @@ def _span(tensor: Tensor) -> int:
 
 
 def _is_writable_in_place(tensor: Tensor) -> bool:
-    """Whether a tensor can be written in place: no two elements share memory, and it is no inference tensor."""
+    """Whether a tensor can be written in place: its strides rule out overlap, and it is no inference tensor."""
     room = 1
     for stride, size in sorted(zip(tensor.stride(), tensor.shape, strict=True)):
         if size > 1 and stride < room:

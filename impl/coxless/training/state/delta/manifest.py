@@ -52,7 +52,7 @@ class Manifest(NamedTuple):
     """The most bytes in the transfer's first collective."""
 
     def sent(self) -> dict[int, Entry]:
-        """Return the entries whose bytes are transferred, by index. Those of tied tensors appear once."""
+        """Return the entries whose bytes may have to be sent, by index: all, but of tied tensors only the first."""
         return {at: entry for at, entry in enumerate(self.entries) if entry.same_as == at}
 
     @property
@@ -74,7 +74,7 @@ def announcement(tree: object, replicated: Callable[[Path], bool], quantum: int)
     Args:
         tree: The nested state dict to send.
         replicated: Says by its path whether a tensor is equal on all senders.
-        quantum: The most bytes in the transfer's first collective.
+        quantum: The most bytes in the first collective of tensor data. The manifest carries it, so all ranks agree.
     """
     shape, tensors = pack(tree)
     first: dict[object, int] = {}

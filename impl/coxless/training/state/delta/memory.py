@@ -33,9 +33,10 @@ class Reserve:
             self._rooms[size].append(_touched(size))
 
     def take(self, shape: Sequence[int], dtype: torch.dtype, device: torch.device | str) -> Tensor:
-        """Return an uninitialized tensor like `torch.empty`. On the CPU, use up a preallocated block of equal size.
+        """Return an uninitialized tensor like `torch.empty`, on the CPU in a preallocated block of exactly its size.
 
-        Without such a block, the tensor is newly allocated.
+        Each block is handed out once. Without one the tensor is newly allocated, and a large CPU tensor first frees the
+        memory that is held for the gradients.
         """
         nbytes, on_cpu = math.prod(shape) * dtype.itemsize, torch.device(device).type == "cpu"
         if on_cpu and (rooms := self._rooms.get(nbytes)):

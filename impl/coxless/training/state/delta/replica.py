@@ -32,8 +32,8 @@ _SIZE = re.compile(r"(\d{1,15})x(\d{1,6})")
 def base_of(state: TrainingState) -> Base:
     """Return this rank's present tensors, which a delta transfer compares with the sender's and reuses.
 
-    Only those that a load would overwrite or drop anyway may be written to. The result is empty if the state dict
-    cannot be made or serialized.
+    Only those that a load would overwrite or drop anyway are marked as writable. If the state dict cannot be made or
+    serialized, the `Base` has no tensors, so the whole state is sent.
     """
     modules = {name for name, thing in state.registered.items() if isinstance(thing, nn.Module)}
 
@@ -82,7 +82,8 @@ class SizeHints:
     def publish(self, state: TrainingState) -> None:
         """Publish in the store the sizes of the optimizer's large CPU tensors, for a restarted rank to preallocate.
 
-        They are checked only each time the global step has doubled, and published only if they have changed.
+        Does nothing until the global step has doubled since the last check, or if the sizes are those last published.
+        Errors are ignored.
         """
         if state.position < self._due:
             return

@@ -70,8 +70,10 @@ def synchronize(
         The state dict on a receiver, and None on other ranks. It may reuse the tensors that `base` marks as writable.
 
     Raises:
-        CollectiveError: A collective has failed. On a sender that cannot serialize, it is UnsendableStateError.
-        StateTransferError: The first sender cannot send. On a receiver that fails, it is UnreceivedStateError.
+        CollectiveError: A collective has failed.
+        UnsendableStateError: On the first sender, if it cannot make or serialize its state dict.
+        StateTransferError: On all other ranks in that case.
+        UnreceivedStateError: On a receiver that got damaged data, or could not store the data.
         CorruptStateError: The first sender's description of the state is malformed.
     """
     manifest, tensors = _announce(group, give, sources[0], replicated, device)
@@ -122,8 +124,8 @@ def _recruit(
 ) -> tuple[list[int], Mapping[int, Tensor]]:
     """Agrees with all ranks on which `sources` can share the sending of the state that `manifest` describes.
 
-    The first source always can. Another can if its state dict, from `give`, has all tensors marked as replicated, with
-    the right dtypes and shapes.
+    The first source always can. Another can if its state dict, from `give`, has every tensor that the manifest marks as
+    replicated, with the same dtype and shape.
 
     Returns:
         The group indices of those sources, and this rank's replicated tensors by their index in the manifest. The
@@ -235,7 +237,7 @@ class _Receiver:
     def checksums(self, window: Sequence[Piece]) -> list[int]:
         """Returns the checksum of this rank's own data for each tensor chunk in `window`, or 0 if it has no such data.
 
-        A sender's checksum is as unlikely to be 0 as to collide.
+        0 is safe as that marker: a real 64-bit checksum of 0 is as unlikely as any other collision.
         """
         return [self._assembly.own_checksum(piece) or 0 for piece in window]
 

@@ -33,7 +33,8 @@ class Wire:
     def __init__(self, group: EpochGroup, device: torch.device | str, room: int, reserve: Reserve) -> None:
         """Prepares to send and receive the messages of a delta transfer, without allocating staging buffers yet.
 
-        Each will have `room` bytes, the most in one collective, and be taken from `reserve`, the preallocated memory.
+        `room` is the size of each staging buffer in bytes, and must hold the data of any one collective. The buffers
+        come from `reserve`, the preallocated memory, when they are first needed.
         """
         self._group, self._device, self._room, self._reserve = group, device, room, reserve
         self._buffers: deque[Tensor] = deque()
