@@ -91,8 +91,9 @@ class ShardAttempt(Attempt):
     def conclude(self, is_finite: bool) -> bool:
         """Return whether the gradients are finite on all ranks of this replica, given `is_finite` for this rank's.
 
-        This collective also makes those ranks' model buffers, hyperparameters and `DataParallel.keep` values equal, by
-        taking the first rank's. Raises StateMismatchError on all of them if their data loaders differ.
+        This collective also gives those ranks the first one's changed model buffers. They take its hyperparameters and
+        `DataParallel.keep` values too if a checksum differs, which omits the contents of tensors. Raises
+        StateMismatchError on all of them if their data loaders differ.
         """
         host, position = self._host, self.step.position
         own = [is_finite, host.snapshot.settings_digest(), self._changed_buffers(), self.step.samples]

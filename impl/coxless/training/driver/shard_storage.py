@@ -33,10 +33,10 @@ class ShardStorage(Storage):
         return Checkpoints(folder_of_shard(Path(path), self._siblings.index, self._siblings.size), keep=2)
 
     def save_together(self, state: Callable[[], Mapping[str, Any]]) -> None:
-        """Write the result of `state` as this rank's shard of a checkpoint that may be the job's last.
+        """Write `state()` as this rank's shard of a checkpoint that may be the job's last.
 
-        All ranks of this replica call it together. If one fails, all write their shards to the launcher's rescue
-        folder.
+        All ranks of this replica call it together. If one's write fails, all write their shards to the launcher's
+        rescue folder, if there is one. Does nothing without a checkpoint folder.
         """
         self.save(state)
         saver, position = self.saver, self._state.position
@@ -46,10 +46,11 @@ class ShardStorage(Storage):
             self._write(self._rescue, state)
 
     def save_at_sigterm(self, state: Callable[[], Mapping[str, Any]]) -> None:
-        """Write the result of `state` as this rank's shard of a checkpoint while the process ends after SIGTERM.
+        """Write `state()` as this rank's shard of a checkpoint while the process ends after SIGTERM.
 
-        Waits for all shards of this replica, since a launcher kills the other ranks when one has ended. On a host that
-        is cut off from the quorum, it writes only to the launcher's rescue folder.
+        Waits for all shards of this replica, since a launcher kills the other ranks when one has ended. If any of them
+        is cut off from the quorum, all write only to the launcher's rescue folder, and do not wait for each other.
+        Writes nothing without a checkpoint folder.
         """
         if self._siblings.all("a save at SIGTERM", not self._is_cut_off()):
             self.save_together(state)
@@ -59,11 +60,11 @@ class ShardStorage(Storage):
             )
 
     def furthest(self, beyond: int, *, begins: bool = False) -> dict[str, Any] | None:
-        """Return this rank's shard of the newest saved state after global step `beyond` that has all shards, or None.
+        """Read this rank's shard of the newest complete checkpoint after global step `beyond`; None if there is none.
 
         All ranks of this replica call it together. `begins` means that the job starts from this state. Raises
-        CheckpointError if missing shards force a start from scratch that would lose more updates than `DataParallel`'s
-        `every` allows.
+        CheckpointError if `beyond` is negative and all checkpoints lack a shard, unless a start from scratch loses at
+        most `every` updates, the limit given to `DataParallel`.
         """
         candidates, newest = self._candidates(beyond, begins), -1
         found, is_saved = next(candidates)

@@ -72,7 +72,7 @@ def due_digest(context: Context) -> int:
 
 
 def reduce(context: Context) -> Event:
-    """All-reduce the gradients after the loop body, unless it has done so, and check for NaN or missing gradients.
+    """All-reduce the gradients, unless `step.average()` has done so, and check for NaN or missing gradients.
 
     Return the event `Reduced`, also for an update that is skipped. Raises CollectiveError if the step must be retried.
     """
@@ -127,7 +127,10 @@ def apply(context: Context) -> Event:
 
 
 def applied(context: Context) -> Event:
-    """After an update, tell the observers, publish the global step, and check that the state is still serializable."""
+    """Announce an applied update to the observers and the store, and check that the state is still serializable.
+
+    Return `Done`. An unserializable state raises TypeError after the job's first update, and is only logged later.
+    """
     state, first, context.trained = context.state, not context.trained, True
     context.tell("applied", position=state.position)  # before the check: an observer may change registered objects
     if context.machine.first:
@@ -143,7 +146,10 @@ def applied(context: Context) -> Event:
 
 
 def roll_back(context: Context) -> Event:
-    """Roll back an uncommitted step: drop the gradients, and restore the snapshot from before the loop body."""
+    """Roll back an uncommitted step: drop the gradients, and restore the snapshot from before the loop body.
+
+    Return `Done`. If an interrupted body has changed tensors that have no copy, this rank's state is marked as lost.
+    """
     context.state.optimizer.zero_grad()
     if context.attempt is not None:
         context.attempt.pending_buffers.hide()
@@ -176,9 +182,10 @@ def _warn_of_lost_changes(context: Context) -> None:
 
 
 def work(context: Context) -> Event:
-    """Run the function of an `evaluate`, `once` or sum, and put its result into `context.result`. Return `Done`.
+    """Do the work of the present trainer call, other than a training step, and return `Done`.
 
-    At the end of a training loop or of the script, save the final state instead. The script's end is also published.
+    For `evaluate`, `once` or a sum over the ranks, call `context.work`, and put its value into `context.result`. At the
+    end of a loop or of the script, save the final state if that is this rank's duty. Also publish the script's end.
     """
     now = context.machine
     context.result = None

@@ -95,7 +95,8 @@ class Storage:
     def join(self, *, begins: bool) -> None:
         """Tell the checkpoint saver which job this rank is in, and its index among the participants.
 
-        If the job `begins`, also acquire the checkpoint folder, which blocks and may raise: see `Saver.open`.
+        `begins` means that no rank has the training state yet. This then also waits until no other job uses the
+        checkpoint folder, and may raise: see `Saver.open`.
         """
         if (crew := self._crew()) is not None and crew.run_id != self.set_up.run:  # the crew has moved to another run
             self._belong_to(crew)
@@ -136,10 +137,10 @@ class Storage:
         self.save(state)
 
     def save_at_sigterm(self, state: Callable[[], Mapping[str, Any]]) -> None:
-        """Write the result of `state` as a checkpoint while the process ends after SIGTERM.
+        """Write `state()` as a checkpoint while the process ends after SIGTERM, as `save` does with `wait=False`.
 
         On a host that is cut off from the quorum, write only to the launcher's rescue folder: the job may have gone on
-        elsewhere.
+        elsewhere. Does nothing without a checkpoint folder.
         """
         if self.saver is None or not self._is_cut_off():
             self.save(state, wait=False)
@@ -148,7 +149,7 @@ class Storage:
             logger.warning(message, self._state.position, printable(str(folder)))
 
     def _is_cut_off(self) -> bool:
-        """Whether the job may have gone on elsewhere, so that its checkpoint folder is not this rank's to write."""
+        """Whether this host is cut off from the job, as without a quorum: others may now own the checkpoint folder."""
         crew = self._crew()
         gate = driver_of(crew).gate if isinstance(crew, Crew) else None
         return bool(whereabouts().obstacle) or (gate is not None and gate.is_refused)
@@ -207,7 +208,7 @@ class Storage:
         If the script ends without an error (`clean`), first retry a last checkpoint that has failed.
 
         Raises:
-            CheckpointError: That checkpoint is still not saved, and no launcher fails the job for it.
+            CheckpointError: The retry has failed, and there is no marker file by which a launcher would fail the job.
         """
         if (saver := self.saver) is None:
             return
@@ -280,11 +281,12 @@ class Storage:
                 )
 
     def rescue(self, state: Callable[[], Mapping[str, Any]], *, final: bool) -> object | None:
-        """Save the result of `state`, since all ranks that have it may end now. Return the folder that has it, or None.
+        """Save `state()` before all ranks that hold it may exit. Return the folder written, or None if none was.
 
-        Several ranks may call this at once. The checkpoint folder is preferred to the launcher's rescue folder, unless
-        `final` says that it is the state after a trainer call, such as a loop. The script may have changed that state
-        before a `break`, and a later run must not find its loop ended.
+        Several ranks may call this at once. It writes a checkpoint, with the fallback of `save`. It writes only to the
+        launcher's rescue folder if there is no checkpoint folder, if this host is cut off from the quorum, or if
+        `final`. That marks the state after a trainer call, such as a loop, which must not become a checkpoint: the
+        script may have changed it before a `break`, and a later run must not find its loop ended.
         """
         if self.saver is not None and not final and not self._is_cut_off():
             self.save(state)
@@ -309,6 +311,7 @@ class Storage:
         """Save this rank's state in a temporary folder from which no job resumes automatically, and log its path.
 
         The ranks of one machine that have the same state choose the same folder, and only the first of them writes.
+        With a sharded model, each rank writes its shard. A failure is only logged.
         """
         crew, position = self._crew(), self._state.position
         try:
@@ -439,7 +442,7 @@ def _publish(crew: Any, trouble: str) -> None:
 
 
 def _name_of(crew: CrewLike) -> str:
-    """Return the name of a crew's rescue folder: unique among the crews of one script, and equal on all ranks."""
+    """Return a new name for a crew's rescue folder. Each call counts up, so ranks that make the same calls agree."""
     name = _place_of(crew)
     _named[name] += 1
     return f"{zlib.crc32(name.encode()):08x}-{_named[name]}"

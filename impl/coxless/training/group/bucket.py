@@ -130,10 +130,10 @@ class Bucket:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """A context in which to copy the gradients during a backward pass, so that `disturbed` detects later writes.
+        """A context to put around `start` during a backward pass, so that `disturbed` detects later gradient writes.
 
-        On entry it records their version counters, and makes the current GPU stream wait for the gradients' streams.
-        On exit it makes them copy-on-write.
+        On entry it records the gradients' version counters, and makes the current GPU stream wait for their streams.
+        On exit it makes the gradients copy-on-write.
         """
         gradients = [parameter.grad for parameter in self.parameters]
         # Note the versions before the gradients are read, since another thread may accumulate meanwhile.
@@ -194,7 +194,7 @@ class Bucket:
         return [with_strides_of(p, view.to(self._dtype)) for p, view in zip(self.parameters, self._views, strict=True)]
 
     def gradients(self) -> list[Tensor | None]:
-        """Returns the parameters' gradients, or just the flat buffer if all of them are views of it."""
+        """Returns each parameter's `.grad`; if all are views of the buffer, a list of one flat tensor spanning them."""
         gradients = [parameter.grad for parameter in self.parameters]
         return [self._sums] if all(map(operator.is_, gradients, self._views)) else gradients
 
@@ -210,7 +210,10 @@ class Bucket:
 
     @torch.no_grad()  # type: ignore[untyped-decorator]  # torch's types are not followed
     def scale(self, assumed: float, total: float) -> None:
-        """Rescales the sums, which were divided by the `assumed` sum of the ranks' weights, to the actual `total`."""
+        """Multiplies the whole buffer, with its `extra` elements, by `assumed / total`.
+
+        This corrects gradients that were divided by a predicted sum of the ranks' weights, not by the actual `total`.
+        """
         self._flat.mul_(assumed / total)
 
 

@@ -20,7 +20,7 @@ class IterationLike(Protocol):
 
     @property
     def participants(self) -> tuple[Any, ...]:
-        """The members that take part, by rank."""
+        """The members that take part, sorted by rank."""
 
     @property
     def index(self) -> int:
@@ -57,7 +57,7 @@ class CrewLike(Protocol):
     def advance(self, ok: bool = True, *, holds: bool | None = None) -> Any:
         """Votes on whether this rank's step has worked (`ok`), waits for the others, and returns the next iteration.
 
-        `holds` says whether this rank has the current training state. By default it has if `ok`, or if it had before.
+        `holds` says whether this rank has the current training state. None means yes if `ok`, and else unchanged.
         """
 
     def trouble(self) -> str | None:

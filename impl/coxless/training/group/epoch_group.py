@@ -194,6 +194,7 @@ class EpochGroup:
         """Starts an asynchronous all-to-all of flat tensors, for which `finish` waits.
 
         It sends `outgoing[i]` elements of `input` to participant i, and receives `incoming[i]` from it into `output`.
+        In a group of one rank it does nothing, so `output` is not written.
         """
         self._start(lambda backend: backend.alltoall_base(output, input, incoming, outgoing), output)
 

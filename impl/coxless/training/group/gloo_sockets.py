@@ -24,7 +24,10 @@ TIMEOUT = 10.0
 
 
 def keep_gloo_alive(published: Iterable[bytes]) -> None:
-    """Turn on keep-alive for each socket that has an end at one of Gloo's `published` addresses; warn if none has."""
+    """Turn on TCP keep-alive for each of this process's sockets with an end at one of Gloo's `published` addresses.
+
+    Warn once if there is no such socket. It does nothing except on Linux.
+    """
     if sys.platform != "linux":
         return
     addresses, found = b"".join(published), False

@@ -30,7 +30,7 @@ def average_gradients(
 ) -> float:
     """Replaces every gradient by its mean over the group's ranks, sum(w·g) / sum(w), and returns sum(w).
 
-    With the shard's number of samples as `weight` and the mean loss over the shard, that is the gradient of the whole
+    With this rank's number of samples as `weight` and the mean loss over them, that is the gradient of the whole
     batch, up to rounding. The result has the same bits on all ranks. A gradient that a rank lacks counts as zero. One
     that all lack stays None, so that the optimizer skips it as it would in a single process.
 
@@ -45,8 +45,8 @@ def average_gradients(
 
     Raises:
         TypeError: A gradient is sparse.
-        ValueError: The weight is invalid. Or, on all ranks, their parameters differ in shape, type, order, or in which
-            are frozen.
+        ValueError: The weight is invalid. Or, on all ranks, their lists of trainable parameters differ in dtypes or
+            shapes. Another order among parameters of one dtype and shape is not noticed.
         CollectiveError: A rank is gone. The gradients are then partly averaged, and must be dropped.
     """
     trained = [parameter for parameter in parameters if parameter.requires_grad]

@@ -87,7 +87,10 @@ class Background:
                 self._thread.start()
 
     def end(self, last: Callable[[], object]) -> None:
-        """Queues `last` as the final job, and lets the thread exit once idle. A later job starts a new thread."""
+        """Queues `last` as the final job, and lets the thread exit once idle. A later job starts a new thread.
+
+        This call starts none: if the thread is not running, `last` stays in the queue.
+        """
         self._jobs.put(last)
         self._ending = True
 
@@ -119,6 +122,8 @@ class Background:
 
 def drop_gloo(owned: list[Any], background: Background, *, abort: bool) -> None:
     """Destroys a Gloo backend on another thread, since that takes 10 ms for each connection.
+
+    If no thread can be started, as at the process's exit, it drops the backend on this thread and ignores `abort`.
 
     Args:
         owned: A list whose only element is the backend. It is emptied, which drops the caller's reference.

@@ -29,9 +29,10 @@ class RecoveryTimes:
         """The seconds spent so far in each phase of the recovery; None outside a recovery."""
 
     def __call__(self, name: str, iteration: IterationLike, details: Mapping[str, object]) -> None:
-        """Handle the `DataParallel` event `name`: add the time since the last event to a phase of the recovery, if any.
+        """Time the phases of a recovery by the `DataParallel` event `name`, and log them when the recovery ends.
 
-        It logs the phases' times when a recovery ends, and logs when this rank has received the training state.
+        The time since the last event counts toward the phase that this one ends: detection, agreement, group
+        (rendezvous) or transfer. It also logs when this rank has received the training state.
         """
         now = time.monotonic()
         since, self._last = now - self._last, now

@@ -51,7 +51,8 @@ class SealedStore(Store):  # type: ignore[misc]
     def __init__(self, store: Store, size: int = 0) -> None:
         """Wrap `store`, adding a checksum to each value that is written, and verifying it in each that is read.
 
-        Given the number of ranks as `size`, all their addresses are read at once, and not in 3 round trips each.
+        `size` is the number of ranks. Unless it is 0, the first read of a Gloo address fetches those of all ranks at
+        once, and not in 3 round trips each.
         """
         super().__init__()
         self._store, self._size = store, size

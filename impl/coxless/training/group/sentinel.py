@@ -72,7 +72,7 @@ class Sentinel:
         self._pending = None
 
     def trip(self, reason: str) -> None:
-        """Ask the watchdog thread to abort the backend, and keep `reason` in `failure`. Any thread may call this."""
+        """Ask the watchdog thread to abort the backend. `failure` keeps the first `reason`. Any thread may call it."""
         self.failure = self.failure or reason
         self._tripped.set()
 

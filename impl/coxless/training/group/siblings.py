@@ -55,7 +55,7 @@ class Alone:
         return nullcontext(bool)
 
     def add_up(self, tensor: Tensor) -> None:
-        """Sum a tensor in place over this replica. Ranks with the same part of the batch count once."""
+        """Sum a tensor in place over this replica. Tensor-parallel ranks, which have the same samples, count once."""
 
     def leave(self, error: BaseException | None) -> bool:
         """Tell the other ranks of this replica that this rank ends, and return whether all of them end too.
@@ -65,7 +65,11 @@ class Alone:
         return True
 
     def common_error(self, own: BaseException) -> BaseException:
-        """After `leave`, return the error by which all ranks of this replica decide what to save, or else `own`."""
+        """Return the coxless error with which a rank of this sharded replica exits, if any, else this rank's `own`.
+
+        Call it after `leave`, so that all ranks decide by the same error what to save. The lowest rank's error wins,
+        and a CollectiveError does not count.
+        """
         return own
 
     def among(self, index: int, size: int, first: bool) -> tuple[int, int, bool]:

@@ -41,8 +41,8 @@ class WatchSchedule:
     def pauses(self) -> Iterator[tuple[float, bool]]:
         """Yields, for one wait in a collective, the seconds to pause before each poll for faults, and an `early` flag.
 
-        A poll is early if it comes before WATCH_AFTER seconds. It may then abort only for a dead rank, since a peer may
-        vote no just after its part of a collective that will complete. The iterator never ends.
+        A poll is early if it comes before WATCH_AFTER seconds. The caller should then abort only for a dead rank: a
+        peer may vote against the step just after its part of a collective that will complete. The iterator never ends.
         """
         waited = max(self._soonest, self.usual)
         if waited >= WATCH_AFTER:

@@ -35,7 +35,10 @@ class Evidence:
         return report if report is not None and report.member == str(member) else None
 
     def reports(self, iteration: Iteration) -> dict[int, HealthReport]:
-        """Return the participants' health reports about this iteration or the previous one, by rank."""
+        """Return the participants' latest health reports by rank, without those older than the previous iteration.
+
+        If this rank has just joined, those about the previous iteration are left out too.
+        """
         found = {m.rank: self.published if m == self.me else self.report_of(m) for m in iteration.participants}
         # For a rank that has just joined, older reports are about its previous process.
         oldest = max(1, iteration.number - (not iteration.rejoined))
@@ -72,15 +75,18 @@ class Evidence:
         return self._driver.ask(lambda _: any(peers.suspects(m) for m in participants.values() if m != self.me))
 
     def transfer(self) -> str | None:
-        """Return a text that changes as long as a transfer of the training state between other ranks makes progress.
+        """Read the progress marker of a training-state transfer between other ranks; it changes while that advances.
 
-        Returns None if no long transfer was reported in the latest iteration that this rank knows of.
+        Returns None if there is none for the latest iteration that this rank knows of. A short transfer writes none.
         """
         number, _, progress = (self._read(keys.published(TRANSFER)) or "").partition(" ")
         return f"{number} {progress}" if number == str(self._driver.state.record.iteration) else None
 
     def living(self) -> list[Listed] | None:
-        """Return the crew's present members that are not suspected dead; None while the list is being replaced."""
+        """Return the crew's present members that are not suspected dead.
+
+        Returns None if the store lacks the member list, as when the membership changes during this call.
+        """
         register = self._read(keys.REGISTER)
         epoch = "" if register is None else parse_record(register).epoch
         if (text := self._read(keys.members(epoch))) is None:

@@ -77,9 +77,10 @@ class LinkWatch:
 
     @property
     def cut_for(self) -> float:
-        """For how many seconds this rank's network probes of some peer have been failing; 0 if the last one passed.
+        """The seconds for which the link to some peer counts as down, as of the last probe; 0 if that probe passed.
 
-        For a link that flaps or loses only large packets, the time counts a third, but recent outages are added to it.
+        It is the larger of two times: how long a link has been dead without a break, and a third of a total that also
+        includes recent outages and the time in which only large packets were lost.
         """
         dead, failing = self.probed_at - self._dead_since, self.probed_at - self._failing_since
         return max(dead, failing / _PARTIAL) if self.failed else 0.0

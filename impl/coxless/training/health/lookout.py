@@ -25,14 +25,17 @@ class Lookout:
     """
 
     def __init__(self, crew: Any) -> None:
-        """Watch for faults in `crew`. The connection to its store is opened at first use."""
+        """Prepare to poll the store of `crew` for faults. The first call of `trouble` opens the connection."""
         self._crew = proxy = weakref.proxy(crew)  # finalizers refer to this object
         self._connection = LazyConnection(lambda: quiet_connection(proxy.store, prefix_of(proxy.run_id)), REPLY_LIMIT)
         self._detector = FailureDetector(timeout=crew.timing.heartbeat_timeout.total_seconds(), longest_gap=REPLY_LIMIT)
         self._lock = threading.Lock()  # the previous group's sentinel may still be polling
 
     def trouble(self) -> str | None:
-        """Return why the present iteration cannot complete; None if it can, or if the store does not answer."""
+        """Poll the store once, and return why the present iteration cannot complete.
+
+        Return None if no fault shows, or if the store does not answer. Only the next participant's heartbeat is read.
+        """
         with self._lock:
             try:
                 return self._ask(self._connection.get(), self._crew.iteration)
