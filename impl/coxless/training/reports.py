@@ -69,7 +69,8 @@ class Reported:
         """Returns whether any rank gave `Step.report` a true or nonzero value as `name` in the last committed update.
 
         Use it for the condition of a `break`. Unlike `mean` and `sum`, it starts as False after a resume from a
-        checkpoint. So the deadline that has stopped one run does not stop the next.
+        checkpoint. So the deadline that has stopped one run does not stop the next. Values that one rank reports in
+        one step can cancel out, as 1 and -1 do.
         """
         return self._of(name).any
 

@@ -42,7 +42,8 @@ def check_trainable(model: nn.Module, optimizers: Iterable[Optimizer]) -> None:
 
     Raises:
         ValueError: A parameter is lazy, or on the device "meta".
-        TypeError: The model is wrapped, or an optimizer is distributed or needs a closure.
+        TypeError: The model has a DDP, FSDP1 or SyncBatchNorm module, or an optimizer is distributed or needs a
+            closure.
     """
     for module in model.modules():
         reason = _WRAPPERS.get(type(module).__name__)
@@ -154,8 +155,8 @@ class LoopBodyGuard:
     def watch(self, *, first: bool = False) -> None:
         """Start to detect calls that the loop body must leave to the trainer, such as `optimizer.step()`.
 
-        With `first`, for this process's first update, also note whether the body computes any gradient, to detect a
-        `zero_grad()` after the backward pass.
+        `first` means that this is the process's first update. Hooks then record whether the body computes any gradient,
+        so that `check_gradients` can detect a `zero_grad()` after the backward pass.
         """
         self._refusing, self._had_gradients, self._before = True, False, (self._made(), notes_of(self._scaler))
         self._hooks = (

@@ -160,9 +160,10 @@ class Monitor:
             self._own_errors = self._own_errors + 1 if own else 0
 
     def before_vote(self, standing: Standing) -> None:
-        """Diagnose the failure of this attempt at a step, if it has failed, before the ranks vote on it.
+        """If this attempt at a step has failed, look for the cause before the vote, and evict this rank if at fault.
 
-        This may block: to wait for a network link, or because this rank evicts itself and stays out for a while.
+        This may block: to wait for a network link, or to stay out for a while after the eviction. A first failure is
+        usually taken for a crash, and not examined.
         `standing` has this rank's global step and the number of the attempt.
 
         Raises:
@@ -260,9 +261,9 @@ class Monitor:
         return Eviction(str(self._crew.member), self._iteration.number, cause, told, position)
 
     def _abstain(self, mark: Eviction) -> bool:
-        """Publish `mark`, this rank's own eviction, and return whether the crew then advances without this rank.
+        """Publish this rank's own eviction, `mark`, and wait without voting until the crew advances without it.
 
-        It waits for that for up to a heartbeat timeout, and stays away from the barrier meanwhile.
+        Return False if the crew has not advanced within a heartbeat timeout, else True.
         """
         self._evidence.step_aside(mark)
         deadline = time.monotonic() + self._heartbeat_timeout

@@ -40,7 +40,7 @@ class SumCadence(NamedTuple):
     """The greatest common divisor of the gaps between the sums so far; 0 after a single one."""
 
     def after(self, position: int) -> "SumCadence":
-        """Return the prediction, updated with a call of `trainer.sum` at global step `position`."""
+        """Return a new `SumCadence` that also accounts for a call of `trainer.sum` at global step `position`."""
         return SumCadence(position, 0 if self.last is None else math.gcd(self.period, position - self.last))
 
     def expects(self, position: int) -> bool:
@@ -65,7 +65,8 @@ class Quarantine:
             ever_connected: Whether this process has ever been in a process group with another rank.
 
         Raises:
-            PeerUnreachableError: This process has never connected to a peer, and still cannot.
+            PeerUnreachableError: This process has never connected to a peer, and its probes still fail, it has waited
+                for a heartbeat timeout, or it has been evicted `FIRST_CONNECTION` times.
         """
         began, rank = time.monotonic(), self._evidence.me.rank
         earlier = self._earlier if began - self._released < WINDOW else 0

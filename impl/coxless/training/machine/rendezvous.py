@@ -44,12 +44,12 @@ def status(state: State) -> Status:
 
 
 def makes_other_call(row: Status, source: Status) -> bool:
-    """Return whether the rank with status `row` is in a trainer call that conflicts with that of the `source` rank.
+    """Return whether the script of the rank with status `row` has diverged from that of `source`, which all follow.
 
-    Trainer calls are the script's loops, `evaluate`, `once`, sums and its exit. `source` is the rank that the others
-    follow. A rank at an earlier call has no conflict: it catches up. Nor has one with the current training state in a
-    later loop: it has left the source's loop alone, and returns to it. Any other rank that is ahead conflicts, since
-    the job has fallen back to an earlier call. So does one whose call has the same number, but another kind.
+    Scripts are compared by their trainer calls: loops, `evaluate`, `once`, sums and the exit. The result is True for
+    another kind of call at the same number, and for a later call, since a script cannot go back. It is False for an
+    earlier call: that rank catches up. It is also False if both are in loops and `row` has the current training state:
+    a rank that was the only one to leave the source's loop is put back into it.
     """
     goes_back = row.kind == Kind.LOOP and row.freshness == Freshness.CURRENT
     return row.call >= source.call and (row.kind != source.kind or (row.call > source.call and not goes_back))

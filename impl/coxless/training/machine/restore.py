@@ -33,9 +33,9 @@ class Ending(NamedTuple):
         return rank in self.roster or rank == 0
 
     def is_left_by_owner(self, state: State) -> bool:
-        """Return whether this ending shows that the rank which writes the results has finished its script.
+        """Return whether this ending has the same global step and `owner` as `state`, the caller's state machine.
 
-        `state` is the caller's training state machine. The ending must name its `owner` and its global step.
+        The owner, the rank that writes logs and files after the loop, has then finished its script rather than died.
         """
         return (self.position, self.owner) == (state.position, state.owner)
 

@@ -45,9 +45,9 @@ def transition(state: State, event: Event) -> State:
 
 
 def may_save(state: State) -> bool:
-    """Return whether this rank should save the training state now: it has the current one, and has served longest.
+    """Return whether saving the training state is this rank's duty: it has the current one, and has served longest.
 
-    While the script exits, one more rank saves, since the longest-serving one may have died after the loop.
+    While the script exits, one more rank has that duty, since the longest-serving one may have died after the loop.
     """
     if state.kind is Kind.CLOSE and state.gap:  # the rank that writes the files may be the missing one
         return state.holds and (state.first or state.rank == min(state.roster - {state.owner}, default=None))
@@ -55,10 +55,10 @@ def may_save(state: State) -> bool:
 
 
 def may_checkpoint(state: State) -> bool:
-    """Return whether this rank is the one that saves the training state, and may write it as a checkpoint now.
+    """Return whether this rank may write a checkpoint now: saving is its duty, and it is not between trainer calls.
 
-    It may not in the code right after a trainer call, such as a loop or `evaluate`. A job that resumes from a
-    checkpoint skips the code before it, so all ranks must have finished that code.
+    After a trainer call, such as a loop or `evaluate`, the result is False until a rendezvous shows that all ranks have
+    finished the script's code after it. A job that resumes from the checkpoint would skip that code.
     """
     return may_save(state) and not state.gap
 
@@ -72,24 +72,25 @@ def has_result(state: State) -> bool:
 
 
 def heir(state: State) -> int:
-    """Return the rank that writes the results, after this rank has loaded a checkpoint from the end of a trainer call.
+    """Return the rank that is to write logs and files, when this rank resumes from a checkpoint ahead of its script.
 
-    A rank that has just joined picks the lowest such rank, since older ranks may be past the code that writes. Any
-    other rank picks itself.
+    If this rank has just joined, that is the lowest of the ranks that have just joined, since older ranks may be past
+    the code that writes. Otherwise it is this rank.
     """
     return min(state.newcomers) if state.rank in state.newcomers else state.rank
 
 
 def vote_takes_effect(state: State, decided: Decided) -> bool:
-    """Return whether this rank's vote takes effect, given the crew's decision `decided`.
+    """Return whether what this rank has voted for, such as an update, is to be applied after the decision `decided`.
 
-    The iteration must have committed with this rank in it, and all `state.witnesses` must be in the next iteration too.
+    The iteration must have committed with this rank in it. The ranks that the vote relies on (`state.witnesses`), such
+    as the one that has written files, must be in the next iteration too.
     """
     return decided.committed and not decided.rejoined and state.witnesses <= decided.stayed
 
 
 def _next(state: State) -> State:
-    """Return the state with the phase that is due, for events that do not determine the next phase themselves."""
+    """Return `state` with `phase` set to the next action, which is derived from its other fields."""
     return state._replace(phase=_due(state))
 
 
@@ -126,7 +127,7 @@ def _abandon(state: State) -> State:
 
 
 def _give_up(state: State) -> State:
-    """Return the state in which a loop body that waits for a failed collective goes on without it. The step fails."""
+    """Return the state in which a failed collective is not retried: the loop body runs on, and this rank votes no."""
     return _abandon(state)._replace(phase=Phase.COMPUTE, need=None)
 
 
@@ -251,9 +252,9 @@ def _waited(state: State, event: Waited) -> State:
 
 
 def _gone_back(state: State) -> State:
-    """Return the state once this rank has the training state of the rendezvous's source rank.
+    """Return `state` rewound to the training loop that the source rank is still in, if this rank had left that loop.
 
-    If this rank had left the training loop that the source is still in, it is back in that loop.
+    The source is the rank whose training state this one has adopted at the rendezvous.
     """
     assert state.plan is not None
     source = state.plan.source

@@ -97,7 +97,7 @@ class Checkpoints:
     """
 
     def __init__(self, folder: str | os.PathLike[str] | Url, *, keep: int = 3) -> None:
-        """Check that `folder` is no file. Nothing is written yet.
+        """Use `folder` for checkpoints, after a check that it is not a file. Nothing is written yet.
 
         Args:
             folder: A path or a URL. It is created when it is needed.
@@ -128,7 +128,7 @@ class Checkpoints:
         """By global step, a file's mtime and its counts of NaN and infinity, so that it is not read again."""
 
     def join(self, job: Job, *, begins: bool) -> None:
-        """Record the job and this rank's index in it, and start to renew a lease on the folder if that index is low.
+        """Record which job this rank is in. The job's three lowest ranks also start to renew a lease on the folder.
 
         The call does no I/O. `begins` means that the job is starting: no rank has the training state yet.
         """
@@ -180,9 +180,9 @@ class Checkpoints:
             self._is_checked = True
 
     def _refuse_savepoints(self) -> None:
-        """Raise CheckpointError if the folder has only checkpoints of a savepoint job, which this one cannot resume.
+        """Raise CheckpointError if the folder has checkpoints of a job with savepoints, and none of `DataParallel`.
 
-        Starting from scratch beside them would hide the user's mistake.
+        `DataParallel` cannot resume from those, and starting from scratch beside them would hide the user's mistake.
         """
         names = self.names()
         if not any(map(_NAME.fullmatch, names)) and (other := max(filter(STEP.fullmatch, names), default=None)):
@@ -237,6 +237,8 @@ class Checkpoints:
 
     def write(self, state: Mapping[str, Any], trains: Words) -> None:
         """Write a checkpoint, and delete the older ones beyond `keep`.
+
+        If the folder has a checkpoint of the same step with fewer NaN or infinite values, it only logs a warning.
 
         Args:
             state: The training state, as `DataParallel.state_dict` returns it.
@@ -297,7 +299,7 @@ class Checkpoints:
     def _is_overtaken(self, position: int, own: NonFinite) -> bool:
         """Whether the folder has a checkpoint of step `position` or later whose NaN counts are no worse than `own`.
 
-        The rank that saved it has then deleted this rank's partial file.
+        If so, a write whose partial file has vanished is no failure: the rank that saved that checkpoint deleted it.
         """
         self._fence()  # a job that acquires the folder also deletes partial files
         later = (self._non_finite_at(each) for each in self.positions() if each >= position)
@@ -373,7 +375,10 @@ class Checkpoints:
             )
 
     def read(self, position: int) -> dict[str, Any] | None:
-        """Load the checkpoint of a global step. Returns None if it is missing, damaged, or has NaN weights."""
+        """Load the checkpoint of a global step. Returns None if it is missing, damaged, or has NaN in trained weights.
+
+        Raises CheckpointError if the storage fails, or a later version has written the checkpoint.
+        """
         try:
             saved = _read(self.folder / _name(position))
         except (CheckpointError, MemoryError):
@@ -393,11 +398,12 @@ class Checkpoints:
             below: Only checkpoints before this global step count.
 
         Returns:
-            The state that was saved; None if there is no checkpoint.
+            The state that was saved; None if there is no usable checkpoint between `beyond` and `below`.
 
         Raises:
-            StateMismatchError: The checkpoint is one of another model.
-            CheckpointError: There are checkpoints, and none can be read. Or a later version has written them.
+            StateMismatchError: The checkpoint is one of another model, or is sharded in another way.
+            CheckpointError: `beyond` is negative, and the checkpoints that count are all damaged. Or a later version
+                has written them.
             OutageError: The storage fails, or its listing is stale.
         """
         names = self.names(fresh_names_in)  # first, since a stale listing would also hide another layout
@@ -558,7 +564,11 @@ def _partial_name(name: str) -> str:
 
 
 def non_finite(state: Mapping[str, Any]) -> NonFinite:
-    """Count the NaN and infinite values in the parameters and the optimizer state of a training state dict."""
+    """Return two overlapping counts of the non-finite values in a training state dict.
+
+    `nans` is the NaNs in the trained parameters. `values` is the NaNs and infinities in all parameters, frozen ones
+    included, and in the optimizer state. Tensors of one-byte dtypes, such as float8, are skipped.
+    """
     held = {**state.get("model", {}), **state.get("parameters", {})}
     trained = state.get("trained", dict.fromkeys(held, True))  # has all parameters, and no buffers
     # Frozen ones count among the values, or a constant infinity would seem new when its parameter is unfrozen.

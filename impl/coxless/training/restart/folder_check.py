@@ -15,6 +15,7 @@ def check_folder(folder: str | os.PathLike[str] | Url, limit: float = 10.0) -> s
     """Return a sentence on why checkpoints cannot be saved in a folder; None if they can.
 
     It makes the folder, and writes, renames and deletes a small file there. It returns after `limit` seconds at most.
+    Raises ValueError for a URL that cannot be used.
     """
     place = locate(folder)
     name = printable(str(place))

@@ -69,10 +69,10 @@ class FolderLease:
         self._thread: threading.Thread | None = None
 
     def follow(self, job: Job) -> None:
-        """Record the job and this rank's index in it, and start the lease renewal thread if the index is low enough.
+        """Record which job this rank is in. On its lowest `renewal.HOLDERS` ranks, start the lease renewal thread.
 
-        The lowest `renewal.HOLDERS` participants hold a lease whenever their job owns the checkpoint folder. An idle
-        earlier job of this process loses its lease on the same folder.
+        Those ranks hold a lease whenever their job owns the checkpoint folder. An idle earlier job of this process
+        loses its lease on the same folder.
         """
         for other in _open.copy() - {self}:
             is_here = (other._process, other._path) == (self._process, self._path)

@@ -52,7 +52,7 @@ _errand: ContextVar[Errand[Any] | None] = ContextVar("errand", default=None)
 
 
 def doing(what: str, limit: float | None = None, *, size: int = 0) -> None:
-    """Restart the hang timer of this thread's I/O task as it begins an operation. A no-op outside an `Errand`.
+    """Record that this thread begins an I/O operation, and reset its hang timer. A no-op outside an `Errand`.
 
     Args:
         what: The operation's name for the log, such as "reading .runs".

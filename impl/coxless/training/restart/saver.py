@@ -64,7 +64,7 @@ class Saver:
     """
 
     def __init__(self, checkpoints: Checkpoints, every: int, *, patience: float) -> None:
-        """Keep the options. Nothing is saved yet.
+        """Set up periodic background saving to `checkpoints`. Nothing is saved yet.
 
         Args:
             checkpoints: The folder.
@@ -193,8 +193,8 @@ class Saver:
     def due(self, position: int, *, first: bool) -> bool:
         """Whether this rank has to copy the state for a checkpoint. Call it once at the start of each step.
 
-        A rank also saves when it becomes the writer: the previous one may have died during a save, or its disk may be
-        gone with it. And it saves when a folder that hung answers again.
+        The writer saves once in `interval` steps, and also when it becomes the writer: the previous one may have died
+        during a save, or its disk may be gone with it. A save is put off while a write runs or the folder hangs.
 
         Args:
             position: The global step.
@@ -242,7 +242,9 @@ class Saver:
             self.checkpoints.lease.size = sum(each.nbytes for each in self._copy.tensors)
 
     def write_last(self, position: int, otherwise: Callable[[Copy], object] = lambda copy: None) -> None:
-        """Start writing the state that `copy` took as what may be the job's last checkpoint, and keep it for `retry`.
+        """Start a background write of the state that `copy` took, and keep that copy for `retry` until it is written.
+
+        Use it for a checkpoint that may be the job's last.
 
         Args:
             position: The state's global step.
@@ -253,7 +255,10 @@ class Saver:
         self.write()
 
     def write(self) -> None:
-        """Start writing the state that `copy` took, if any, in the background. An earlier write finishes first."""
+        """Start a background write of the state that `copy` took, if any, unless its step is written or being written.
+
+        An earlier write finishes first, unless it hangs.
+        """
         copy, self._copy = self._copy, None
         if copy is None or copy.position == self._written:
             return
@@ -274,6 +279,8 @@ class Saver:
 
     def keep_up(self, reached: int) -> None:
         """Wait for the checkpoint that is being written, if more than `every` updates could be lost otherwise.
+
+        It gives up after `patience` seconds or if the folder hangs, and then waits no more until a write succeeds.
 
         Args:
             reached: The global step after the update that is about to be committed.
@@ -323,7 +330,10 @@ class Saver:
         return self.mount.trouble() or self._failure or "the disk is still busy with it"
 
     def finish(self) -> bool:
-        """Wait for the last checkpoint while the disk makes progress. Returns whether it is written."""
+        """Wait for the running write to end, for as long as the disk makes progress.
+
+        Returns False if the checkpoint given to `write_last` is still unwritten, else True, even if another has failed.
+        """
         writing, hung = self._writing, self.mount.trouble()
         slices, silent, activity = 0, 0.0, self.mount.activity()
         while writing is not None and writing.is_alive() and silent < self._patience:
@@ -429,7 +439,7 @@ class Saver:
         happened("checkpoint_saved", logger, logging.INFO, message, position, position=position, seconds=seconds)
 
     def _find_last_whole(self, position: int) -> None:
-        """Record the newest checkpoint up to step `position` that another rank has left in this folder."""
+        """Record the step of the folder's newest checkpoint up to `position`, from which `keep_up` counts updates."""
         with suppress(CheckpointError):  # this rank's next save reports it
             found = max((each for each in self.checkpoints.positions() if each <= position), default=0)
             self._whole = max(self._whole, found)

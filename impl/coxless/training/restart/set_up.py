@@ -61,7 +61,10 @@ class SetUp:
             self._modes = state["modes"]
 
     def added_to(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a shallow copy of `state` for a checkpoint, plus the hyperparameters and modes it was started with."""
+        """Return a shallow copy of `state` plus a record of the training's initial hyperparameters and modes.
+
+        A checkpoint keeps that record, so that `resumed` can tell which of them the user has edited.
+        """
         self.end()
         record = {"built": self._recorded, "unknown": self._unknown, "run": self.run, "modes": self._modes}
         return {**state, _KEY: record}
@@ -76,10 +79,11 @@ class SetUp:
         self._is_fresh = False
 
     def resumed(self, state: Mapping[str, Any], *, trained: bool) -> Mapping[str, Any]:
-        """Return a checkpoint's state with the hyperparameters that the user has edited since, and log those.
+        """Return the checkpoint `state` with the script's later edits to hyperparameters and train/eval modes applied.
 
-        If the job that wrote the checkpoint was only restarted, edits are logged and not applied. `trained` says that
-        this process has already made updates, which counts as a restart.
+        Edits are not applied if the job that wrote the checkpoint was only restarted, or if the script has loaded a
+        checkpoint itself. Edited hyperparameters are logged either way. `trained` says that this process has already
+        made updates, which counts as a restart.
         """
         self.end()
         own, saved, record = dict(leaves(self._own, ())), self._leaves(state), state.get(_KEY)

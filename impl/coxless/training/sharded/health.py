@@ -46,14 +46,15 @@ class ReplicaHealth:
         return told
 
     def advance(self, cast: Callable[[Vote], Iteration], vote: Vote, *, has_failed: bool) -> Iteration:
-        """Vote on all ranks of the replica, and return the next iteration.
+        """Cast this rank's vote, and return the next iteration. All ranks of the replica call it.
 
-        The other ranks repeat a vote that times out while the leader is in quarantine, or repeats its own.
+        While the leader (local rank 0) is in quarantine or retries its vote, the other ranks retry theirs on a timeout.
 
         Args:
-            cast: Calls the vote that it gets. On the leader it may first serve a quarantine, and may call it again.
+            cast: Takes a function that votes, and calls it. On the leader it may first wait in quarantine, and may call
+                the function again after a timeout.
             vote: Advances the crew.
-            has_failed: This rank votes no, so a quarantine may come first.
+            has_failed: Whether this rank votes no, so that a quarantine may come first.
         """
         calls = count()
 

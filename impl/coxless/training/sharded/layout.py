@@ -83,7 +83,10 @@ class Layout:
                 raise ValueError(f"buffer {name!r} is a DTensor: make it a plain tensor, or a frozen parameter")
 
     def check_managed(self, optimized: Iterable[Tensor]) -> None:
-        """Raise ValueError if one of the optimizer's parameters is trained, and FSDP does not average its gradient."""
+        """Raise ValueError if a parameter in `optimized` requires a gradient, and FSDP does not average that gradient.
+
+        Nothing is checked if the replica has only one data-parallel rank.
+        """
         if len(self.data_ranks) == 1:
             return
         managed = {id(each) for each, _ in self.managed()}

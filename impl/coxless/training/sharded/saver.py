@@ -59,7 +59,7 @@ class ShardCheckpoints(Checkpoints):
         return [Checkpoints(folder_of_shard(self._all.folder, each, self._size)) for each in range(self._size)]
 
     def forget(self) -> None:
-        """Forget which checkpoints all shards have."""
+        """Clear this rank's record of which checkpoints have all their shards, and which lack one. No file changes."""
         self.whole, self.incomplete, self._totals = None, [], {}
 
     def mark_whole(self, position: int, shards: Sequence[Sequence[int]]) -> None:
@@ -67,7 +67,7 @@ class ShardCheckpoints(Checkpoints):
         self.whole, self.incomplete, self._totals[position] = position, [], _total(shards)
 
     def write(self, state: Mapping[str, Any], trains: Words) -> None:
-        """Write this rank's shard of a checkpoint, as `Checkpoints.write` does, and set `written`."""
+        """Write this rank's shard, as `Checkpoints.write` does, and keep its NaN and infinity counts in `written`."""
         self.written = None
         super().write(state, trains)
 
@@ -190,12 +190,15 @@ class ShardSaver(Saver):
         return all(written for written, _ in said)
 
     def _counts_of(self, position: int | None) -> NonFinite | None:
-        """Return the counts of NaN and infinity in this rank's shard of a step; None if it does not count."""
+        """Return the counts of NaN and infinity in the shard that this rank has just written for step `position`.
+
+        The result is None if it has not written that shard, or if the shard's trained parameters have NaN.
+        """
         counts = self.checkpoints.written
         return counts if self._written == position and counts and not counts.nans else None
 
     def _settle(self, position: int, shards: list[Any]) -> None:
-        """Record and log whether the checkpoint of a global step is whole, given `_counts_of` from each shard."""
+        """Record and log whether all shards of a step's checkpoint are usable. `shards` has each one's `_counts_of`."""
         self._pending, checkpoints = None, self.checkpoints
         if all(shards):
             checkpoints.mark_whole(position, shards)
@@ -212,7 +215,10 @@ class ShardSaver(Saver):
 
 
 def whole_weights(folder: str | os.PathLike[str]) -> dict[str, Any]:
-    """Returns the weights of the newest whole checkpoint of a sharded model, for `load_state_dict` of an unsharded one.
+    """Merges the shards of a sharded model's checkpoint, and returns a state dict for the unsharded model.
+
+    It takes the newest complete checkpoint: all its shards are readable, from the same update, and without NaN in their
+    trained weights. If the folder has checkpoints with different numbers of shards, the lowest number is tried first.
 
     It runs in a single process, and needs no process group. The tensors are on the CPU. Besides them it holds one shard
     of the training state at a time.
@@ -221,7 +227,7 @@ def whole_weights(folder: str | os.PathLike[str]) -> dict[str, Any]:
         folder: The path or URL that `DataParallel` got as `checkpoint`.
 
     Raises:
-        CheckpointError: The folder has no whole checkpoint of a sharded model, or cannot be read.
+        CheckpointError: The folder has no complete checkpoint of a sharded model, or cannot be read.
     """
     place: Path | Url = locate(folder)
     for size in sorted(Checkpoints(place).shard_counts()):

@@ -129,7 +129,10 @@ class Siblings(Alone):
                 self._cause = getattr(errors, value[0])(_HAS_LEFT.format(index, value[1]))
 
     def common_error(self, own: BaseException) -> BaseException:
-        """After `leave`, return the error by which all ranks of this replica decide what to save, or else `own`."""
+        """Return the CoxlessError of the lowest rank of this replica that exits with one; `own` if none does.
+
+        Call it after `leave`, so that all its ranks decide alike what to save. A CollectiveError does not count.
+        """
         return self._cause or own
 
     def _exchange(self, place: str, value: Any) -> tuple[list[str], list[bool], list[Any]]:
@@ -217,7 +220,8 @@ class Siblings(Alone):
         """Tell this replica's other ranks that this one exits, wait briefly, and return whether all of them exit too.
 
         `error` is the reason; None if the script has ended normally. After this call the exit of another rank of the
-        replica no longer kills this process, so it can write its shard.
+        replica no longer kills this process, so it can write its shard. But if `error` is an Exception from outside
+        coxless and another rank is already dead, this call exits the process.
         """
         if not self._leaving.is_set():
             self._leaving.set()

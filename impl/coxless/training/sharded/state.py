@@ -97,7 +97,7 @@ class ShardedState(TrainingState):
 
     @property
     def has_split_buffers(self) -> bool:
-        """Whether the model has buffers, and the ranks of this replica have different samples to change them with."""
+        """Whether the model has buffers that may diverge in this replica, as it has several data-parallel ranks."""
         return self.siblings.parts > 1 and bool(self.contents.buffers())
 
     def align_buffers(self) -> None:
@@ -110,9 +110,9 @@ class ShardedState(TrainingState):
                 put_buffers(self.model, self.broadcast_buffers(own))
 
     def broadcast_buffers(self, own: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Broadcasts the buffers `own` of the replica's first data-parallel rank, and returns what this rank receives.
+        """Broadcasts the buffers of the replica's first data-parallel rank, and returns them; {} on that rank itself.
 
-        The sender receives {}. Call it right after a `gather`.
+        `own` has this rank's buffers, by name. All ranks of the replica call it, right after a `Siblings.gather`.
         """
         came = self.siblings.of_first_part(dict(own))
         return {name: each.to(own.get(name, each).device) for name, each in came.items() if self.siblings.part}
@@ -133,7 +133,10 @@ class ShardedState(TrainingState):
         return described
 
     def register(self, name: str, thing: Stateful) -> None:
-        """Adds an object to the training state. If it has DTensors, as an EMA may, only this rank's shards count."""
+        """Adds an object to the training state.
+
+        Of DTensors at the top level of its state dict, as an EMA may have, only this rank's shards are saved and sent.
+        """
         state = thing.state_dict()
         is_sharded = isinstance(state, Mapping) and any(map(is_dtensor, state.values()))
         super().register(name, _Sharded(thing) if is_sharded else thing)
