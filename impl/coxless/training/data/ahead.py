@@ -116,7 +116,10 @@ class _Tasks:
         self.series = 0
 
     def begin(self, part: Part) -> None:
-        """Restart the sampler at `part` of a batch, and increment `series`, so that earlier requests are dropped."""
+        """Restart the sampler so that it next requests `part`, one rank's share of a global batch.
+
+        This increments `series`, the number that each request carries, so that earlier requests show as outdated.
+        """
         self._next = part
         self.series += 1
 

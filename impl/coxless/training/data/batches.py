@@ -29,10 +29,13 @@ class StepLike(Protocol):
 
     @property
     def size(self) -> int:
-        """The number of participants."""
+        """The number of ranks that share this step's global batch."""
 
     def weigh(self, own: int, whole: int) -> None:
-        """Sets the gradient weight from this rank's `own` samples, of `whole` in the global batch."""
+        """Sets this rank's weight in the gradient average to `own`, its number of samples.
+
+        `whole` is the number of samples in the global batch.
+        """
 
     def loads(self, samples: str, length: int) -> None:
         """Declares the dataset of this step's batch, so that the ranks can check that they all use the same.
@@ -76,8 +79,9 @@ class Batches:
             options: For torch's DataLoader, such as `num_workers`, `collate_fn`, `pin_memory`.
 
         Raises:
-            TypeError: The dataset has no length, or an option says which samples to load.
-            ValueError: There are no samples, `batch_size` is below 1, or an IterableDataset has more than one worker.
+            TypeError: A map-style dataset has no length, or an option such as `shuffle` says which samples to load.
+            ValueError: A map-style dataset is empty, `batch_size` is below 1, or an IterableDataset has more than one
+                worker.
         """
         if batch_size < 1:
             raise ValueError(f"batch_size is {batch_size}: a batch has at least 1 sample, of all ranks together")
@@ -114,11 +118,17 @@ class Batches:
         self._last: tuple[Part, Repeatable] | None = None
 
     def steps(self, epochs: float) -> int:
-        """Returns the number of updates needed for `epochs` passes over the dataset, rounded up."""
+        """Returns the number of updates needed for `epochs` passes over the dataset, rounded up.
+
+        Raises TypeError for an IterableDataset.
+        """
         return -int(-epochs * self._length() // self._batch_size)
 
     def epoch(self, position: int) -> int:
-        """Returns the epoch, counted from 0, in which the batch of update number `position` begins."""
+        """Returns the epoch, counted from 0, in which the batch of global step `position` begins.
+
+        Raises TypeError for an IterableDataset.
+        """
         return position * self._batch_size // self._length()
 
     def _length(self) -> int:

@@ -33,7 +33,8 @@ class Generators:
     def seed(self, *place: int | str) -> None:
         """Seed the global generators of torch, Python and numpy from the script's own seeds and `place`.
 
-        `place` has labels of a point in the training, such as the global step.
+        The script's seeds are those that the constructor has recorded. `place` has labels of a point in the training,
+        such as the global step.
         """
         self._seed(self._seeds, place)
 
@@ -58,7 +59,10 @@ class Generators:
 
 
 def seed_generators(seed: int) -> None:
-    """Seeds the generators that augmentations use: those of torch, Python and numpy."""
+    """Seeds the global generators that augmentations use: those of torch (on the CPU), Python and numpy.
+
+    For numpy it swaps in a separate bit generator, so the previous one keeps its state for `generators_kept`.
+    """
     torch.default_generator.manual_seed(seed)
     random.seed(seed)
     if numpy := sys.modules.get("numpy"):
@@ -69,10 +73,11 @@ def seed_generators(seed: int) -> None:
 
 @contextmanager
 def generators_kept() -> Iterator[None]:
-    """Restores the global random generators of torch, Python and numpy after the block.
+    """Restores the global random generators of torch (on the CPU), Python and numpy after the block.
 
-    Without workers, the dataset shares them with the model. One thing is not restored: numpy generates normal numbers
-    in pairs, and drops one that it has cached.
+    Without workers, the dataset shares them with the model. For numpy it only swaps the bit generator back, so the
+    block must call `seed_generators` before it draws. One thing is not restored: numpy generates normal numbers in
+    pairs, and drops one that it has cached.
     """
     numpy = sys.modules.get("numpy")
     state, numbers = torch.default_generator.get_state(), random.getstate()

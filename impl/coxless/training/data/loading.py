@@ -23,7 +23,7 @@ class Part(NamedTuple):
     size: int
 
     def following(self) -> Part:
-        """Returns the same rank's part of the next step's batch."""
+        """Returns the `Part` of the next global step, with the same rank index and number of ranks."""
         return Part(self.position + 1, self.participant, self.size)
 
 

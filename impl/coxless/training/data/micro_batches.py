@@ -39,7 +39,8 @@ def micro_batches(batch: Any, max_samples: int, parameters: Iterable[Tensor]) ->
 
     Args:
         batch: A tensor, or tuples, lists and mappings of tensors. Arrays are cut like tensors, and so are lists of
-            strings or numbers that are as long as the batch. All else is in each piece. None yields nothing.
+            strings or numbers that are as long as the batch. Any other value is passed uncut in every piece. A batch of
+            None yields nothing.
         max_samples: The most samples in a piece.
         parameters: The parameters whose gradients are scaled. Frozen ones are skipped.
 

@@ -83,7 +83,7 @@ def samples_from(stream: Any, start: int, ended: Callable[[int], None]) -> Itera
 
     Args:
         stream: An iterable that can be read several times.
-        start: The number of the first sample.
+        start: How many samples to skip. It may exceed the stream's length, and then reaches into a later pass.
         ended: Called with the number of samples after each pass that was read as a whole.
 
     Raises:

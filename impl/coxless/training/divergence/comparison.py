@@ -29,9 +29,9 @@ def compare(
     states: Sequence[tuple[int, tuple[int, int]]],
     locate: Callable[[int, int], str | None] = lambda one, other: None,
 ) -> None:
-    """Raises DivergedError unless these participants are at the same global step with the same weights.
+    """Raises DivergedError if the participants at `indices` differ in their global step or their weights' checksum.
 
-    Only those are compared whose checksums cover the same slices of the weights, by the same algorithm.
+    Two participants are compared only if their checksums cover the same slices of the weights, by the same algorithm.
 
     Args:
         iteration: Gives the participants' ranks, for the message.

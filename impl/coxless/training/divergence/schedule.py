@@ -31,7 +31,7 @@ class Schedule(NamedTuple):
     """Whether some rank has its weights on a GPU, so that all ranks must use the checksum that runs in torch."""
 
     def at(self, position: int) -> Schedule:
-        """Returns the schedule for an attempt at this global step. A retry gets the same slices."""
+        """Returns the schedule moved on to global step `position`; unchanged if it is there already, as in a retry."""
         if position == self.position:
             return self
         return self._replace(
@@ -57,10 +57,10 @@ class Schedule(NamedTuple):
         return sum(self._passes(every, number * every // SLICES) << number for number in range(SLICES))
 
     def guards_checkpoint(self, every: int, interval: int) -> bool:
-        """Whether a checkpoint is due in this step that needs the ranks to compare all their weights first.
+        """Whether the ranks must compare all their weights in this step, before a checkpoint that is due in it.
 
-        Checkpoints come each `interval` steps, and the first since each multiple of `every` needs that. A divergence
-        stays unseen for up to `every` steps, so without this it could get into all kept checkpoints.
+        A checkpoint is due each `interval` steps. This is true for the first one at or after each multiple of `every`.
+        A divergence stays unseen for up to `every` steps, so it could otherwise get into all kept checkpoints.
         """
         due = self.position // interval * interval
         return due > 0 and self._passes(interval) and due // every > self.previous // interval * interval // every
@@ -77,5 +77,5 @@ class Schedule(NamedTuple):
         return self._replace(owed=owed, by_torch=self.by_torch or any(map(is_by_torch, digests)))
 
     def _passes(self, period: int, offset: int = 0) -> bool:
-        """Whether the last update has reached or passed a global step of `offset` plus a multiple of `period`."""
+        """Whether some global step in (`previous`, `position`] equals `offset` modulo `period`."""
         return (self.position - offset) // period > (self.previous - offset) // period

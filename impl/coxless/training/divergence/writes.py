@@ -21,7 +21,7 @@ class WatchedTensor:
     def __init__(self, tensor: Tensor, *, was_changed: bool = False) -> None:
         """Records the tensor's version counter and checksum. That reads all of it, and so waits for its device.
 
-        `was_changed` is only stored: whether the tensor was written between the last two steps.
+        `was_changed` says whether the tensor was written between the last two steps. It is only kept for the caller.
         """
         self.tensor = tensor
         self.was_changed = was_changed

@@ -72,7 +72,7 @@ class Host(Protocol):
 
     @property
     def plan(self) -> Plan:
-        """What the ranks derived from their last rendezvous, such as whose state counts, and who writes logs."""
+        """The outcome of the last rendezvous, such as which rank's state the others adopt, and which writes logs."""
 
     def suspend(self, error: CollectiveError, need: Need, reach: int) -> None:
         """Block after a collective in the loop body has failed with `error`, until it can be retried or is given up.
@@ -81,7 +81,10 @@ class Host(Protocol):
         """
 
     def can_suspend(self) -> bool:
-        """Return whether this rank can send the state from before the loop body to a restarted rank."""
+        """Return whether the loop body may block in a failed collective to wait for its retry (see `suspend`).
+
+        A rank that blocks there must be able to send a restarted rank the training state from before the loop body.
+        """
 
     def seed(self, *place: int | str) -> None:
         """Seed the global RNGs from the script's own seeds, the global step, and `place`: labels for a point in it."""
@@ -90,7 +93,7 @@ class Host(Protocol):
         """Report that the gradient all-reduce has finished, after `seconds`."""
 
     def warn_once(self, message: str, *arguments: object) -> None:
-        """Log a warning, unless the same message was logged before."""
+        """Log a warning once for each format string `message`, whatever its `arguments`."""
 
 
 class _Unwind(BaseException):
@@ -211,13 +214,14 @@ class Attempt:
     def collective(self, name: str, perform: Callable[[], Any], need: Need | None) -> Any:
         """Run a collective of the loop body, or replay its logged result, and return that result.
 
-        If the collective fails and no retry succeeds, return None. Inside `with step:`, exit that block instead,
-        unless `need` is ANYBODY and the loop body's changes cannot be rolled back.
+        If the collective fails and no retry succeeds, return None. Inside `with step:` there is no retry: a failure
+        exits that block, unless `need` is `Need.ANYBODY` and the loop body's changes cannot be rolled back.
 
         Args:
             name: Identifies the collective in the log and in errors.
             perform: Runs the collective, and returns its result. It is called again for each retry.
-            need: Which ranks to wait for after a failure; None to fail at once.
+            need: Which ranks a retry needs: all that share the batch (ROSTER), or any survivors (ANYBODY). There is
+                no retry with None, or if `Host.can_suspend` is false.
         """
         self._host.state.reshard()
         while len(self._log) >= len(self._parcel["log"]):
@@ -357,8 +361,8 @@ class Attempt:
     def all_reduce(self, tensor: Tensor, need: Need | None) -> Tensor | None:
         """Return the sum of `tensor` over the ranks that share the batch, as a new tensor; None on failure.
 
-        `need` says which ranks to wait for after a failure; with None it fails at once. Raises RuntimeError before
-        `step.average()`.
+        `need` says which ranks to wait for after a failure; with None it fails at once. Inside `with step:` a failure
+        exits that block, as in `collective`. Raises RuntimeError before `step.average()`.
         """
         if self._said is None:
             raise RuntimeError("call step.average() first: until then the gradients are on their way")
@@ -376,6 +380,7 @@ class Attempt:
         """Return the sum of `tensor` over the ranks that share the batch. If one has died, wait for its restart.
 
         Raises IncompleteSumError if that rank does not come back, or if the others have gone on without this one.
+        Inside `with step:` it does not wait: a failure exits that block.
         """
         self._host.cadence = self._host.cadence.after(self.step.position)
         total = self.all_reduce(tensor, Need.ROSTER)
@@ -389,10 +394,11 @@ class Attempt:
         return total
 
     def between_passes(self, name: str, perform: Callable[[], Any]) -> Any:
-        """Call `perform` for an `evaluate` or `once` in the loop body, and retry it on the survivors of a failure.
+        """Run `perform`, the work of an `evaluate` or `once` in the loop body, as a collective. Return its result.
 
-        Return its result, or None if the retry is given up. `name` identifies the call in errors. Raises RuntimeError
-        between `backward` and `step.average()`.
+        If a rank dies, the survivors retry it, and the result is None if they give up. Inside `with step:` a failure
+        exits that block, as in `collective`. `name` identifies the call in errors. Raises RuntimeError between
+        `backward` and `step.average()`.
         """
         if self._said is None and self._has_gradients():
             raise RuntimeError(
@@ -470,9 +476,10 @@ class Attempt:
     def agree(self, need: Need | None) -> None:
         """Compare the ranks' hyperparameters and `DataParallel.keep` values. If they differ, warn and make them equal.
 
-        All ranks then take those of the longest-serving rank. This collective runs at most once in an attempt, and only
-        if the gradients' all-reduce has succeeded without showing that they are equal. `need` says which ranks to wait
-        for after a failure; with None it fails at once.
+        All ranks then take the values of the longest-serving rank. This collective runs at most once in an attempt, and
+        only after a successful gradient average. It is skipped if that average has found the values equal, unless the
+        loop body called `step.average()` and some ranks joined later than others. `need` says which ranks to wait for
+        after a failure; with None it fails at once.
         """
         host, update, done, self._agreed = self._host, self.update, self._agreed, True
         # Values that are set after the average were not compared. They differ most often on a restarted rank.

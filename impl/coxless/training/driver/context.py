@@ -203,7 +203,7 @@ class Context(ABC):
 
         Args:
             state: A result of `state_dict`.
-            holds: Whether it counts as the job's current state afterwards.
+            holds: Whether this rank counts as up to date afterwards, as when every up-to-date rank loads `state`.
             resumes: Whether it comes from a checkpoint, not from another rank.
         """
         if resumes:
@@ -232,13 +232,16 @@ class Context(ABC):
             self.generators.seed(self.state.position, *place)
 
     def seed_update(self) -> None:
-        """Seed the global RNGs equally on all ranks before the optimizer's step, whatever the loop body has drawn."""
+        """Seed the global RNGs equally on all ranks before the optimizer's step, whatever the loop body has drawn.
+
+        Does nothing if seeding is switched off, or with `policy.keeps_ranks`.
+        """
         # With `keeps_ranks` the script still needs these RNGs to load its next batch.
         if self.generators is not None and self.state.seed is not None and not self.policy.keeps_ranks:
             self.generators.seed_alike(self.state.seed, self.state.position, "update")
 
     def warn_once(self, message: str, *arguments: object) -> None:
-        """Log a warning, unless the same message was logged before."""
+        """Log a warning once for each format string `message`, whatever its `arguments`."""
         if message not in self._warned:
             self._warned.add(message)
             logger.warning(message, *arguments)
@@ -250,7 +253,7 @@ class Context(ABC):
 
     @property
     def plan(self) -> Plan:
-        """What the ranks derived from their last rendezvous, such as whose state counts, and who writes logs."""
+        """The outcome of the last rendezvous, such as which rank's state the others adopt, and which writes logs."""
         assert self.machine.plan is not None
         return self.machine.plan
 
@@ -266,11 +269,18 @@ class Context(ABC):
         return Need.ROSTER if waiting is Waiting.ALWAYS or (sums and waiting is not Waiting.NEVER) else None
 
     def can_suspend(self) -> bool:
-        """Return whether this rank can send the state from before the loop body to a restarted rank."""
+        """Return whether the loop body may block in a failed collective to wait for its retry (see `suspend`).
+
+        A rank that blocks there sends a restarted rank the training state from before the loop body, so the rollback
+        snapshot must be able to reproduce all of that state. Always True with `policy.keeps_ranks`.
+        """
         return self.policy.keeps_ranks or self.snapshot.is_complete()
 
     def averaged(self, seconds: float) -> None:
-        """Tell the observers that the gradient all-reduce took `seconds`, and start a pending checkpoint write."""
+        """Tell the observers that the gradient all-reduce took `seconds`, and start a pending checkpoint write.
+
+        The write stays pending while a comparison of all the ranks' weights is due.
+        """
         self.tell("averaged", seconds=seconds)
         if self.storage.saver is not None and not self.state.schedule.owed:
             self.storage.saver.write()  # not earlier: the average also checks that the ranks' weights are equal
@@ -301,7 +311,10 @@ class Context(ABC):
         self.budget.begins(self.state.position, self.crew.iteration, self.crew.published)
 
     def await_ranks(self, ranks: frozenset[int]) -> frozenset[int]:
-        """Wait up to `rejoin_timeout` for these ranks to be restarted. Return those that are still absent."""
+        """Wait up to `rejoin_timeout` for these ranks to be restarted. Return those that are still absent.
+
+        An evicted rank in quarantine counts as absent at once, unless a sum or the code after the last call needs it.
+        """
         return frozenset(self.siblings.decide("a wait for replicas", lambda: sorted(self._await_ranks(ranks))))
 
     def _await_ranks(self, ranks: frozenset[int]) -> frozenset[int]:
@@ -348,7 +361,11 @@ class Context(ABC):
             saver.copy(state.position, self.checkpoint, state.structure().fixed)
 
     def save_at_break(self) -> None:
-        """Start a checkpoint after a `break`. The ranks that do not write it keep a copy, in case the writer dies."""
+        """Start a checkpoint after a `break`. The ranks that do not write it keep a copy, in case the writer dies.
+
+        Does nothing without a checkpoint folder or the current training state, or if the loop body has called
+        `load_state_dict` of an optimizer.
+        """
         now, self.at_break = self.machine, {}
         # After `trainer.load_state_dict(best); break` the optimizer's state of this global step is gone.
         if self.storage.saver is None or not now.holds or (now.dirty and self._has_loaded_optimizer()):
@@ -372,10 +389,10 @@ class Context(ABC):
         return any(map(operator.is_not, self.optimizer_states, states_of(self.state.optimizer)))
 
     def publish_result(self) -> None:
-        """Publish that a training loop has ended, if it has, so that the job does not restart from scratch.
+        """If a training loop has just ended, record in the store at which global step, and wait briefly for the write.
 
-        Does nothing beyond global step `policy.start_over_until`, where the published step alone forbids such a
-        restart.
+        That keeps the job from restarting from scratch. Does nothing beyond global step `policy.start_over_until`,
+        where the published step alone forbids such a restart.
         """
         now = self.machine
         if now.position <= self.policy.start_over_until and has_result(now):
@@ -389,10 +406,11 @@ class Context(ABC):
         return self.storage.set_up.added_to(self.journal.added_to(self.state_dict()))
 
     def rescue(self, error: BaseException | None = None) -> None:
-        """Save the training state before this process ends, if it is this rank's duty: all other copies may vanish too.
+        """Save the training state to disk before this process ends, since the other ranks may end too.
 
-        `error` is the exception that ends the process, if any. After an error of coxless the state is saved even
-        without a checkpoint folder or a launcher, and the log says where.
+        Only the rank that writes checkpoints does so, or one that stands in for it or may have the last copy. `error`
+        is the exception that ends the process, if any. After an error of coxless that can end all ranks, a trained
+        state is saved even without a checkpoint folder or a launcher, and the log says where.
         """
         now, storage = self.machine, self.storage
         ends_all = isinstance(error, CoxlessError) and not isinstance(error, _ENDS_ONE)

@@ -159,7 +159,7 @@ def sync(context: Context) -> Event:
     """Send the training state to the ranks that lack it, from the rank that the rendezvous has chosen. Return `Done`.
 
     If that rank's loop body is blocked in a failed collective, also send the results of its earlier collectives, which
-    the other ranks replay.
+    the other ranks replay. At the end of the script nothing is sent.
     """
     now, plan = context.machine, context.plan
 

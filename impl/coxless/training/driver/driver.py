@@ -113,10 +113,10 @@ class Driver(Context):
             self.keep_final()
 
     def settle(self, *, by_error: bool = False) -> None:
-        """Tell the training state machine if the script has left its loop, or if an interrupt has cut an action short.
+        """End the trainer call that is still open, if any: a loop that the script has left, or an interrupted call.
 
         With `by_error`, an unfinished step is rolled back, unless a `break` has left the loop before. Otherwise the
-        loop ends as after a `break`, and its changes stay.
+        loop ends as after a `break`, and the changes of the loop body stay.
         """
         self._loop = None
         self.body_guard.release()
@@ -180,8 +180,8 @@ class Driver(Context):
     def close(self, error: BaseException | None) -> None:
         """Shut the training down as the script leaves the crew, with the exception `error` or with None.
 
-        Without an error, wait for the other ranks' scripts to end. With one, save the training state if it could be
-        lost.
+        Without an error, wait for the other ranks' scripts to end. After an `Exception` (so not after Ctrl-C or
+        SystemExit), save the training state if it could be lost.
         """
         clean = False
         try:
@@ -198,7 +198,10 @@ class Driver(Context):
             self.storage.close(clean=clean)
 
     def waiting(self) -> Waiting:
-        """Return at which points this rank waits for the restart of a dead rank, given the launcher's settings."""
+        """Return where this rank waits for a dead rank's restart: never, in collectives, also between calls, or always.
+
+        That follows from `rejoin_timeout`, from whether a launcher restarts ranks, and from `policy.keeps_ranks`.
+        """
         if not (self.rejoin_timeout and hasattr(self.crew, "await_return")):
             return Waiting.NEVER
         if variable(REJOIN_TIMEOUT, os.environ) is None:  # no launcher restarts ranks

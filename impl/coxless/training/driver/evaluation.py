@@ -24,7 +24,15 @@ class Evaluation:
         seed: Callable[[int], None],
         options: dict[str, Any],
     ) -> None:
-        """Takes the arguments of `DataParallel.evaluate`. `seed(n)` seeds the RNGs for batch number n."""
+        """Split the indices of `dataset` into consecutive batches of at most `batch_size`, without loading any.
+
+        `function` gets a batch, and returns sums over its samples. `seed(n)` seeds the RNGs for batch number n.
+        `options` are for torch's DataLoader.
+
+        Raises:
+            TypeError: The dataset is not map-style.
+            ValueError: The dataset is empty, or `batch_size` is below 1.
+        """
         if batch_size < 1:
             raise ValueError(f"batch_size is {batch_size}: a batch has at least 1 sample")
         if not (hasattr(dataset, "__len__") and hasattr(dataset, "__getitem__")):

@@ -78,9 +78,9 @@ class Gathers:
 
 
 def _gather_rows(participants: Participants, tensor: Tensor, *, counts: bool) -> tuple[dict[int, int], Tensor]:
-    """All-gather `tensor` along dimension 0. Return, by global rank, the index of its first row, and the whole tensor.
+    """All-gather `tensor` along dimension 0. Return (each rank's first row, the gathered tensor).
 
-    If `counts` is false, this rank contributes no rows.
+    The former maps a global rank to a row index in the latter. If `counts` is false, this rank contributes no rows.
 
     Raises:
         StateMismatchError: The ranks' tensors differ in more than their length.

@@ -150,7 +150,10 @@ class Participants:
         return [row.rank for row in self.rows].index(rank)
 
     def broadcast(self, tree: Callable[[], object], rank: int) -> Any:
-        """Call `tree` on the global rank `rank`, and return its result, nested values and tensors, on all ranks."""
+        """Broadcast the result of `tree()` from the global rank `rank`, and return it on all ranks.
+
+        Only that rank calls `tree`. The result may be a nested structure of tensors and plain values.
+        """
         source = self.index_of(rank)
         sent = tree() if source == self.group.index else None
         return broadcast_state(self.group, sent, source, device=self.device, home=self._state.device)
@@ -186,11 +189,11 @@ class Participants:
             raise CollectiveError(str(error)) from None
 
     def weight_checksums(self, plan: Plan) -> list[tuple[int, tuple[int, int]]]:
-        """Return each rank's global step and weight checksum (in two halves), by its index in the process group.
+        """Return (global step, (high, low 32 bits of the weights' checksum)) for each rank, in the group's order.
 
-        If `plan`, the outcome of the rendezvous, shows that a training loop is under way, the checksum of a large model
-        covers only a sample, to save time. Otherwise the ranks may exchange full checksums, so all of them must call
-        this.
+        All ranks must call it. The checksums are those of the rendezvous, which cover only a sample of a large model,
+        to save time. If several ranks have sent such a sample, they all-gather full checksums instead, unless `plan`,
+        the outcome of the rendezvous, shows that a training loop is under way.
         """
         digests = [each.weights for each in self._digests]
         holders = [index for index, each in enumerate(self._digests) if any(each.is_sample)]
@@ -216,7 +219,8 @@ class Participants:
 
         Raises:
             StateMismatchError: This rank's set-up differs from that of most ranks that have the current state.
-            DivergedError: On all ranks, if those with the current state have different weights.
+            DivergedError: On all ranks, if those with the current state have different weights. It is not raised while
+                a loop body waits in a failed collective. With `plan.overwrite` such ranks receive the state instead.
             StateTransferError: This rank could not load the state. The other ranks then get CollectiveError.
         """
         started = time.monotonic()

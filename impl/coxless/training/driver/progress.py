@@ -42,7 +42,10 @@ class Progress:
             self._await_write(REACHED, str(position))
 
     def finished(self, ending: Ending) -> None:
-        """Publish the record `ending` of a training loop's end, and also its global step if it has reached `total`."""
+        """Publish where a training loop has ended, without waiting for the store.
+
+        If the loop has reached `ending.total`, also publish its last global step, which `furthest` reads.
+        """
         self._crew.publish(LOOP_ENDED, _text_of(ending))
         if ending.position >= ending.total:
             self._crew.publish(FINISHED, str(ending.position))
@@ -57,7 +60,10 @@ class Progress:
             self._await_write(LOOP_ENDED, _text_of(ending))
 
     def furthest(self) -> int:
-        """Return the highest published global step, a lower bound of the job's progress; 0 if there is none."""
+        """Return a global step that the job is known to have reached; 0 if none is published.
+
+        It is the higher of the steps that `reached` and `finished` have last published.
+        """
         return max(self._number(REACHED), self._number(FINISHED))
 
     def ended(self, ending: Ending, iteration: int) -> None:
@@ -67,9 +73,10 @@ class Progress:
             self._crew.publish(ENDED, _text_of(ending))
 
     def resumed(self, iteration: int) -> None:
-        """Publish that the job resumes in `iteration`: no rank has the training state, and no job end is recorded.
+        """Publish that the job resumes in `iteration`, unless that is its first one.
 
-        This invalidates a record of the job's end from an earlier iteration that reaches the store late.
+        Call it when no rank has the training state, and no end of the job is recorded. It invalidates a record of the
+        job's end from an earlier iteration that reaches the store late.
         """
         if iteration > 1:
             self._crew.publish(RESUMED, str(iteration))
@@ -83,10 +90,10 @@ class Progress:
         return None if ending is None or 0 < self._number(ENDED_IN) < self._number(RESUMED) else ending
 
     def loop_ending(self, total: int) -> Ending | None:
-        """Return the published record of a training loop's end, if it makes a loop up to global step `total` needless.
+        """Return the published record of where the last training loop ended, if it covers global step `total`.
 
-        Return None if there is no record, if that loop neither aimed at `total` nor reached it, or if the job has made
-        a later step.
+        It does if that loop reached `total`, or was to run at least that far and stopped early. Return None otherwise,
+        and also if there is no record, or if a later global step is published.
         """
         ending = self._ending(LOOP_ENDED)
         covers = ending is not None and total <= max(ending.position, ending.total)
@@ -111,7 +118,7 @@ class Progress:
         return _counter(name, self._read_alike(name))
 
     def _read_alike(self, name: str) -> str | None:
-        """Return the text published under `name`, or None. One rank reads for its replica, so that all act alike."""
+        """Return the text published under `name`, or None. In a sharded replica one rank reads it for all."""
         return self._siblings.decide(f"a read of {name}", lambda: self._read(name))
 
     def _await_write(self, name: str, text: str) -> None:

@@ -199,8 +199,9 @@ def skip(context: Context) -> Event:
 def _show(context: Context, recorded: dict[str, Any], *, again: bool) -> None:
     """Load the model weights and `DataParallel.keep` values that the script sees after a skipped call, such as a loop.
 
-    The exact state after that call is gone. `recorded` has the scalar values of that time; other values and the weights
-    are the job's present ones. The weights are loaded only at the first skipped call, and whenever `again` is true.
+    They approximate the state after that call, which is gone. `recorded` has the scalar `keep` values as they were
+    then. The non-scalar values and the weights come from the peer or checkpoint that has supplied the journal. The
+    weights are loaded only at the first skipped call, and whenever `again` is true.
     """
     pending, values = context.journal.pending, context.state.values
     present = pending.get("values", {})

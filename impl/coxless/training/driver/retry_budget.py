@@ -21,7 +21,7 @@ TOLERATED = 3
 
 
 def first_line(error: Exception) -> str:
-    """Returns the first line of an error message."""
+    """Returns the first line of an error message, cut to 500 characters."""
     return str(error).partition("\n")[0][:500]
 
 
@@ -37,8 +37,9 @@ class RetryBudget:
         """Starts with no failed attempts.
 
         Args:
-            most: The number of failed attempts, or of skipped updates in a row, that ends the training with an error.
-            timeout: How long a collective may take.
+            most: The training ends with an error after this many failed attempts at one global step with the same
+                participants, or this many skipped updates in a row.
+            timeout: The collectives' timeout. It is not enforced here: `took` warns of a loop body that takes longer.
         """
         self._most = most
         self._timeout = timeout
@@ -52,9 +53,9 @@ class RetryBudget:
         self._void = 0
 
     def took(self, position: int, iteration: IterationLike, seconds: float) -> tuple[str, str] | None:
-        """Warn if the loop body at global step `position` took more `seconds` than a collective may take.
+        """Warn if `seconds`, the duration of the loop body at global step `position`, exceeds the collectives' timeout.
 
-        Then return the store key and the text to publish for the other ranks; otherwise None.
+        After a warning, return (store key, text) for the caller to publish to the other ranks. Otherwise return None.
         """
         limit = self._timeout.total_seconds()
         if seconds <= limit:
@@ -117,7 +118,7 @@ class RetryBudget:
     def claim_nan_retry(self, position: int) -> bool:
         """Return whether to retry the update at global step `position`, whose gradients are NaN or infinite.
 
-        Only the first call for each global step returns True.
+        It allows one retry: the result is False if the previous call was for the same global step.
         """
         retries, self._retried_at = self._retried_at != position, position
         return retries
@@ -128,9 +129,9 @@ class RetryBudget:
         return self._void > 0
 
     def record_update(self, position: int, reason: str | None, advice: str = "") -> None:
-        """Count and log that the update at global step `position` is skipped for `reason`.
+        """Record the outcome of the update at global step `position`: skipped for `reason`, or good if that is None.
 
-        None as the reason reports a good update, and resets the count.
+        A skipped update is logged and counted. A good one resets the count.
 
         Raises:
             NoProgressError: Too many updates in a row were skipped. The message ends with `advice`.
