@@ -106,8 +106,7 @@ def is_followed(store: Store) -> bool:
     """Whether this is a client of the job's store, and the launchers can move that."""
     if not (isinstance(store, TCPStore) and path_variable(STORE_FILE, os.environ)):
         return False
-    host = address(store).rpartition(":")[0]
-    return bool(_of_the_job(f"[{host}]:{store.port}" if ":" in host else f"{host}:{store.port}"))
+    return bool(_of_the_job(address(store)))
 
 
 def follow(store: Store) -> None:

@@ -99,8 +99,10 @@ def host_and_port(text: str, default: int | None = None) -> TcpAddress | None:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether `host` is "localhost" or "::1", or begins with "127.". No name is resolved."""
-    return host.lower() in ("localhost", "::1") or host.startswith("127.")
+    """Whether `host` is "localhost" or a loopback IP address. No name is resolved."""
+    if _is_v6(host):
+        return ipaddress.IPv6Address(host) == ipaddress.IPv6Address("::1")
+    return host.lower() == "localhost" or re.fullmatch(r"127(\.[0-9]+)+", host) is not None
 
 
 def _is_v6(host: str) -> bool:

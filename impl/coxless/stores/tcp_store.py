@@ -109,8 +109,8 @@ class TcpStoreKind(StoreKind):
         _within(deadline, timeout, lambda: _refuse_unfit_server(fresh_clone(store)), self.address_of(store))
 
     def address_of(self, store: TCPStore) -> str:
-        """Return host:port."""
-        return f"{_where(store).host}:{store.port}"
+        """Return host:port, with an IPv6 host in brackets."""
+        return str(_where(store))
 
     def list_keys(self, store: Store) -> list[str]:
         """Return all keys. Raises DistNetworkError if the server falls silent for `GIL_HELD_LIMIT` while it lists them.

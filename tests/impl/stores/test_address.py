@@ -105,6 +105,7 @@ def test_nothing_that_is_printed_of_an_address_holds_its_password() -> None:
     ("text", "local"),
     [
         ("127.0.0.1:1", True), ("localhost:1", True), ("[::1]:1", True),
+        ("127.1:1", True), ("[0:0:0:0:0:0:0:1]:1", True), ("127.rack.example:1", False), ("[::2]:1", False),
         ("10.0.0.1:1", False), ("nonsense", False), ("", False),
         ("etcd://127.0.0.1:1,127.0.0.1:2/r", True), ("etcd://127.0.0.1:1,h/r", False), ("file:///a", False),
     ],

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch.distributed as dist
@@ -212,6 +213,12 @@ def test_a_server_that_is_not_there_is_found_out_before_torch_tries_for_long(mon
     assert asked == [(("127.0.0.1", 1), 2.0)]
     assert store.calls == []
     assert tcp_store.TcpStoreKind().address_of(store) == "127.0.0.1:1"
+
+
+@pytest.mark.parametrize(("host", "written"), [("::1", "[::1]:7"), ("10.0.0.1", "10.0.0.1:7"), ("h", "h:7")])
+def test_the_address_of_a_client_is_written_as_one_would_type_it(host, written):
+    client = Mock(host=host, port=7)
+    assert tcp_store.TcpStoreKind().address_of(client) == written
 
 
 def test_what_is_known_of_a_store_without_a_server() -> None:
