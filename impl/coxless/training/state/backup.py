@@ -38,16 +38,17 @@ def backup_of(tensor: Tensor) -> Tensor:
 
 
 def shares_memory(tensor: Tensor, backup: Tensor) -> bool:
-    """Whether `tensor` still shares memory with its copy-on-write clone `backup`, so that neither was written to."""
+    """Whether `tensor` still views the same memory as its copy-on-write clone `backup`, so that both are equal."""
     plain = type(backup) is Tensor and backup.is_cpu and backup.layout is torch.strided and tensor.is_cpu
-    return plain and address_of(tensor) == address_of(backup) and tensor.storage_offset() == backup.storage_offset()
+    return plain and address_of(tensor) == address_of(backup) and _view_of(tensor) == _view_of(backup)
+
+
+def _view_of(tensor: Tensor) -> object:
+    return tensor.storage_offset(), tensor.shape, tensor.stride(), tensor.dtype
 
 
 def differs(tensor: Tensor, backup: Tensor) -> bool:
-    """Whether a tensor has other bits, another shape or another dtype than its backup.
-
-    False, without a comparison, while the two still share their memory.
-    """
+    """Whether a tensor has other bits, another shape or another dtype than its backup."""
     return not shares_memory(tensor, backup) and not same_bits(tensor.detach(), backup)
 
 
@@ -109,7 +110,7 @@ class ParameterBackup:
         for each, memory, backup in self._copies:
             if not differs(each, backup):
                 continue
-            if storage_id(each) == storage_id(memory) and each.shape == memory.shape:
+            if storage_id(each) == storage_id(memory) and _view_of(each) == _view_of(memory):
                 each.detach().copy_(backup)
             else:  # the script has assigned `.data`, and both tensors may now belong to its EMA
                 each.data = backup.clone()

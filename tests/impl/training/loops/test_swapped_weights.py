@@ -11,6 +11,7 @@ from torch.distributed import HashStore
 from coxless.training import DataParallel
 from coxless.training.driver import journal
 from coxless.training.state import rollback
+from coxless.training.state.backup import ParameterBackup
 from coxless_traces.testkit.gpu import gpu
 from tests.impl.training.loops.returning import assert_close, dies, job, loop, rows_at
 from tests.impl.training.ranks import TIMEOUT, Crew, Harbour, X, break_connection, build, loss_of
@@ -289,3 +290,12 @@ def on_a_device():
 @needs_imitated_gpu
 def test_large_weights_on_a_device_are_copied_once_a_step_has_changed_them(crew):
     assert crew(1, on_a_device).results == ([(False, False), (True, True)],)
+
+
+@pytest.mark.parametrize("view", [torch.t, torch.flatten, lambda each: each[:1]], ids=["t", "flatten", "slice"])
+def test_a_parameter_that_was_replaced_by_a_view_of_itself_is_rolled_back(view):
+    weight = nn.Parameter(torch.arange(4.0).reshape(2, 2).clone())
+    backup = ParameterBackup([weight], copies_on_device=False)
+    weight.data = view(weight.data)
+    backup.restore()
+    assert weight.tolist() == [[0, 1], [2, 3]] and weight.is_contiguous()
