@@ -218,7 +218,7 @@ def whole_weights(folder: str | os.PathLike[str]) -> dict[str, Any]:
     """Merges the shards of a sharded model's checkpoint, and returns a state dict for the unsharded model.
 
     It takes the newest complete checkpoint: all its shards are readable, from the same update, and without NaN in their
-    trained weights. If the folder has checkpoints with different numbers of shards, the lowest number is tried first.
+    trained weights.
 
     It runs in a single process, and needs no process group. The tensors are on the CPU. Besides them it holds one shard
     of the training state at a time.
@@ -230,12 +230,12 @@ def whole_weights(folder: str | os.PathLike[str]) -> dict[str, Any]:
         CheckpointError: The folder has no complete checkpoint of a sharded model, or cannot be read.
     """
     place: Path | Url = locate(folder)
-    for size in sorted(Checkpoints(place).shard_counts()):
-        shards = [ShardCheckpoints(place, index, size) for index in range(size)]
-        for position in shards[0].positions():
-            if (weights := _joined(shards, position)) is not None:
-                return weights
-            logger.warning("the checkpoint of position %d in %s is not whole, and is passed over", position, place)
+    sizes = Checkpoints(place).shard_counts()
+    found = [(position, size) for size in sizes for position in ShardCheckpoints(place, 0, size).positions()]
+    for position, size in sorted(found, reverse=True):
+        if (weights := _joined([ShardCheckpoints(place, index, size) for index in range(size)], position)) is not None:
+            return weights
+        logger.warning("the checkpoint of position %d in %s is not whole, and is passed over", position, place)
     raise CheckpointError(f"{place} has no whole checkpoint of a sharded model: give the folder above the shard-* ones")
 
 

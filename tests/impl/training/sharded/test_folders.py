@@ -63,6 +63,14 @@ def test_a_resume_and_an_export_take_the_newest_checkpoint_whose_shards_are_of_o
         torch.testing.assert_close(whole_weights(tmp_path), {"weight": WEIGHT + position, "count": torch.tensor(0)})
 
 
+@pytest.mark.parametrize("of_one_shard", [5, 20])
+def test_an_export_takes_the_newest_checkpoint_whatever_its_number_of_shards(tmp_path, of_one_shard):
+    write(tmp_path, [10], [10])
+    state = {"position": of_one_shard, "model": {"weight": WEIGHT + of_one_shard}, "shard": {"stamp": "b", "cuts": {}}}
+    Checkpoints(tmp_path / "shard-0-of-1", keep=9).write(state, {})
+    torch.testing.assert_close(whole_weights(tmp_path)["weight"], WEIGHT + max(10, of_one_shard))
+
+
 def test_a_job_does_not_begin_again_beside_the_checkpoints_of_some_shards(tmp_path):
     write(tmp_path, [15, 20], [])
     assert all(isinstance(each, CheckpointError) and "shard 1 of 2 lacks" in str(each) for each in resumed(tmp_path))
