@@ -86,12 +86,12 @@ class Step:
 
     @property
     def index(self) -> int:
-        """This rank's index among the ranks that take part in this step, from 0 to size - 1."""
+        """This rank's data-parallel index in this step, from 0 to size - 1."""
         return self.iteration.index if self._work is None else self._work.place[0]
 
     @property
     def size(self) -> int:
-        """The number of ranks that take part in this step."""
+        """The number of data-parallel ranks that take part in this step."""
         return len(self.iteration.participants) if self._work is None else self._work.place[1]
 
     @property

@@ -172,8 +172,8 @@ class DataParallel:
 
         Raises:
             ValueError: `max_attempts`, `compare_every`, `every` or (with checkpoints) `keep` is below 1, `timeout` is
-                not positive, `reduce_dtype` is no floating-point type, `checkpoint` is a file, a parameter has no shape
-                yet, or the model's sharding is not supported.
+                not positive, `on_error` is unknown, `reduce_dtype` is no floating-point type, `checkpoint` is a file, a
+                parameter has no shape yet, or the model's sharding is not supported.
             RuntimeError: This crew has another DataParallel, or has trained with one.
             TypeError: `timeout` is no timedelta, an optimizer needs a closure or is one of `torch.distributed.optim`,
                 the state cannot be sent to a rank that joins, or a sharded model has a `scaler` or no crew of hosts.
@@ -181,6 +181,8 @@ class DataParallel:
         for name, value in (("max_attempts", max_attempts), ("compare_every", compare_every), ("every", every)):
             if value < 1:
                 raise ValueError(f"{name} is {value}: it must be at least 1")
+        if on_error not in ("retry", "leave"):
+            raise ValueError(f'on_error is {on_error!r}: give "retry" or "leave"')
         check_duration("timeout", timeout)
         if reduce_dtype is not None and not reduce_dtype.is_floating_point:
             raise ValueError(f"reduce_dtype is {reduce_dtype}, and gradients are summed in a floating-point type")

@@ -90,6 +90,11 @@ def test_numbers_that_make_no_sense_are_refused(store: Any, wrong: str) -> None:
         DataParallel(crew, *build(0), **{wrong: 0})  # type: ignore[arg-type]  # one of two options
 
 
+def test_a_misspelt_on_error_is_refused(store):
+    with pytest.raises(ValueError, match="""on_error is 'Leave': give "retry" or "leave\""""):
+        DataParallel(Crew(Harbour(store, 1), 0), *build(0), on_error="Leave")
+
+
 # --- schedulers and trainers
 # --------------------------------------------------------------------------------------------------
 
