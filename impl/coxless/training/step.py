@@ -39,7 +39,11 @@ class StepWork(Protocol):
         """Returns the tensors of all ranks, concatenated along dimension 0."""
 
     def failed(self, error: BaseException) -> bool:
-        """Handles an exception raised inside `with step:`. Returns True to suppress it and retry the step."""
+        """Returns whether to suppress an exception from `with step:`, and retry the step.
+
+        The script's own `Exception` fails the attempt and is suppressed, unless `on_error` is "leave". A CoxlessError
+        and Ctrl-C are never suppressed.
+        """
 
 
 @dataclass(slots=True)

@@ -87,9 +87,10 @@ class Journal:
         self._after_loop: dict[str, tuple[Tensor, Tensor]] = {}  # by name: the tensor, and its backup
 
     def keep_weights(self, contents: Contents) -> None:
-        """Backs up the model's tensors at the end of a training loop, except for large frozen weights.
+        """Backs up the model's parameters and buffers at the end of a training loop.
 
-        The backup fits into the memory that the gradients have freed.
+        Frozen parameters are left out if they total over `FROZEN_BODY` bytes. The backup of the trained ones fits into
+        the memory that their gradients have freed.
         """
         self.drop_weights()
         parameters = contents.parameters()

@@ -258,9 +258,10 @@ class Storage:
                 self._unsaved.withdraw(marked[-1])
 
     def save_if_missing(self, position: int, kept: Callable[[], Mapping[str, Any] | None]) -> None:
-        """Write the checkpoint of global step `position` if the checkpoint folder lacks it: its writer may have died.
+        """On a rank that was not the writer, save global step `position` if the folder has no checkpoint that new.
 
-        `kept` returns the state to write. If it returns None, there is only a warning.
+        The writer may have died. `kept` returns the state to write; if it returns None, there is only a warning. Does
+        nothing if the folder cannot be listed, or if this rank has a checkpoint that it could not save.
         """
         if (
             (saver := self.saver) is None
