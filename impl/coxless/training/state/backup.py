@@ -16,6 +16,8 @@ from coxless._internal.pytorch.private import address_of, lazy_clone, storage_id
 from coxless._internal.trees.pieces import same_bits
 
 _WORDS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+_LANES = 1021
+"""The number of sums in a checksum. It is a prime, so that the rows of a matrix begin in different lanes."""
 
 
 def copy_on_write(tensor: Tensor) -> Tensor | None:
@@ -63,7 +65,7 @@ def end_copy_on_write(tensors: Iterable[Tensor]) -> None:
 
 
 class _Checksum(NamedTuple):
-    total: Tensor
+    sums: Tensor
     version: int
 
 
@@ -84,7 +86,7 @@ class ParameterBackup:
             if each.is_cpu or copies_on_device or is_wrapper or each.itemsize not in _WORDS:
                 self._copies.append((each, plain, backup_of(plain)))
             else:
-                self._checksums.append((each, _Checksum(_sum_of_words(plain), version_of(each))))
+                self._checksums.append((each, _Checksum(_lane_sums(plain), version_of(each))))
 
     def has_counted_writes(self) -> bool:
         """Whether torch's version counter shows a write to a parameter that was backed up by a checksum only.
@@ -96,9 +98,9 @@ class ParameterBackup:
     def is_complete(self) -> bool:
         """Whether `restore` can undo all changes: each parameter has a copy, or still has the same checksum.
 
-        The checksum is a plain sum, so it misses a permutation, for example. Comparing it waits for the GPU.
+        Comparing the checksums waits for the GPU.
         """
-        same = [(_sum_of_words(each.detach()).to(then.device) == then) for each, (then, _) in self._checksums]
+        same = [(_lane_sums(each.detach()).to(then.device) == then).all() for each, (then, _) in self._checksums]
         return not same or bool(torch.stack([each.to(same[0].device) for each in same]).all())
 
     def has_changes(self) -> bool:
@@ -130,10 +132,13 @@ class ParameterBackup:
         end_copy_on_write(held)
 
 
-def _sum_of_words(tensor: Tensor) -> Tensor:
-    """Returns a checksum: the sum of the elements' bits read as integers, as a scalar on the tensor's device.
+def _lane_sums(tensor: Tensor) -> Tensor:
+    """Returns a checksum on the tensor's device: `_LANES` sums, to which the elements are dealt in turn.
 
-    It takes one kernel, and is meant to detect replaced weights, not bit flips.
+    The elements' bits are read as integers. It takes one pass, and also detects weights that were only reordered.
     """
-    words = tensor.view(_WORDS.get(tensor.itemsize, torch.uint8))
-    return words.sum(dtype=torch.int64 if tensor.itemsize == 8 else torch.int32)
+    words = tensor.reshape(-1).view(_WORDS.get(tensor.itemsize, torch.uint8))
+    rows, rest = divmod(len(words), _LANES)
+    sums = words[rest:].view(rows, _LANES).sum(0, dtype=torch.int64 if tensor.itemsize == 8 else torch.int32)
+    sums[:rest] += words[:rest]
+    return sums

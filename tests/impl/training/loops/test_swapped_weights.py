@@ -292,6 +292,24 @@ def test_large_weights_on_a_device_are_copied_once_a_step_has_changed_them(crew)
     assert crew(1, on_a_device).results == ([(False, False), (True, True)],)
 
 
+def reordered_on_a_device():
+    seen = []
+    for shape in [(4, 4), (64, 64), (1024, 8)]:
+        values = torch.randn(shape, generator=torch.Generator().manual_seed(0))
+        for changed in (values, values.flip(0), values.roll(1, 1), values.t().reshape(shape)):
+            weight = nn.Parameter(values.to(gpu()))
+            backup = ParameterBackup([weight], copies_on_device=False)
+            weight.data.copy_(changed)
+            seen.append(backup.is_complete())
+    return seen
+
+
+@pytest.mark.processes
+@needs_imitated_gpu
+def test_weights_on_a_device_that_were_only_reordered_count_as_changed(crew):
+    assert crew(1, reordered_on_a_device).results == ([True, False, False, False] * 3,)
+
+
 @pytest.mark.parametrize("view", [torch.t, torch.flatten, lambda each: each[:1]], ids=["t", "flatten", "slice"])
 def test_a_parameter_that_was_replaced_by_a_view_of_itself_is_rolled_back(view):
     weight = nn.Parameter(torch.arange(4.0).reshape(2, 2).clone())
