@@ -187,8 +187,7 @@ def evict_after(crew: Crew, seconds: float) -> None:
     """
     look_every = min(0.5, crew.timing.heartbeat_timeout.total_seconds() / 10)
     driver_of(crew).peers.evictions.policy = EvictionPolicy(look_every, min(WARN_AFTER, seconds / 2), seconds)
-    if math.isfinite(seconds):
-        limit_loop(crew, seconds)
+    limit_loop(crew, seconds if math.isfinite(seconds) else 0.0)
 
 
 def left_until(deadline: float) -> timedelta:

@@ -115,3 +115,12 @@ def test_a_hung_rank_or_host_is_warned_of_before_it_is_evicted(stack, given, war
     crew.advance()
     policies = [driver_of(each).peers.evictions.policy for each in (crew.local, crew._membership.crew)]
     assert [(each.warn_after, each.hung_after) for each in policies] == [(warned, evicted)] * 2
+
+
+def test_a_limit_on_hangs_that_is_turned_off_no_longer_holds_for_the_launcher(stack):
+    (crew,) = map(stack.enter_context, host_of(HashStore(), 0, 1, hosts=1, timeout=LONG))
+    published = []
+    for given in (timedelta(seconds=10), None):
+        crew.evict_after(given)
+        published.append(crew.local._housekeeper.loop_timeout)
+    assert published == [10, 0]

@@ -20,7 +20,10 @@ def in_call(crew: Crew) -> Iterator[None]:
 
 
 def limit_loop(crew: Crew, seconds: float) -> None:
-    """Publish after how many `seconds` without progress this rank's training loop counts as hung, for `coxless run`."""
+    """Publish after how many `seconds` without progress this rank's training loop counts as hung, for `coxless run`.
+
+    0 withdraws the limit.
+    """
     crew._housekeeper.loop_timeout = seconds
 
 
