@@ -527,7 +527,7 @@ class Attempt:
         self._report.add({} if share == 0 else numbers, 1.0 if share is None else share)  # 0: a padding micro-batch
 
     def failed(self, error: BaseException) -> bool:
-        """Handles an exception that exits `with step:`. Returns True to suppress it and retry the step."""
+        """Returns whether to suppress an exception from `with step:` and retry the step. If so, the attempt fails."""
         self.unwound = True
         if isinstance(error, _Unwind):
             return True

@@ -198,9 +198,9 @@ class Driver(Context):
             self.storage.close(clean=clean)
 
     def waiting(self) -> Waiting:
-        """Return where this rank waits for a dead rank's restart: never, in collectives, also between calls, or always.
+        """Return the policy that says at which points this rank waits for a dead rank to be restarted.
 
-        That follows from `rejoin_timeout`, from whether a launcher restarts ranks, and from `policy.keeps_ranks`.
+        It follows from `rejoin_timeout`, from whether a launcher restarts ranks, and from `policy.keeps_ranks`.
         """
         if not (self.rejoin_timeout and hasattr(self.crew, "await_return")):
             return Waiting.NEVER

@@ -17,7 +17,7 @@ from coxless._internal.pytorch.private import custom_device_type
 from coxless.protocol.variables import set_default, variable
 
 ALIASES = {"nccl-legacy": "nccl"}
-"""Torch 2.15 has two backends for NCCL. For both names `make_nccl` takes `ProcessGroupNCCL`: from 2.16 on, the new."""
+"""Other names of a backend. Torch 2.14 adds this one; `make_nccl` uses `ProcessGroupNCCL` for both."""
 _NONBLOCKING = "TORCH_NCCL_USE_COMM_NONBLOCKING"
 _HANGS_WHEN_NONBLOCKING = (2, 26)
 """The version of NCCL that hangs at random in non-blocking mode: pytorch/pytorch#153960."""

@@ -65,10 +65,10 @@ class Alone:
         return True
 
     def common_error(self, own: BaseException) -> BaseException:
-        """Return the coxless error with which a rank of this sharded replica exits, if any, else this rank's `own`.
+        """Return the error by which all ranks of a replica decide what to save at exit. For a lone rank it is `own`.
 
-        Call it after `leave`, so that all ranks decide by the same error what to save. The lowest rank's error wins,
-        and a CollectiveError does not count.
+        Call it after `leave`. A sharded replica takes the CoxlessError of its lowest rank that has one, except for a
+        CollectiveError.
         """
         return own
 

@@ -439,7 +439,7 @@ class Saver:
         happened("checkpoint_saved", logger, logging.INFO, message, position, position=position, seconds=seconds)
 
     def _find_last_whole(self, position: int) -> None:
-        """Record the step of the folder's newest checkpoint up to `position`, from which `keep_up` counts updates."""
+        """List the checkpoint folder, and remember the newest checkpoint at or before global step `position`."""
         with suppress(CheckpointError):  # this rank's next save reports it
             found = max((each for each in self.checkpoints.positions() if each <= position), default=0)
             self._whole = max(self._whole, found)
