@@ -54,7 +54,7 @@ def test_sigterm_to_one_rank_makes_all_shards_save_the_same_last_step(job):
 
 
 def test_sigterm_to_the_launchers_saves_the_last_step(job):
-    launchers = job.start(steps=10_000, keep=2)
+    launchers = job.start(steps=10_000, keep=2, waits=False)  # one replica may begin a step after the other has left
     launchers[0].until(lambda: job.notes("applied", position=8))
     for each in launchers:
         each.process.send_signal(signal.SIGTERM)
@@ -62,6 +62,16 @@ def test_sigterm_to_the_launchers_saves_the_last_step(job):
     last = job.saved(0)[-1]
     assert last == job.saved(1)[-1] == announced(job)[-1] >= max(job.replicas_by_update(0))
     weights = task.alone({"steps": last})[0].state_dict()
+    torch.testing.assert_close(whole_weights(job.folder / "checkpoints"), weights, rtol=0, atol=1e-10)
+
+
+def test_a_replica_that_gets_sigterm_one_vote_after_the_writer_saves_the_update_that_it_made_alone(job):
+    first = {"place": "end of the body", "replica": 0, "at": 5, "kind": "term"}
+    second = {"place": "after the vote", "replica": 1, "at": 5, "kind": "term"}
+    assert job.run(2, 2, "--restarts 0", faults=[first, second], keep=3, waits=False) == [1, 1]
+    assert (max(job.replicas_by_update(0)), max(job.replicas_by_update(1))) == (4, 5)
+    assert job.saved(0)[-1] == job.saved(1)[-1] == announced(job)[-1] == 6
+    weights = task.alone({"steps": 6})[0].state_dict()
     torch.testing.assert_close(whole_weights(job.folder / "checkpoints"), weights, rtol=0, atol=1e-10)
 
 
