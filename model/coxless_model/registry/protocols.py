@@ -61,6 +61,7 @@ class HardenedEntry(_OnAStore):
     }
     rare: ClassVar[Mapping[str, Bounds]] = {
         "outnumber": Bounds({"iterations": 4}, {"store_losses": 2, "crashes": 4, "restarts": 4}),
+        "renew_again": Bounds({"iterations": 16}, {"store_losses": 3, "crashes": 8, "restarts": 8, "lost_replies": 16}),
         "void_eviction": Bounds({"iterations": 4}, {"hangs": 3}),
         "clean_up_late": Bounds({"iterations": 5}, {"suspicions": 3}),
     }
