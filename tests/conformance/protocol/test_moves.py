@@ -1,12 +1,18 @@
 """The library follows a move of its store on real TCPStores, with its own gate and fence."""
 
+from contextlib import closing
+
 import pytest
 
 from coxless.launcher.failover.fences import granted
 from coxless.runtime import fence
 from coxless_model import CounterexampleError, Model, Scenario
+from coxless_model.testing.run import option
 from coxless_traces import Library
-from coxless_traces.conformance.protocol import host
+from coxless_traces.conformance.protocol import host, moves
+from coxless_traces.conformance.targets import target
+from tests.project.faults.catalogue.in_failover import FAULTS
+from tests.traces.simulation.mutants import Mutant
 
 pytestmark = pytest.mark.processes
 
@@ -44,6 +50,30 @@ def test_the_replay_notices_a_wrong_gate_or_fence(library, monkeypatch, tmp_path
     monkeypatch.setattr(module, name, wrong)
     with pytest.raises(CounterexampleError, match=difference):
         library.replay(split(), output=tmp_path)
+
+
+def failure_of_a_move_between_two_lists():
+    """Rank 0 has a permit to go on without rank 1, and rank 1 alone asks the new store for one."""
+    system, trace = training().suspect(1).advance().move_store()._finished()
+    permitted = max(at for at, action in enumerate(trace.actions) if action.name == "permit")
+    with target("tcp") as store, moves.runs(system, store) as new_run, closing(new_run()) as run:
+        for step in trace.steps[: permitted + 1]:
+            run.take(option(system, *step))
+        assert len(run.state.shared.fence.lists) == 2
+        run.take(next(each for each in run.options() if each.action.name == "move_store"))
+        run.take(next(each for each in run.options() if (each.action.rank, each.action.name) == (1, "follow")))
+        while run.actions[-1].name != "await_permit":
+            own = [each for each in run.options(()) if each.action.rank == 1 and each.after not in run.states]
+            run.take(own[0])
+        return run.failure
+
+
+@pytest.mark.long
+def test_the_replay_notices_a_new_store_that_opens_for_a_member_of_only_one_list():
+    assert failure_of_a_move_between_two_lists() is None
+    (fault,) = (each for each in FAULTS if each.place == "launcher.failover.fences:granted")
+    with Mutant(granted, fault.old, fault.new, None).applied():
+        assert "whether the host could give the permit" in failure_of_a_move_between_two_lists().why
 
 
 @pytest.mark.long
