@@ -193,7 +193,7 @@ $(STAMP): pyproject.toml $(VENV)/created
 	$(call install_packages,$(DEVELOP))
 	$(PIP) --no-deps --upgrade --target $(VENV)/transformers-4.57 \
 		transformers==4.57.6 huggingface_hub==0.36.2 tokenizers==0.22.2 peft==0.17.1 datasets==4.3.0 httpx==0.28.1 httpcore==1.0.9
-	$(PIP) --no-deps --upgrade --target $(VENV)/timm timm==1.0.32
+	$(PIP) --no-deps --upgrade --target $(VENV)/timm timm==1.1.0
 	$(BIN)/python -c 'import torch._dynamo, lightning, peft, sklearn.datasets, transformers.trainer'  # compiles what is used
 	touch $@ $(FOR_TEST) $(VENV)/for-demo $(addprefix $(VENV)/with-,demo etcd demo-finetune)
 
