@@ -81,7 +81,7 @@ def outcome(call, client):
         try:
             result = call(client)
         except DistStoreError as error:
-            result = DistStoreError, str(error).isascii() and str(error).partition("\n")[0]
+            result = DistStoreError, str(error).partition("\n")[0]
         except (TypeError, IndexError, UnicodeDecodeError) as error:
             result = type(error), ""
         client.num_keys()
@@ -126,10 +126,10 @@ class BothStores(RuleBasedStateMachine):
             return call(under(prefixes, client), seconds)
 
         simulated = self.simulate(lambda: outcome(partial(timed, SHORT), self.simulated)).result(0)
-        kind, text = simulated if isinstance(simulated, tuple) else (None, "")
+        kind = simulated[0] if isinstance(simulated, tuple) else None
         # A real timeout includes the round trip, which may be long on a busy machine.
-        real = outcome(partial(timed, SHORT if kind is DistStoreError else LONG), self.real)
-        assert (simulated, type(simulated)) == (real, type(real)) or (text is False and real[0] is kind)
+        real = outcome(partial(timed, SHORT if kind in (DistStoreError, UnicodeDecodeError) else LONG), self.real)
+        assert (simulated, type(simulated)) == (real, type(real))
         if kind is DistNetworkError:
             self.real, self.simulated = self.real.clone(), self.simulate(self.simulated.clone).result(0)
         return kind.__name__ if kind else "result"

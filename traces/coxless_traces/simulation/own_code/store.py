@@ -229,7 +229,8 @@ class Client(Store):  # type: ignore[misc]  # torch's types are not followed
         # With a timeout of 0 the reply comes too late, even if the keys are there.
         run.record("timeout", name, where, arguments, None if blocks else AT_ONCE)
         what = f"keys: /{', /'.join(wait[1])}" if wait[0] == "wait" else f"key: {wait[1]}"
-        raise DistStoreError(f"{wait[0]} timeout after {limit * 1000:.0f}ms, {what}")
+        message = f"{wait[0]} timeout after {limit * 1000:.0f}ms, {what}".encode(errors="surrogateescape")
+        raise DistStoreError(message.decode())  # as in torch, a key that is no UTF-8 gives a UnicodeDecodeError
 
     def _fail(self, name: str, where: str) -> None:
         connection = self._connection
