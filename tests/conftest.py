@@ -52,7 +52,7 @@ So a test can write keys into a store before the crew starts, and the crew takes
 os.environ["COXLESS_RUN_ID"] = RUN
 quiet_torch()  # as `coxless run` does
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")  # or a lost DNS query holds up torch's own stores for 5 s
-# Python 3.14 starts loader workers from a fork server, and each would import torch anew.
+# Python starts loader workers from a fork server, and each would import torch anew.
 multiprocessing.set_forkserver_preload(["__main__", "torch"])
 
 # Under nohup, or in a background shell, these signals are ignored. The processes of the tests would inherit that.

@@ -14,5 +14,4 @@ def version_of(release: Path) -> str:
 
 def unpack(archive: Path, folder: Path) -> None:
     with tarfile.open(archive) as files:
-        files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on
         files.extractall(folder)

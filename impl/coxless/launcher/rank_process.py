@@ -252,13 +252,9 @@ class RankProcess:
         return is_exiting(self.pid)
 
     def _has_ended(self) -> bool:
-        if not hasattr(os, "waitid") and isinstance(self._process, subprocess.Popen):  # macOS before Python 3.13
-            return self._process.poll() is not None
         return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
 
     def _died_of(self, number: int) -> bool:
-        if not hasattr(os, "waitid"):
-            return False
         ended = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         return ended is not None and (ended.si_code, ended.si_status) == (os.CLD_KILLED, number)
 

@@ -4,11 +4,10 @@ TCPStore's own timeouts assume a live server. With a stopped server even `clone(
 nothing can end such a call from outside before it has a socket. So an `Attempt` makes the call in a thread of its own,
 and its caller waits only until the deadline. Afterwards the blocked thread is all that is left of the call.
 
-At exit, no thread of the library may be inside torch. During shutdown, CPython (before 3.14) kills a daemon thread that
-tries to retake the GIL. Inside torch's C++ frames that calls std::terminate ("terminate called without an active
-exception"), so a rank that had finished well would die with SIGABRT. So at exit the library unblocks the calls in
-flight, and joins the threads that it cannot unblock, such as one that connects: for up to `EXIT_LIMIT`, or until their
-own timeout if that would expire while the interpreter shuts down.
+At exit, no thread of the library may be inside torch. During shutdown, CPython blocks a daemon thread for good if it
+tries to retake the GIL, so that thread would never release what it holds there. So at exit the library unblocks the
+calls in flight, and joins the threads that it cannot unblock, such as one that connects: for up to `EXIT_LIMIT`, or
+until their own timeout if that would expire while the interpreter shuts down.
 """
 
 import atexit

@@ -77,7 +77,6 @@ NARROW, WIDE = frozenset("ijl.,:;'|!ft()[]r -I"), frozenset("mwMW@+=<>")
 
 def width(words: str, size: float = SIZE) -> float:
     """About how wide a text is, rather too much than too little: nobody knows the fonts of the reader."""
-    # Whole numbers: Python 3.12 adds up floats in another way than 3.11.
     hundredths = sum(35 if each in NARROW else 88 if each in WIDE else 73 if each.isupper() else 60 for each in words)
     return hundredths * size / 100
 

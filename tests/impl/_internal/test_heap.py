@@ -103,7 +103,7 @@ def test_a_thread_finishes_a_tuple_of_frames_while_a_loop_looks_for_an_exception
 
 
 def test_no_collection_begins_during_a_search(monkeypatch):
-    """In Python 3.11 its finalizers would run at an allocation, and could release the GIL."""
+    """Its finalizers could release the GIL."""
     enabled = []
     monkeypatch.setattr(gc, "get_objects", lambda: enabled.append(gc.isenabled()) or [])
     instances(Base)

@@ -132,7 +132,7 @@ CHAINED = "try: {}['k']\nexcept KeyError as e: raise OSError('no data') from e"
 
 
 def printed_by(source: str, prefix: str = "") -> list[str]:
-    done = subprocess.run([sys.executable, "-ISc", source], capture_output=True, text=True, check=False)
+    done = subprocess.run([sys.executable, "-Ic", source], capture_output=True, text=True, check=False)
     return [prefix + line for line in done.stderr.splitlines()]
 
 

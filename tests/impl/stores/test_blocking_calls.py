@@ -114,11 +114,6 @@ waiting.wait()
 time.sleep(0.2)
 sys.modules["slow end"] = Slow()
 """
-PLAIN = """
-client = store.clone()
-store_wait = lambda: client.wait(["never"], timedelta(seconds=1.2))
-threading.Thread(target=wait_at_store, daemon=True).start()
-"""
 CONNECTION = """
 connection = Connection(store)
 store_wait = lambda: connection.wait("never", timedelta(seconds=1.2))
@@ -144,14 +139,6 @@ except coxless.errors.CollectiveError:
 def end_of(server: StoreServer, how: str) -> int:
     command = [sys.executable, "-c", SCRIPT.replace("{how}", how), server.address]
     return subprocess.run(command, capture_output=True, timeout=60, check=False).returncode
-
-
-@pytest.mark.long
-@pytest.mark.processes
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="threads are no longer ended there")
-def test_a_thread_that_comes_back_from_torch_too_late_aborts_the_process(server: StoreServer) -> None:
-    """The library guards against this SIGABRT. Without it, the exit part of coxless.stores.blocking_calls could go."""
-    assert end_of(server, PLAIN) == -6
 
 
 @pytest.mark.long

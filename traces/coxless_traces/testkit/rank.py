@@ -127,9 +127,7 @@ def _run(job: Job, result_file: Path) -> None:
     except Exception as error:  # noqa: BLE001  (what Python would do, without the lines of this file)
         trace = _of_user(error.__traceback__)
         # By these an exit hook tells a failure from a normal end.
-        vars(sys).update(last_type=type(error), last_value=error, last_traceback=trace)
-        if sys.version_info >= (3, 12):
-            sys.last_exc = error
+        vars(sys).update(last_exc=error, last_type=type(error), last_value=error, last_traceback=trace)
         sys.excepthook(type(error), error.with_traceback(trace), trace)
         sys.exit(1)
     unfinished = result_file.with_suffix(".part")

@@ -101,7 +101,7 @@ def site_of(frame: FrameType) -> str:
 
 
 def local_of(frame: FrameType, name: str) -> Any:
-    """The value of a local variable, or None. Before Python 3.13 the frame then keeps all its present values."""
+    """The value of a local variable, or None."""
     return frame.f_locals.get(name)
 
 

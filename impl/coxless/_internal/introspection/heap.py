@@ -42,6 +42,6 @@ def _select(search: Callable[[], list[Any]], classes: tuple[type, ...]) -> list[
         partial(found.extend, compress(everything, is_wanted)),
         everything.clear,
     )
-    with no_garbage_collection():  # in Python 3.11 any allocation may run finalizers
+    with no_garbage_collection():  # a finalizer could release the GIL
         deque(map(operator.call, steps), 0)
     return found

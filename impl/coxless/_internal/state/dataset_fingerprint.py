@@ -7,6 +7,7 @@ job. So only what defines the samples is looked at, and nothing that could be a 
 from __future__ import annotations
 
 import hashlib
+import itertools
 import math
 import os
 import re
@@ -115,6 +116,7 @@ def _file_names(paths: list[Any]) -> list[str]:
         return []
     names = [os.path.basename(path) for path in paths]
     for _ in ("beginning", "end"):
-        common = len(os.path.commonprefix(names))  # noqa: RUF071  (characters are meant)
+        columns = zip(min(names, default=""), max(names, default=""), strict=False)
+        common = sum(1 for _ in itertools.takewhile(lambda pair: pair[0] == pair[1], columns))
         names = [name[common:][::-1] for name in names]
     return names

@@ -87,7 +87,7 @@ def check_lookup(store: str | None, *, alone: bool) -> list[Finding]:
     began = time.monotonic()
     lookup.start()
     lookup.join(SLOW_LOOKUP)
-    if time.monotonic() - began < SLOW_LOOKUP:  # not `is_alive`: Python 3.11.2 holds the GIL until the lookup ends
+    if time.monotonic() - began < SLOW_LOOKUP:
         return []
     text = (
         f"a reverse lookup takes over {SLOW_LOOKUP:g} s, and a TCPStore stands still for one as it connects: a daemon "

@@ -30,14 +30,12 @@ def new_main() -> ModuleType:
     """Replace `__main__` by an empty one."""
     sys.modules["__main__"] = module = ModuleType("__main__")
     vars(module).update(__builtins__=builtins)
-    if sys.version_info < (3, 14):  # from then on it would hide the script's lazy annotations
-        module.__annotations__ = {}
     return module
 
 
 def execute(code: CodeType, file: str, module: ModuleType) -> None:
     """Run a script's code in its module."""
-    vars(module).update(__file__=file, __cached__=None, __loader__=SourceFileLoader("__main__", file))
+    vars(module).update(__file__=file, __loader__=SourceFileLoader("__main__", file))
     exec(code, vars(module))
 
 
@@ -51,6 +49,7 @@ def report_as_python(run: Callable[[], None]) -> None:
         while trace is not None and module_of(trace.tb_frame).startswith("coxless."):
             trace = trace.tb_next
         uncaught = error.with_traceback(trace)
+    sys.last_exc = uncaught
     sys.last_type, sys.last_value, sys.last_traceback = type(uncaught), uncaught, trace
     sys.excepthook(type(uncaught), uncaught, trace)
     sys.exit(1)

@@ -2,15 +2,13 @@
 
 Patches:
     - `SourceFileLoader.get_code`, a hook in `sys.path_hooks` and entries in `linecache`: any restart runs the sources
-      of the launch. After an edit, `sys.excepthook` is `traceback.print_exception`, and `open(__file__)` gives the new
-      text.
+      of the launch. After an edit, `open(__file__)` gives the new text.
 """
 
 import io
 import linecache
 import os
 import sys
-import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from importlib import machinery
@@ -76,8 +74,6 @@ class Sources:
             linecache.cache[file] = len(text), None, lines, file  # without a time it is never read again
         if is_edited:
             self.ledger.add(Fact.WARNING, file, _EDITED.format(file))
-            if sys.excepthook is sys.__excepthook__:  # before Python 3.13 that reads the disk
-                sys.excepthook = traceback.print_exception
 
     def _is_users(self, path: str) -> bool:
         return not (path + os.sep).startswith(self._installed)

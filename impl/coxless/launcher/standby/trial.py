@@ -35,7 +35,6 @@ _MAY_DIFFER = (
     *("._SPAN_KEY", "._BAGGAGE_KEY", "._ON_EMIT_RECURSION_COUNT_KEY"),
     *("._SUPPRESS_INSTRUMENTATION_KEY", "._SUPPRESS_HTTP_INSTRUMENTATION_KEY"),
     "__file__",  # of generated modules
-    "__cached__",
 )
 """Globals that each process has its own value of, and on which no result depends."""
 

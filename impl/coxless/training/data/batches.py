@@ -57,8 +57,8 @@ class Batches:
 
     The workers load the next batches in advance. What they have loaded is dropped only when the participants change,
     because the batches are then split differently. The workers start at once, each with a copy of the
-    dataset. A change of the dataset after that does not reach them. Where workers are not forked (macOS, and Python
-    3.14 or later), the script needs `if __name__ == "__main__":`, and the dataset must be picklable.
+    dataset. A change of the dataset after that does not reach them. Unless multiprocessing's start method is set to
+    "fork", the script needs `if __name__ == "__main__":`, and the dataset must be picklable.
 
     Before each part is loaded, the generators of torch, Python and numpy are seeded by its global step. So a repeated
     step gets the same augmentation, with any number of workers. The rest of the program draws the same numbers as

@@ -62,5 +62,5 @@ def main():
     dist.destroy_process_group()
 
 
-if __name__ == "__main__":  # from Python 3.14 on a loader's workers import it
+if __name__ == "__main__":  # a loader's workers import it
     main()

@@ -252,7 +252,7 @@ def finetune(
     **arguments,
 ):
     """18 samples are 5 batches for each of 2 ranks, so the last of an epoch's 3 updates is incomplete."""
-    multiprocessing.set_forkserver_preload([__name__])  # or on Python 3.14 each loader worker imports transformers
+    multiprocessing.set_forkserver_preload([__name__])  # or each loader worker imports transformers
     model = tiny_gpt2(dropout, lora=lora) if model is None else model
     args = TrainingArguments("out", **ARGUMENTS | arguments)
     data, held_out = Stream(samples) if stream else rows(samples, 1), rows(6, 2)

@@ -138,7 +138,7 @@ def outcome(trainer, **more):
 
 
 def preload_workers():
-    """Import Lightning once for all loader workers, which come from a fork server from Python 3.14 on."""
+    """Import Lightning once for all loader workers, which come from a fork server."""
     multiprocessing.set_forkserver_preload([__name__])
 
 

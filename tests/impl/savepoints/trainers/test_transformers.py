@@ -52,8 +52,8 @@ def both(crew, torchrun, tmp_path):
         usual.mkdir(exist_ok=True)
         disturbed.mkdir(exist_ok=True)
         expected = torchrun(ranks, partial(scripts.plain, **options), preload=PRELOAD, cwd=usual).results
-        # From Python 3.14 on, the fork server of the loader workers imports transformers again after each restart.
-        imports = len(faults) if sys.version_info >= (3, 14) and options.get("dataloader_num_workers") else 0
+        # The fork server of the loader workers imports transformers again after each restart.
+        imports = len(faults) if options.get("dataloader_num_workers") else 0
         ported, timeout = partial(script, **options, **own), timedelta(minutes=2 + imports)
         return expected, crew(ranks, ported, *faults, preload=PRELOAD, cwd=disturbed, timeout=timeout)
 

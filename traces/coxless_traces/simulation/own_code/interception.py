@@ -91,7 +91,7 @@ class Redirected:
         binds = instance is not None and hasattr(self.__wrapped__, "__get__")
         return MethodType(self, instance) if binds else self
 
-    # From Python 3.13 on, `threading.Lock` is a class.
+    # `threading.Lock` is a class.
 
     def __or__(self, other: Any) -> Any:
         return self.__wrapped__ | other

@@ -1,11 +1,8 @@
 """The stack of a thread that keeps running."""
 
-import sys
-from contextlib import nullcontext
 from itertools import islice
 from typing import NamedTuple
 
-from coxless._internal.garbage import no_garbage_collection
 from coxless._internal.introspection.frames import module_of, stack_of
 
 
@@ -23,10 +20,7 @@ class Frame(NamedTuple):
 
 def sample_stack(thread: int, depth: int) -> list[Frame]:
     """The innermost frames of a thread, the most recent call first."""
-    # Python 3.11 may collect garbage while it holds the lock of the thread list, which can deadlock.
-    with no_garbage_collection() if sys.version_info < (3, 12) else nullcontext():
-        frames = stack_of(thread)
     return [
         Frame(module_of(each), each.f_code.co_name, each.f_code.co_filename, each.f_lineno or 0)
-        for each in islice(frames, depth)
+        for each in islice(stack_of(thread), depth)
     ]

@@ -16,8 +16,8 @@ from coxless.savepoints.inferred_state.script.liveness import place_of
 
 _LARGEST = 1e100
 """Python refuses to print an integer of thousands of digits."""
-_LOADS_OF_LITERALS = ("LOAD_CONST", "RETURN_CONST", "LOAD_SMALL_INT")
-"""From Python 3.14 on, `co_consts` lacks the integers below 256."""
+_LOADS_OF_LITERALS = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
+"""`co_consts` lacks the integers from -1 to 255."""
 
 
 def constants(

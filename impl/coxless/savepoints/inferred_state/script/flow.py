@@ -1,4 +1,4 @@
-"""The control flow graph of a code object, for Python 3.11 to 3.14."""
+"""The control flow graph of a code object."""
 
 from __future__ import annotations
 
@@ -10,10 +10,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from types import CodeType
 
-COMPREHENSIONS = frozenset({"<listcomp>", "<setcomp>", "<dictcomp>"})
-_JUMPS = frozenset(dis.hasjrel + dis.hasjabs)
+_JUMPS = frozenset(dis.hasjump)
 _NO_NEXT = frozenset(
-    {"RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE"}
+    {"RETURN_VALUE", "RAISE_VARARGS", "RERAISE"}
     | {"JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT"}
 )
 _PAIRS = {
@@ -108,7 +107,7 @@ def flow_of(code: CodeType) -> Flow:
         for entry in bytecode.exception_entries  # type: ignore[attr-defined]
         for offset in range(entry.start, entry.end, 2)
     }
-    # From 3.12 on a comprehension is inlined, and borrows the slots of variables of the same name.
+    # A comprehension is inlined, and borrows the slots of variables of the same name.
     borrowed = [
         (each.offset, span, each.argval)
         for each in instructions
@@ -134,7 +133,7 @@ def flow_of(code: CodeType) -> Flow:
             if span and start <= each.offset and whole[0] <= span[0] and span[1] <= whole[1]
         }
         accesses = tuple(access for access in _accesses(each, code) if access[1] not in hidden)
-        inside = bool(hidden) or code.co_name in COMPREHENSIONS
+        inside = bool(hidden)
         inlined = tuple(access for access in _slot_accesses(each) if access[1] in hidden) if hidden else ()
         nodes.append(Node(each.opname, each.argval, span, accesses, tuple(successors), swallowed, inside, inlined))
     return Flow(tuple(nodes), offsets)

@@ -3,13 +3,9 @@
 Patches:
     - The script's source, bytecode and variables are read at `track`, at each loop and at each savepoint, to find the
       variables that the loops change.
-    - A resume writes those into globals, closures, attributes and running frames: through `f_locals`, and before Python
-      3.13 with `PyFrame_LocalsToFast`.
+    - A resume writes those into globals, closures, attributes and running frames: through `f_locals`.
 """
 
-import ctypes
-import inspect
-import sys
 from collections import ChainMap
 from collections.abc import Iterable, Mapping
 from types import CodeType, FrameType
@@ -27,9 +23,7 @@ _FORWARDING = ("STORE_FAST", "LOAD_FAST", "JUMP_FORWARD", "JUMP_BACKWARD", "SWAP
 def returns_result(code: CodeType, offset: int) -> bool:
     """Whether the function does nothing after the call at this offset but return its result, perhaps by a variable."""
     flow, accesses = flow_of(code), list[tuple[str, str]]()
-    index = flow.index(offset)
-    index += flow.nodes[index].opname == "PRECALL"  # Python 3.11 calls some builtins there
-    if not (node := flow.nodes[index]).opname.startswith("CALL"):
+    if not (node := flow.nodes[flow.index(offset)]).opname.startswith("CALL"):
         return False
     for _ in range(_MOST_STEPS):
         node = flow.nodes[node.successors[0]]
@@ -54,9 +48,7 @@ def read(frame: FrameType, names: Iterable[str]) -> dict[str, Any]:
     """The values of those of these locals and cells that are bound."""
     variables = frame.f_locals
     visible = ChainMap(variables, frame.f_globals) if _is_in_top_level_comprehension(frame) else variables
-    values = {name: visible[name] for name in names if name in visible}
-    _forget(frame, variables)
-    return values
+    return {name: visible[name] for name in names if name in visible}
 
 
 def write(frame: FrameType, values: Mapping[str, Any]) -> None:
@@ -67,28 +59,17 @@ def write(frame: FrameType, values: Mapping[str, Any]) -> None:
     variables = frame.f_locals
     for name, value in values.items():
         variables[name] = value
-    if sys.version_info < (3, 13):
-        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
-    _forget(frame, variables)
 
 
 def _is_in_top_level_comprehension(frame: FrameType) -> bool:
     """Whether a module's own frame is in an inlined comprehension.
 
-    There `f_locals` is a copy of the globals in 3.12, and has only the comprehension's variables from 3.13 on.
+    There `f_locals` has only the comprehension's variables.
     """
     if frame.f_code.co_name != "<module>" or frame.f_locals is frame.f_globals:
         return False
     flow = flow_of(frame.f_code)
     return flow.nodes[flow.index(frame.f_lasti)].in_comprehension
-
-
-def _forget(frame: FrameType, variables: dict[str, Any]) -> None:
-    # Before 3.13 `f_locals` is a copy that stays with the frame, and would keep the activations of a step alive
-    # during the next. The interpreter fills it again before it calls a trace function. `locals()` is the same copy.
-    code = frame.f_code
-    if sys.version_info < (3, 13) and code.co_flags & inspect.CO_OPTIMIZED and "locals" not in code.co_names:
-        variables.clear()
 
 
 def loop_targets() -> dict[str, Any]:

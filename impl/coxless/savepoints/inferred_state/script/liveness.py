@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from types import CodeType
 
 from coxless.savepoints.inferred_state.script.flow import (
-    COMPREHENSIONS,
     Flow,
     flow_of,
     globals_read,
@@ -110,7 +109,7 @@ def attribute_chains(code: CodeType, owner: str | None = None) -> Iterator[tuple
             continue
         chain: tuple[str, ...] = ()
         for each in nodes[index + 1 :]:
-            if each.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+            if each.opname == "LOAD_ATTR":
                 chain += (str(each.argument),)
             elif each.opname != "EXTENDED_ARG":
                 chain += (str(each.argument), "") if each.opname == "STORE_ATTR" else ()
@@ -147,6 +146,6 @@ def _captured(code: CodeType, flow: Flow, index: int) -> frozenset[str]:
     names = set(code.co_freevars)
     for each in flow.leading_to(index) - flow.loop_around(index):
         made = flow.nodes[each].argument
-        if isinstance(made, CodeType) and made.co_name not in COMPREHENSIONS | {"<genexpr>"}:
+        if isinstance(made, CodeType) and made.co_name != "<genexpr>":
             names.update(globals_read(made).intersection(variables_of(code)) if is_module(code) else made.co_freevars)
     return frozenset(names)

@@ -2,7 +2,7 @@
 
 Patches:
     - A thread that `threading` does not list, and a handler of `SIGRTMIN+8`: they sample the training thread, to find a
-      rank that hangs or is slow. On Python 3.11 the garbage collector is off during a sample.
+      rank that hangs or is slow.
 """
 
 import _thread

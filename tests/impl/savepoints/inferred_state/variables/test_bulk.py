@@ -118,14 +118,13 @@ def edit(data, number, how):
             put(last, [number] if how == "replace" else True)  # which equals 1
 
 
-@pytest.fixture(params=["versions", "no versions", "no GIL", "unknown layout"])
+@pytest.fixture(params=["known layout", "no GIL", "unknown layout"])
 def small_batches(request, monkeypatch):
     """A dozen rows count as large data, and fill several batches."""
     for owner, name in ((baseline, "_BULK"), (batches, "_BATCH"), (batches, "_TENSORS"), (memory, "_UNDER_THE_GIL")):
         monkeypatch.setattr(owner, name, 5)
     monkeypatch.setattr(memory, "LONGEST_LIST", 8)
     monkeypatch.setattr(batches, "_factors", batches._factors.__wrapped__)
-    monkeypatch.setattr(memory, "HAS_VERSIONS", memory.HAS_VERSIONS and request.param == "versions")
     monkeypatch.setattr(memory, "READS_LISTS", memory.READS_LISTS and request.param != "no GIL")
     if request.param == "unknown layout":
         request.getfixturevalue("unknown_layout")
@@ -134,7 +133,7 @@ def small_batches(request, monkeypatch):
 @pytest.fixture
 def unknown_layout(monkeypatch):
     """Any read of raw memory raises."""
-    for name in ("IS_READABLE", "READS_LISTS", "HAS_VERSIONS"):
+    for name in ("IS_READABLE", "READS_LISTS"):
         monkeypatch.setattr(memory, name, False)
     for name in ("ctypes", "_Region", "_space"):
         monkeypatch.delattr(memory, name)
@@ -313,20 +312,19 @@ def test_a_cycle_through_the_data_is_collected():
     assert alive() is None
 
 
-@pytest.mark.skipif(not memory.HAS_VERSIONS, reason="without versions, dictionaries are read by Python")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_comparison_copies_none_of_the_pages_that_a_forked_worker_shares():
+def test_a_comparison_of_lists_copies_none_of_the_pages_that_a_forked_worker_shares():
     def faults_of(call):
         before = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
         call()
         return resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - before
 
-    rows = [{"box": each} for each in np.ones((30_000, 16)).tolist()]
+    rows = np.ones((30_000, 16)).tolist()
     graph = Graph(rows, Known(()))
     if not (worker := os.fork()):
         os._exit(0)  # The first write to each page still faults.
     os.waitpid(worker, 0)
-    assert faults_of(lambda: graph.changed(object())) < faults_of(lambda: [sum(row["box"]) for row in rows]) / 5
+    assert faults_of(lambda: graph.changed(object())) < faults_of(lambda: [sum(row) for row in rows]) / 5
 
 
 def test_a_thread_may_resize_the_lists_while_they_are_compared():

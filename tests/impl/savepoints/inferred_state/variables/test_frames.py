@@ -74,14 +74,14 @@ def test_a_variable_outside_a_running_comprehension_is_read_and_written(form):
 
 
 @pytest.mark.parametrize(
-    ("form", "labels"),
-    [("top level", {11: "seed=7, fold=1", 12: "seed=7", 13: ""}), ("function", {11: "seed=7, fold=1", 12: "seed=7"})],
+    ("form", "released"),
+    [("top level", "seed=7, fold=1"), ("top level", ""), ("function", "seed=7, fold=1"), ("function", "seed=7"), ("top level", "seed=7")],
 )
 def test_a_training_in_a_comprehension_resumes_its_checkpoint_of_0_4_0_and_warns_if_that_names_no_fold(
-    form, labels, caplog
+    form, released, caplog
 ):
-    """The labels are those that the release writes, from each minor version of Python on."""
-    released, matches = labels[min(sys.version_info.minor, max(labels))], []
+    """The labels are those that the release writes on Python 3.11 to 3.14."""
+    matches = []
 
     def train():
         site = InferredSite.here()

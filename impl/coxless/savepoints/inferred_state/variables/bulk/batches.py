@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import gc
 import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterator
@@ -79,7 +78,7 @@ def batches(addresses: Integers, known: Container[int], *, whole: bool) -> Itera
                 yield Batch(some, *look(addresses[some]))
 
 
-def _ways(cls: Any, addresses: Integers) -> Iterator[tuple[Integers | Mask | slice, int, _Look]]:
+def _ways(cls: Any, addresses: Integers) -> Iterator[tuple[Integers | slice, int, _Look]]:
     """For the instances of a class: which of them, in batches of what size, get which look. Nothing if none fits."""
     kind, every = kind_of(cls), slice(None)
     if cls is list and memory.READS_LISTS:
@@ -90,8 +89,7 @@ def _ways(cls: Any, addresses: Integers) -> Iterator[tuple[Integers | Mask | sli
             else:
                 yield alike, min(_BATCH, _ENTRIES // max(length, 1)), partial(_by_addresses, length)
     elif cls is dict:
-        yield (versioned := memory.have_versions(addresses)), _BATCH, _by_versions
-        yield ~versioned, _BATCH, partial(_by_identity, _pairs)
+        yield every, _BATCH, partial(_by_identity, _pairs)
     elif cls in (Tensor, nn.Parameter):
         yield every, _TENSORS, _by_numbers
     elif cls is np.ndarray:
@@ -160,18 +158,6 @@ def _have_other_entries(
         differs = now.addresses[np.repeat(~changed, now.counts)] != before[np.repeat(~changed, counts)]
         changed[np.repeat(np.flatnonzero(~changed), counts[~changed])[differs]] = True
     return changed
-
-
-def _by_versions(addresses: Integers) -> tuple[Entries, Check]:
-    check = partial(_are_newer, int(memory.versions_at(addresses).max()))
-    counts, values = memory.lengths_at(addresses), gc.get_referents(*memory.objects_at(addresses))
-    if len(values) != counts.sum() or check(addresses).any():  # The referents lack the keys only if those are strings.
-        return _pairs(addresses), check
-    return Entries(values, counts), check
-
-
-def _are_newer(version: int, addresses: Integers) -> Mask:
-    return memory.versions_at(addresses) > version
 
 
 def _by_addresses(length: int, addresses: Integers) -> tuple[Entries | None, Check]:

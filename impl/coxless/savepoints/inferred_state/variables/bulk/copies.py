@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import weakref
 from array import array
-from collections import Counter, defaultdict
 from collections.abc import Sequence
 from itertools import compress, count
 from typing import Any
@@ -26,7 +25,6 @@ class ShallowCopy:
 
     def __init__(self, container: Any) -> None:
         self._container = container
-        self._version = _version_of(container)
         self.items = list(contents(container))
 
     @staticmethod
@@ -39,9 +37,7 @@ class ShallowCopy:
 
     def is_current(self) -> bool:
         """Whether the container holds the same objects, in the same order."""
-        if self._version is not None and self._version == _version_of(self._container):
-            return True
-        return same(contents(self._container), self.items)
+        return type(self._container) in (tuple, frozenset) or same(contents(self._container), self.items)
 
     @functools.cached_property
     def types(self) -> set[type]:
@@ -76,15 +72,3 @@ class ShallowCopy:
         addresses = memory.addresses_of(self.items)
         order = addresses.argsort(kind="stable")
         return addresses[order], order.astype(np.int32)
-
-
-def _version_of(container: Any) -> int | None:
-    """A number that changes with the entries; None if there is none. An OrderedDict keeps its order elsewhere."""
-    if type(container) in (tuple, frozenset):
-        return 0
-    if (
-        type(container) in (dict, defaultdict, Counter)
-        and memory.have_versions(address := np.array([id(container)]))[0]
-    ):
-        return int(memory.versions_at(address)[0])
-    return None

@@ -33,7 +33,7 @@ LONGEST_LIST = 2048
 
 _WORD, _SPACE = 8, 1 << 48
 _LENGTH = object.__basicsize__
-_TYPE, _ITEMS, _VERSION, _SPLIT_VALUES = _LENGTH - _WORD, _LENGTH + _WORD, _LENGTH + _WORD, _LENGTH + 3 * _WORD
+_TYPE, _ITEMS = _LENGTH - _WORD, _LENGTH + _WORD
 _SHORT = 64
 _UNDER_THE_GIL = 500
 """For more elements numpy releases it."""
@@ -58,23 +58,13 @@ def _has_known_layout() -> bool:
     )
 
 
-def _has_rising_versions() -> bool:
-    first, second, versions = {"key": 0}, {"key": 0}, []
-    for value, each in enumerate((first, first, second, first), 1):
-        each["key"] = value
-        versions.append(_word(id(each) + _VERSION))
-    return versions == sorted(set(versions))
-
-
 IS_READABLE = _has_known_layout()
-"""If not, only `addresses_of`, `have_versions` and `same` may be called. They then use plain Python."""
+"""If not, only `addresses_of` and `same` may be called. They then use plain Python."""
 if IS_READABLE:
     _memcmp = ctypes.PYFUNCTYPE(ctypes.c_int, *_ARGUMENTS)(("memcmp", ctypes.pythonapi))  # These keep the GIL.
     _memcpy = ctypes.PYFUNCTYPE(ctypes.c_void_p, *_ARGUMENTS)(("memcpy", ctypes.pythonapi))
 READS_LISTS = IS_READABLE and not sysconfig.get_config_var("Py_GIL_DISABLED")
 """Only the GIL keeps another thread from freeing the items of a list while they are read."""
-HAS_VERSIONS = READS_LISTS and sys.version_info < (3, 14) and _has_rising_versions()
-"""Whether each write to a dictionary gives it a version above those of all others (PEP 509)."""
 
 
 class _Region:
@@ -137,18 +127,6 @@ def types_at(addresses: Integers) -> Integers:
 def lengths_at(addresses: Integers) -> Integers:
     """The length of each list, tuple or dictionary."""
     return _field(_LENGTH, addresses)
-
-
-def have_versions(dictionaries: Integers) -> Mask:
-    """Which dictionaries have a version. Python 3.13 assigns the attributes of an object past its `__dict__`."""
-    if HAS_VERSIONS and sys.version_info >= (3, 13):
-        return np.logical_not(_field(_SPLIT_VALUES, dictionaries))
-    return np.full(len(dictionaries), HAS_VERSIONS)
-
-
-def versions_at(dictionaries: Integers) -> Integers:
-    """The version of each dictionary."""
-    return _field(_VERSION, dictionaries)
 
 
 def words_at(addresses: Integers, count: int) -> Integers:
