@@ -121,7 +121,7 @@ def pytest_runtest_setup() -> None:
     default_generator.manual_seed(0)
 
 
-def running_etcd(members: int, *arguments: str) -> "Iterator[LocalEtcd]":
+def running_etcd(members: int, *arguments: str) -> Iterator[LocalEtcd]:
     """For a fixture. The stores of the cluster are closed before it ends."""
     from coxless_traces.testkit.local_etcd import LocalEtcd, find_etcd
 
@@ -185,7 +185,7 @@ def impatient_connect(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(scope="module")
-def server() -> "Iterator[StoreServer]":
+def server() -> Iterator[StoreServer]:
     from coxless.stores.server import start_server
 
     with start_server() as running:
@@ -193,19 +193,19 @@ def server() -> "Iterator[StoreServer]":
 
 
 @pytest.fixture(scope="session")
-def etcd() -> "Iterator[LocalEtcd]":
+def etcd() -> Iterator[LocalEtcd]:
     """A cluster of one member, shared by all tests. A test must not stop it."""
     yield from running_etcd(1)
 
 
 @pytest.fixture
-def etcd3() -> "Iterator[LocalEtcd]":
+def etcd3() -> Iterator[LocalEtcd]:
     """A cluster of three members, for one test."""
     yield from running_etcd(3)
 
 
 @pytest.fixture
-def new_run(etcd: "LocalEtcd") -> Iterator[NewRun]:
+def new_run(etcd: LocalEtcd) -> Iterator[NewRun]:
     """Returns the address of a new run on the shared member, at each call. Its stores are closed after the test."""
     runs = []
 
@@ -217,13 +217,13 @@ def new_run(etcd: "LocalEtcd") -> Iterator[NewRun]:
     _close_etcd_stores(lambda address: address.run in runs)
 
 
-def _close_etcd_stores(is_meant: "Callable[[EtcdAddress], bool]") -> None:
+def _close_etcd_stores(is_meant: Callable[[EtcdAddress], bool]) -> None:
     for store in list(getattr(sys.modules.get("coxless.stores.etcd.store"), "_alive", {}).values()):
         if is_meant(store.etcd):
             store.close()
 
 
-def _renewing_sessions() -> "set[Session]":
+def _renewing_sessions() -> set[Session]:
     targets = [getattr(each, "_target", None) for each in threading.enumerate() if each.name == "coxless-etcd-lease"]
     return {each.__self__ for each in targets if each and not each.__self__.lost}
 

@@ -6,15 +6,14 @@ from collections.abc import Callable
 from dataclasses import is_dataclass
 from enum import EnumType
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 from coxless_deprecated import warn
 
-Class = TypeVar("Class", bound=type)
 _MAX_RESTARTS = 3
 
 
-def _accept(cls: Class, name: str, default: object, translate: Callable[[dict[str, Any]], None]) -> Class:
+def _accept[Class: type](cls: Class, name: str, default: object, translate: Callable[[dict[str, Any]], None]) -> Class:
     """Give the constructor one more keyword. `translate` rewrites the keywords of each call to today's."""
     init = vars(cls)["__init__"]
 
@@ -32,7 +31,7 @@ def _accept(cls: Class, name: str, default: object, translate: Callable[[dict[st
     return cls
 
 
-def with_max_restarts(policy: type, backoff: Callable[[int], object]) -> Callable[[Class], Class]:
+def with_max_restarts[Class: type](policy: type, backoff: Callable[[int], object]) -> Callable[[Class], Class]:
     """Let Supervisor take `max_restarts`, and a plain function as `restart`. `policy` is RestartPolicy."""
 
     def translate(keywords: dict[str, Any]) -> None:
@@ -49,7 +48,7 @@ def with_max_restarts(policy: type, backoff: Callable[[int], object]) -> Callabl
     return lambda cls: _accept(cls, "max_restarts", _MAX_RESTARTS, translate)
 
 
-def _with_renamed_field(old: str, new: str) -> Callable[[Class], Class]:
+def _with_renamed_field[Class: type](old: str, new: str) -> Callable[[Class], Class]:
     """Let a dataclass offer its field `new` under the name `old` too, as an argument and as an attribute."""
 
     def decorate(cls: Class) -> Class:
@@ -91,7 +90,7 @@ class Constant:
 class _FormerNamespace(EnumType):
     """The metaclass of an Enum that was a plain class of constants, whose instances had them as attributes too."""
 
-    def __call__(cls, value: Any = None, names: Any = None, **options: Any) -> Any:
+    def __call__(cls, value: Any = None, names: Any = None, *values: Any, **options: Any) -> Any:
         """Return the member with this value. Without one, return the class."""
         if value is not None:
             return super().__call__(value)

@@ -77,7 +77,7 @@ class Host(NamedTuple):
     """What the host's store holds for the present round."""
     sharded: bool = False
 
-    def but(self, number: int, rank: Rank) -> "Host":
+    def but(self, number: int, rank: Rank) -> Host:
         return self._replace(ranks=(*self.ranks[:number], rank, *self.ranks[number + 1 :]))
 
 

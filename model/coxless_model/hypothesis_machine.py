@@ -86,7 +86,7 @@ class Watch:
     def restart(self) -> None:
         self._until = time.monotonic() + self._seconds
 
-    def part(self, share: float) -> "Watch":
+    def part(self, share: float) -> Watch:
         """Return the watch of a search that may take this share of the time that is left."""
         first = Watch(self._seconds, self._on_progress)
         first._until = time.monotonic() + share * (self._until - time.monotonic())
@@ -145,7 +145,7 @@ def check(
     machine.seed = seed
     try:
         run_state_machine_as_test(machine if seed is None else hypothesis.seed(seed)(machine), settings=quiet)
-    except (Exception, _OutOfTime):
+    except Exception, _OutOfTime:
         # If a failure does not come again, as when the store has died, Hypothesis reports only that it is flaky.
         if (error := machine.first_error) is None:
             if watch is not None and watch.is_over():  # an example that was cut short may look flaky too
@@ -163,7 +163,7 @@ def state_machine(
     new_run: NewRun | st.SearchStrategy[NewRun] | None = None,
     reach: Reach | None = None,
     watch: Watch | None = None,
-) -> type["Machine"]:
+) -> type[Machine]:
     """The state machine of a system. The arguments are those of `check`."""
     runs = partial(Run, system) if new_run is None else new_run
 

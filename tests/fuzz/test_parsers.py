@@ -342,7 +342,7 @@ DURATIONS = [timedelta(seconds=each) for each in (5, 30, 0.25, 300, 600)]
 def test_any_durations_are_a_timing_or_are_told_not_to_be(changed: dict[int, Any]) -> None:
     try:
         timing = Timing(*(changed.get(at, usual) for at, usual in enumerate(DURATIONS)))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         reached("refused")
     else:
         assert timing.heartbeat_interval < timing.heartbeat_timeout

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from torch.distributed import PrefixStore
 
@@ -22,8 +22,6 @@ from coxless.runtime.run_identity import prefix_of
 from tests.conftest import RUN
 from tests.forked import Forked
 from tests.project.tiers.polling import until
-
-T = TypeVar("T")
 
 QUICK: dict[str, Any] = {
     "heartbeat_interval": timedelta(milliseconds=200),
@@ -45,7 +43,7 @@ def keys_inside(store: Any, run: str = RUN) -> list[str]:
     return [key.removeprefix(prefix_of(run)) for key in opened.list_keys() if key.startswith(prefix_of(run))]
 
 
-def in_threads(size: int, body: Callable[[int], T]) -> list[T]:
+def in_threads[T](size: int, body: Callable[[int], T]) -> list[T]:
     """Run body(rank) for each rank in a thread of its own.
 
     Returns the results in the order of the ranks, or raises the first exception of a thread.
@@ -76,7 +74,7 @@ def stopped(pid: int) -> None:
     until(lambda: Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T")
 
 
-def patiently(action: Callable[[], T]) -> T:
+def patiently[T](action: Callable[[], T]) -> T:
     """Repeat an action until it succeeds within its own deadline.
 
     The tests use short deadlines, which may be too short on a busy machine.
@@ -85,7 +83,7 @@ def patiently(action: Callable[[], T]) -> T:
     while True:
         try:
             return action()
-        except (coxless.IterationTimeoutError, coxless.StoreUnreachableError):
+        except coxless.IterationTimeoutError, coxless.StoreUnreachableError:
             if time.monotonic() > deadline:
                 raise
 

@@ -29,7 +29,7 @@ class Clock:
     def sleep(self, seconds: float) -> None:
         self.now += seconds
 
-    def installed(self, monkeypatch: pytest.MonkeyPatch, *modules: str) -> "Clock":
+    def installed(self, monkeypatch: pytest.MonkeyPatch, *modules: str) -> Clock:
         for module in modules:
             monkeypatch.setattr(f"coxless.{module}.time", self)
         return self
@@ -48,7 +48,7 @@ class VirtualStore:
         self.breaks: list[tuple[str, str]] = []
         """Calls at which the connection breaks, each with the end of its key. The operation is not performed."""
 
-    def clone(self) -> "VirtualStore":
+    def clone(self) -> VirtualStore:
         return self
 
     def set_timeout(self, timeout: timedelta) -> None:

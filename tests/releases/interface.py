@@ -20,7 +20,7 @@ def parameters(function):
         return []
     try:
         found = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return []
     return [
         f"{'*' * (each.kind is each.KEYWORD_ONLY)}{each.name}="
@@ -34,7 +34,7 @@ def of_name(name):
     """Yield the entries of a dotted name, and those of its public members. Nothing, if it cannot be imported."""
     try:
         thing = pkgutil.resolve_name(name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return
     yield name, parameters(thing)
     if not inspect.isclass(thing):
@@ -54,7 +54,7 @@ def of_name(name):
 def assigned_in(constructor):
     try:
         return re.findall(r"\bself\.(\w+)(?::[^=\n]+)? = ", inspect.getsource(constructor))
-    except (OSError, TypeError):
+    except OSError, TypeError:
         return []
 
 

@@ -19,7 +19,7 @@ def commit(checkout: Path = _CHECKOUT) -> str:
 
     try:
         return git("rev-parse", "--short=8", "HEAD") + ("-dirty" if git("status", "-suno", "--", "*.py") else "")
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "unknown"
 
 

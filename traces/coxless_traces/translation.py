@@ -8,7 +8,7 @@ no memory and gives the same text in every run.
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 from coxless.errors import CorruptStoreError
 from coxless.protocol import Operation, keys
@@ -36,12 +36,10 @@ Contents = dict[str, str]
 """Everything that the store holds, except the heartbeats."""
 
 
-Given = TypeVar("Given")
-Translated = TypeVar("Translated")
 KNOWN = 1 << 17
 
 
-def by_identity(translate: Callable[[Given], Translated]) -> Callable[[Given], Translated]:
+def by_identity[Given, Translated](translate: Callable[[Given], Translated]) -> Callable[[Given], Translated]:
     """Remember the translation of each object.
 
     Values of the model never change, but they do not store their hash. To look one up by value hashes everything in it,

@@ -6,14 +6,13 @@ from contextlib import suppress
 from dataclasses import dataclass, is_dataclass
 from enum import Enum
 from types import UnionType
-from typing import Any, TypeVar, dataclass_transform, get_args, get_origin
+from typing import Any, dataclass_transform, get_args, get_origin
 
-T = TypeVar("T")
 Json = dict[str, Any]
 
 
 @dataclass_transform(frozen_default=True)
-def message(kind: type[T]) -> type[T]:
+def message[T](kind: type[T]) -> type[T]:
     """Make a class a frozen dataclass. Unlike tuples, messages of different kinds are never equal."""
     return dataclass(frozen=True)(kind)
 
@@ -63,7 +62,7 @@ def typed(kind: Any, value: object, plausible: Callable[[float], bool] | None = 
     raise ValueError(f"not a value of {kind}")
 
 
-def parsed(kind: type[T], text: str | bytes | None) -> T | None:
+def parsed[T](kind: type[T], text: str | bytes | None) -> T | None:
     """Convert JSON text to a type, or return None if it is anything else."""
     with suppress(ValueError, RecursionError):
         record: T = typed(kind, json.loads(text or ""))

@@ -1,5 +1,7 @@
 """Early checks of the `--checkpoint` folder: an unsafe mount, or a path one level above or below the checkpoints."""
 
+from __future__ import annotations
+
 import shlex
 from contextlib import suppress
 from functools import partial
@@ -20,7 +22,7 @@ _LIMIT = 1.0
 _NAMES = ("savepoint-[0-9]*", "position-[0-9]*")
 
 
-def refuse_unfit(folder: "Path | Url", *, allow_delayed_writes: bool) -> None:
+def refuse_unfit(folder: Path | Url, *, allow_delayed_writes: bool) -> None:
     """Raise UsageError if the folder's mount delays writes, or if the folder is itself a single checkpoint.
 
     A folder that fails or answers slowly passes here, and is left to the job's own checks.

@@ -37,7 +37,7 @@ def checkpoints(folder: str, quick: bool) -> None:
         time = f"{each.time.astimezone():%Y-%m-%d %H:%M:%S}" if each.time else "-"
         rows.append((str(each.step), time, _size(each.size), each.name, each.integrity, ", ".join(each.notes)))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    lines = ["  ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in rows]
     for line in lines if entries else [f"{place} has no checkpoints of a job with savepoints."]:
         click.echo(printable(line))
     if any(name.startswith("position-") for name in names):

@@ -12,7 +12,7 @@ def as_time(context: click.Context, parameter: click.Parameter, seconds: float) 
     """The callback of an option that is given in seconds."""
     try:
         return timedelta(seconds=seconds)
-    except (OverflowError, ValueError):  # inf, nan
+    except OverflowError, ValueError:  # inf, nan
         raise click.BadParameter(f"{seconds} is not a valid number of seconds.") from None
 
 

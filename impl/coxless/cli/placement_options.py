@@ -1,5 +1,7 @@
 """The flags that say which ranks run on this machine, and with which store: ours, and those of torchrun."""
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import os
@@ -122,14 +124,14 @@ def _count(device: str) -> int:
 
 @contextlib.contextmanager
 def placed(
-    placement: "Placement",
+    placement: Placement,
     variables: Mapping[str, str] | None = None,
     *,
     quiet: bool = False,
     spares: bool = False,
     command: Sequence[str] = (),
     log: Log | None = None,
-) -> Iterator["Place"]:
+) -> Iterator[Place]:
     """Print the notes of a placement, and meet the other launchers: see `rendezvous.met`.
 
     Args:

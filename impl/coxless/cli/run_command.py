@@ -1,5 +1,7 @@
 """`coxless run`."""
 
+from __future__ import annotations
+
 import contextlib
 import difflib
 import gc
@@ -225,7 +227,7 @@ Exit code:
 @click.argument("script")
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def run(
-    placement: "Placement",
+    placement: Placement,
     sharded: bool,
     savepoints: bool,
     restarts: int,
@@ -345,7 +347,7 @@ def run(
                 environment |= served.enter_context(_watched_children("--" + needy[0].replace("_", "-")))
             place = served.enter_context(placed(placement, chosen, quiet=quiet, spares=True, command=command, log=log))
 
-            def supervise(place: "Place") -> int:
+            def supervise(place: Place) -> int:
                 with Console(log.stamp) as console, FoldedTracebacks(console.print_line) as on_line:
                     crew = (place.replica_supervisor if as_host else place.supervisor)(
                         command,
@@ -410,7 +412,7 @@ def _path() -> list[Path]:
     return [Path(each) for each in (variable("PYTHONPATH", os.environ) or "").split(os.pathsep) if each]
 
 
-def _refuse_no_replica(placement: "Placement") -> None:
+def _refuse_no_replica(placement: Placement) -> None:
     """With --sharded the job has to consist of machines of one size, which know that they belong together."""
     from coxless.runtime.run_identity import wanted_run
 
@@ -476,7 +478,7 @@ class _Log:
         """The newest one, if it was not printed."""
         self._later_savepoints = 0
 
-    def __call__(self, event: "supervisor.Event") -> None:
+    def __call__(self, event: supervisor.Event) -> None:
         name = event.name
         self._stopping |= name in ("run_stopping", "rank_finished", "rank_gave_up")
         self._later_savepoints += name == "savepoint_committed"

@@ -46,7 +46,7 @@ def _names(script: str, module: bool, folders: Sequence[Path]) -> set[str]:
         else:
             program.unread.append(("", Path(script)))
         return {name for name in program.names() if not _NEUTRAL.match(name)}
-    except (OSError, SyntaxError, ValueError, RecursionError):
+    except OSError, SyntaxError, ValueError, RecursionError:
         return set()
 
 

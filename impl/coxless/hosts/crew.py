@@ -1,5 +1,7 @@
 """`CrewOfHosts`: one rank's handle on a two-level crew, with the methods that training code calls."""
 
+from __future__ import annotations
+
 import math
 import sys
 import threading
@@ -81,7 +83,7 @@ class CrewOfHosts:
 
     def device_mesh(
         self, device_type: str, shape: Sequence[int] | None = None, *, names: Sequence[str] | None = None
-    ) -> "DeviceMesh":
+    ) -> DeviceMesh:
         """Return a device mesh of this host's ranks, over which a model can be sharded. The host is then one replica.
 
         All ranks of the host call it, before the training, and wait for each other. Unless the script has done so, it
@@ -176,7 +178,7 @@ class CrewOfHosts:
                     f"this rank was given host={self._membership.hosts.rank}, and shares its local store with host "
                     f"{self.iteration.me.rank // self._size}: start the ranks of each host as a job of their own"
                 )
-        except (IterationTimeoutError, StoreUnreachableError):
+        except IterationTimeoutError, StoreUnreachableError:
             self._stopped, self._over = (run, request), None
             raise
         except CoxlessError as error:
@@ -209,7 +211,7 @@ class CrewOfHosts:
             until = deadline if crew is None else min(deadline, time.monotonic() + _RELAY)
             try:
                 return self._local.advance(yes, holds=True, timeout=left_until(until))
-            except (IterationTimeoutError, StoreUnreachableError):
+            except IterationTimeoutError, StoreUnreachableError:
                 if time.monotonic() >= deadline:
                     raise
             # A collective may have completed on the leader and hang on another rank, which cannot see the reason.

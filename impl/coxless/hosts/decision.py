@@ -65,6 +65,6 @@ def decode(text: str, previous: Iteration | None, *, local_rank: int, size: int)
             said["index"] = said["index"] * size + local_rank
             return Iteration(**said)
         error = _ERRORS.get(said["error"], CoxlessError)(said["message"])
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         raise corrupt(KEY, text, "a decision of the crew of hosts") from None
     raise error

@@ -5,7 +5,6 @@ import math
 import time
 from collections.abc import Callable
 from datetime import timedelta
-from typing import TypeVar
 
 from torch.distributed import Store
 
@@ -25,7 +24,6 @@ from coxless.stores.torch_stores import address
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 SIZE = keys.published("ranks_of_a_host")
 _CONNECT = timedelta(seconds=2)
@@ -68,7 +66,7 @@ class Membership:
             if previous is not None and iteration.epoch != previous.epoch and not iteration.rejoined:
                 _log_changes(iteration)
             return encode(iteration, previous)
-        except (IterationTimeoutError, StoreUnreachableError):
+        except IterationTimeoutError, StoreUnreachableError:
             raise
         except CoxlessError as error:
             return encode_error(error)
@@ -157,7 +155,7 @@ class Membership:
         except StoreUnreachableError as error:
             logger.info("%s was not written: %s", key, error)
 
-    def ask(self, question: Callable[[Connection], T]) -> T:
+    def ask[T](self, question: Callable[[Connection], T]) -> T:
         """Return `question(connection)`, on a temporary connection to the job's store. Raises StoreUnreachableError."""
         connection = Connection(self.store, limit=_CONNECT, world_size=self.hosts.world_size)
         connection.prefix = prefix_of(self.run_id)

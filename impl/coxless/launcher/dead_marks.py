@@ -248,7 +248,7 @@ class DeadMarker:
                 if pending.failure:
                     logger.warning("%s: %s", pending.failure, printable(str(error)))
                 return True
-            except (ConnectionBroken, CoxlessError):
+            except ConnectionBroken, CoxlessError:
                 continue
         return False
 

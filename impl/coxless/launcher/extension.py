@@ -4,6 +4,8 @@ By itself a supervisor restarts each failed rank alone. A script that turns out 
 restarted together, so the extension then *takes over* the restarts.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from importlib.util import find_spec
@@ -45,7 +47,7 @@ class Launch(NamedTuple):
     """The folder for a state that no checkpoint folder has."""
     sources: Ledger
     events: EventLog
-    failover: "Failover | None"
+    failover: Failover | None
     tenancy: Tenancy | None
     auth_token: AuthToken | None
     console: Console | None

@@ -60,5 +60,5 @@ def _numbers(path: Path, column: int = 0) -> dict[str, int]:
     try:
         rows = (line.split()[column:] for line in path.read_text().splitlines() if line)
         return {name: int(number) for name, number, *_ in rows}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}

@@ -335,14 +335,14 @@ class FoldedTracebacks:
                 with contextlib.suppress(OSError, ValueError):  # the forwarder reports it, at the next line
                     self._end(each)
 
-    def _end(self, own: "_Traceback") -> None:
+    def _end(self, own: _Traceback) -> None:
         del self._open[own.rank, own.stream]
         if not own.is_shown and own.ended < math.inf and own.digest in self._shown:
             told = f"{own.lead}{own.error} (the same traceback is shown above)"
             own.held[: own.length] = [(told, own.digest)]
         self._show(own)
 
-    def _show(self, own: "_Traceback") -> None:
+    def _show(self, own: _Traceback) -> None:
         if len(self._shown) > REMEMBERED_LINES:
             self._shown.clear()
         held, own.held, own.is_shown = own.held, [], True
@@ -370,7 +370,7 @@ class _Traceback:
         self._is_chained = False
 
     @classmethod
-    def begun_by(cls, rank: int, stream: str, line: str) -> "_Traceback | None":
+    def begun_by(cls, rank: int, stream: str, line: str) -> _Traceback | None:
         if _HEADER in line and (found := _BEGIN.search(plain := _COLOR.sub("", line))):
             return cls(rank, stream, plain[: found.start()], line, found["text"])
         return None

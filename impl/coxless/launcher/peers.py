@@ -5,7 +5,6 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 from coxless.launcher.auth_token import AuthToken, TokenMismatchError
 from coxless.launcher.records import Machine
@@ -13,9 +12,6 @@ from coxless.launcher.wire import Check, greet
 from coxless.protocol.variables import AUTH_TOKEN
 from coxless.runtime.peers.links import Address, address_of_interface, is_scoped, own_host, unreachable
 from coxless.stores.address import TcpAddress, host_and_port, is_loopback, parse
-
-T = TypeVar("T")
-M = TypeVar("M")
 
 FAN_OUT = 8
 _PROBED = 32
@@ -92,7 +88,7 @@ def children(machines: Sequence[Machine], place: int, root: int) -> list[Machine
     return [machines[(root + each) % count] for each in range(first, min(first + FAN_OUT, count))]
 
 
-def call_all(machines: Sequence[M], call: Callable[[M], T]) -> list[T]:
+def call_all[M, T](machines: Sequence[M], call: Callable[[M], T]) -> list[T]:
     """Call the machines at the same time. Raises OSError if one has not answered: the others may have."""
     answers, errors, unexpected = [], [], []
 

@@ -1,7 +1,7 @@
 """What launchers leave in the store for each other and for `coxless status`, as JSON."""
 
 import json
-from typing import NamedTuple, Self, TypeVar
+from typing import NamedTuple, Self
 
 from coxless._internal.codec import typed
 from coxless.errors import CorruptStoreError
@@ -18,7 +18,6 @@ IDENTITY = "savepoints identity"
 """An `Announcement`."""
 _RELEASE = "its release of coxless, which is "
 PUBLISH_EVERY = 0.5
-T = TypeVar("T")
 
 
 class Machine(NamedTuple):
@@ -66,11 +65,11 @@ class Announcement(NamedTuple):
         return self.identity._replace(common=tuple(e for e in self.identity.common if not e[0].startswith(_RELEASE)))
 
 
-def decoded(kind: type[T], text: str) -> T:
+def decoded[T](kind: type[T], text: str) -> T:
     """Undo `json.dumps` of a record. Raises CorruptStoreError."""
     try:
         found: T = typed(kind, json.loads(text))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise CorruptStoreError(
             f"the store holds {text[:80]!r}, which is no {kind.__name__.lower()} of a launcher: run the same version "
             "of coxless on all machines, and no other program on this store"

@@ -6,6 +6,8 @@ At the end they wait for each other, so that the store stays while a rank needs 
 not meet this one's store.
 """
 
+from __future__ import annotations
+
 import contextlib
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -37,10 +39,10 @@ class Place:
     run_id: str | None
     supervisors: list[supervisor.Supervisor] = field(default_factory=list)
     """Those that `supervisor` has made."""
-    failover: "Failover | None" = None
+    failover: Failover | None = None
     whereabouts: Callable[[], Whereabouts] | None = None
     auth_token: AuthToken | None = None
-    meet_again: "Callable[..., Place | None]" = lambda outage=None: None
+    meet_again: Callable[..., Place | None] = lambda outage=None: None
     """Waits for another place if this one is void (`Failover.is_displaced`), or after this outage of its store."""
 
     @property
@@ -48,7 +50,7 @@ class Place:
         """The number of ranks on all machines."""
         return self.given_world_size or self.first_rank + self.ranks
 
-    def run(self, supervise: "Callable[[Place], int]") -> int:
+    def run(self, supervise: Callable[[Place], int]) -> int:
         """Call `supervise` with this place, and again with each that replaces it. Returns the last exit code."""
         try:
             code = supervise(self)

@@ -1,5 +1,7 @@
 """The temporary folder of a run."""
 
+from __future__ import annotations
+
 import contextlib
 import json
 import os
@@ -17,7 +19,7 @@ WHEREABOUTS_FILE = "store.json"
 _BLOCK = 4096
 
 
-def write_whereabouts(folder: Path, whereabouts: "Whereabouts") -> None:
+def write_whereabouts(folder: Path, whereabouts: Whereabouts) -> None:
     """Replace the file through which the ranks follow the store. Raises OSError.
 
     A spare file reserves a block for the next call, which then works on a full disk too.

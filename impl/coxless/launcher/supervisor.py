@@ -4,6 +4,8 @@ It knows savepoints only as an `Extension`. If the supervisor is killed itself (
 end too (Linux only). Processes that the ranks had started go on, and the run's temporary folder stays.
 """
 
+from __future__ import annotations
+
 import contextlib
 import logging
 import os
@@ -516,7 +518,7 @@ class Supervisor:
         return USES_SAVEPOINTS in self._environment or bool(self._settings.resume_from())
 
     @property
-    def _own_failover(self) -> "Failover | None":
+    def _own_failover(self) -> Failover | None:
         """The job's failover, if the job's store is this supervisor's too. A replica has one of its own."""
         return None if self._given_store is None else self._failover
 

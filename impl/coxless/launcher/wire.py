@@ -266,7 +266,7 @@ def greet(peer: Callee, token: AuthToken | None, check: Check) -> None:
                 _check_refusal(answer := _greeting(connection, check), peer)
                 if _OPEN not in answer:
                     raise _no_challenge(answer, peer)
-    except (UnicodeError, OverflowError):  # anyone can write a record to the store
+    except UnicodeError, OverflowError:  # anyone can write a record to the store
         raise ConnectionError("that is not the address of a launcher") from None
 
 
@@ -317,7 +317,7 @@ def _greeting(connection: socket.socket, check: Check | None) -> Message:
 def _parsed(text: bytearray) -> Message:
     try:
         return dict(json.loads(text))
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         raise ConnectionError("it is no launcher that answers") from None
 
 

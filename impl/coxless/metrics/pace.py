@@ -59,7 +59,7 @@ class Pace:
         if COUNTS.of_savepoints:
             return False
         began, ended, collectives, numbers, committed = (noted[field::_FIELDS] for field in range(_FIELDS))
-        waits = list(map(sub, ended, began))
+        waits = list(map(sub, ended, began, strict=False))
         # An advance that a signal handler interrupts at its end is noted, and noted again when it is repeated.
         updates = dict(zip(numbers, committed, strict=True))
         updates.pop(self._number, None)

@@ -1,7 +1,7 @@
 """Status notes that ranks write to the store, for people and `coxless.training`. No protocol step reads them."""
 
 import json
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from coxless.protocol.values import LONGEST_PUBLISHED, parse_member
 
@@ -116,9 +116,6 @@ def health_of(rank: int) -> str:
     return f"health_of_rank_{rank}"
 
 
-_Note = TypeVar("_Note", ProcessNote, Eviction, HealthReport)
-
-
 def encode_note(note: ProcessNote | Eviction | HealthReport) -> str:
     """Serialize a status, eviction or health report as ASCII JSON, for the store."""
     return json.dumps(note._asdict(), separators=(",", ":"))
@@ -132,11 +129,11 @@ def parse_note(text: str) -> ProcessNote | None:
     return parse_as(ProcessNote, text)
 
 
-def parse_as(kind: type[_Note], text: str | None) -> _Note | None:
+def parse_as[Note: (ProcessNote, Eviction, HealthReport)](kind: type[Note], text: str | None) -> Note | None:
     """Parse JSON from the store into the named tuple `kind`. Returns None if `text` is None or invalid."""
     try:
         found = json.loads(text) if text is not None and len(text) <= LONGEST_PUBLISHED else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if not isinstance(found, dict):
         return None

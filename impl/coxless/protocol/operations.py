@@ -5,7 +5,7 @@ request and sends the reply back in. If it does not know whether an operation to
 """
 
 from collections.abc import Generator
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from coxless.protocol.values import Member
 
@@ -104,9 +104,7 @@ class ConnectionBroken(Exception):  # not a RuntimeError, as a store's own timeo
     """
 
 
-T = TypeVar("T")
-
-Steps = Generator[Operation, object, T]
+type Steps[T] = Generator[Operation, object, T]
 """Protocol steps: they yield operations, receive the replies, and return a T."""
 
 # A step that needs a reply uses `yield from` and one of these functions. They give the reply its type.

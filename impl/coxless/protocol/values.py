@@ -56,7 +56,7 @@ class Member(NamedTuple):
     def __str__(self) -> str:
         return f"{self.rank}.{self.number}-{self.nonce}"
 
-    def replaces(self, other: "Member") -> bool:
+    def replaces(self, other: Member) -> bool:
         """Return whether this is a newer process of the same rank as `other`."""
         return self.rank == other.rank and self[1:] > other[1:]
 
@@ -97,7 +97,7 @@ class Record(NamedTuple):
         winner = "-" if self.winner is None else self.winner
         return f"c1 {self.generation} {self.iteration} {self.epoch} {self.committed:d} {self.attention:d} {winner}"
 
-    def same_decision(self, other: "Record") -> bool:
+    def same_decision(self, other: Record) -> bool:
         """Return whether both records describe the same agreed iteration: all fields but `attention` are equal.
 
         `attention`, a flag that asks all ranks to read the votes, is the only field that may change after the

@@ -19,6 +19,8 @@ Variables:
     - `GLOO_SOCKET_IFNAME`: the network interface for Gloo, and for the probes of the links between ranks.
 """
 
+from __future__ import annotations
+
 import logging
 import os
 import re
@@ -353,7 +355,7 @@ class Settings:
             raise ValueError(f"{self._said(variable)} is not allowed: give 1 or 0")
         return text == "1"
 
-    def checkpoint(self) -> "Path | Url | None":
+    def checkpoint(self) -> Path | Url | None:
         """Return the absolute path or URL of the checkpoint folder (it need not exist), or None if none is set."""
         from coxless.storage.objects import Url, locate  # ranks with savepoints read only the other settings
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from dataclasses import InitVar, dataclass, field
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from coxless.errors import CoxlessError, IterationTimeoutError, StoreUnreachableError
 from coxless.events import happened
@@ -54,7 +54,6 @@ from coxless.stores.torch_stores import address
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _SHORTEST_WAIT = 0.005
 """The store counts in milliseconds, and answers a wait of 0 with "not there" (s)."""
@@ -264,7 +263,7 @@ class Driver:
         except StopIteration:
             current.in_doubt = False
             return self._finish()
-        except (IterationTimeoutError, StoreUnreachableError):
+        except IterationTimeoutError, StoreUnreachableError:
             raise
         except CoxlessError as error:
             if recorder is not None:
@@ -466,7 +465,7 @@ class Driver:
 
     # --- between two advances
 
-    def ask(self, question: Callable[[Connection], T]) -> T:
+    def ask[T](self, question: Callable[[Connection], T]) -> T:
         """Call `question(connection)`, a store query that is not part of the protocol, and return its result.
 
         It reconnects if necessary. In that case the store may have lost its data, so the next agreement on an iteration

@@ -222,7 +222,7 @@ class Housekeeper:
             self._connection.set(keys.heartbeat(self._member), LEFT)
             self._connection.ping()
             self._delete_pending(deadline)
-        except (ConnectionBroken, CoxlessError, RuntimeError):
+        except ConnectionBroken, CoxlessError, RuntimeError:
             logger.info("the store is gone: %s leaves without saying so", self._member)
 
     def await_the_others(self, others: Iterable[Member], *, patience: float) -> list[Member]:

@@ -77,7 +77,7 @@ def read_ending(path: Path) -> Ending:
     """Read a rank's report on why it exited. If the file is missing or invalid, the exit counts as its own fault."""
     try:
         ending = Ending(**json.loads(path.read_bytes()))
-    except (OSError, ValueError, TypeError, RecursionError):
+    except OSError, ValueError, TypeError, RecursionError:
         return Ending()
     return ending if list(map(type, ending)) == list(map(type, Ending())) else Ending()
 

@@ -1,6 +1,6 @@
 """What a rank asks its launcher. A `Call[R]` is answered by an `R`."""
 
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from coxless._internal.codec import Decoder, message
 from coxless.savepoints.faults import Raised
@@ -9,10 +9,8 @@ from coxless.savepoints.messages import Elastic, Result
 from coxless.savepoints.slots import Base
 from coxless.savepoints.vitals import Replica
 
-R = TypeVar("R")
 
-
-class Call(Generic[R]):
+class Call[R]:
     """A message from a rank."""
 
 

@@ -66,7 +66,7 @@ class Trackers:
         try:
             original = getattr(owner, name)
             names = list(inspect.signature(original).parameters)
-        except (AttributeError, TypeError, ValueError):  # a folder "wandb" of logs can be imported, too
+        except AttributeError, TypeError, ValueError:  # a folder "wandb" of logs can be imported, too
             return
 
         @functools.wraps(original)

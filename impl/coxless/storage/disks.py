@@ -8,11 +8,9 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from coxless.storage import activity
-
-T = TypeVar("T")
 
 CACHED = 5.0
 """Seconds for which a network file system may answer from a stale cache."""
@@ -60,7 +58,7 @@ def mount_in(table: str, folder: Path) -> Mount:
     return mounts.get(reached, Mount())
 
 
-def poll(read: Callable[[], T]) -> T:
+def poll[T](read: Callable[[], T]) -> T:
     """Repeat a read until its result is true, or a stale cache would have expired. Returns the last result."""
     deadline = time.monotonic() + CACHED
     while not (result := read()) and time.monotonic() < deadline:
@@ -72,7 +70,7 @@ def size_of(path: Path) -> int | None:
     """The bytes in a regular file; None if there is none. Raises OSError."""
     try:
         found = path.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     return found.st_size if stat.S_ISREG(found.st_mode) else None
 

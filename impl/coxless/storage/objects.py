@@ -19,7 +19,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, TypeVar, cast
+from typing import Any, BinaryIO, cast
 from urllib.parse import parse_qsl, quote, unquote
 
 from coxless.protocol.text import printable
@@ -37,8 +37,6 @@ from coxless.storage.transfers import (
     download,
     mend_retries,
 )
-
-T = TypeVar("T")
 
 DEADLINE = 120.0
 """Seconds for which a request may make no progress. The clients' timeouts miss a server that stops reading."""
@@ -286,13 +284,15 @@ class Url:
             raise stream.failure
         call(lambda *_: file.close())
 
-    def _find(self, work: Callable[[Any, str], T]) -> T:
+    def _find[T](self, work: Callable[[Any, str], T]) -> T:
         return self._call(work, missing=FileNotFoundError)
 
-    def _call(self, work: Callable[[Any, str], T], missing: type[OSError] = OSError, body: Body | None = None) -> T:
+    def _call[T](self, work: Callable[[Any, str], T], missing: type[OSError] = OSError, body: Body | None = None) -> T:
         return self._ask(lambda client, path: work(client.fs, path), missing, body)
 
-    def _ask(self, work: Callable[[Client, str], T], missing: type[OSError] = OSError, body: Body | None = None) -> T:
+    def _ask[T](
+        self, work: Callable[[Client, str], T], missing: type[OSError] = OSError, body: Body | None = None
+    ) -> T:
         # A forked child makes its own client. It keeps the parent's, whose finalizers would close shared connections.
         key = (os.getpid(), self.scheme, self.path.partition("/")[0], self.userinfo, self.query)
 

@@ -76,7 +76,7 @@ def read_owner(folder: Place) -> Owner:
     try:
         fields = {"crew": "", "ended": False} | files.read_json(folder, OWNER)
         owner: Owner = typed(Owner, [fields[name] for name in Owner._fields])
-    except (ValueError, TypeError, LookupError):
+    except ValueError, TypeError, LookupError:
         return Owner()
     return owner
 

@@ -18,22 +18,19 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 EXIT_LIMIT = 2.0
 """How long (s) the end of the process waits for a call that shows no sign of ending."""
 SHUTDOWN = 5.0
 """Seconds that are allowed for the shutdown of the interpreter."""
 
-_threads: "weakref.WeakKeyDictionary[threading.Thread, float]" = weakref.WeakKeyDictionary()
+_threads: weakref.WeakKeyDictionary[threading.Thread, float] = weakref.WeakKeyDictionary()
 """For each thread, when its call times out, on `time.monotonic()`."""
 _lock = threading.Lock()
-_with_threads: "weakref.WeakValueDictionary[int, object]" = weakref.WeakValueDictionary()
+_with_threads: weakref.WeakValueDictionary[int, object] = weakref.WeakValueDictionary()
 
 
-class Attempt(Generic[T]):
+class Attempt[T]:
     """A call of `action` in a thread of its own, which starts at once."""
 
     def __init__(self, action: Callable[[], T], timeout: float | None = None) -> None:
@@ -113,7 +110,7 @@ def at_end(free: Callable[[], object], in_flight: Callable[[], bool]) -> None:
     atexit.register(end)
 
 
-def leak_in_forks(thing: T) -> T:
+def leak_in_forks[T](thing: T) -> T:
     """Keep forked children from ever destroying `thing`, even at interpreter shutdown, and return `thing`.
 
     The destructors of a process group and of a store server join their threads. A forked child has none of those

@@ -147,7 +147,7 @@ class Connection:
         except DistNetworkError as error:
             self.broken = True
             raise ConnectionBroken from error
-        except (RuntimeError, ValueError, CorruptStoreError):
+        except RuntimeError, ValueError, CorruptStoreError:
             raise  # the store has answered: a wait has timed out, a key is not text, or a value is invalid
         except BaseException:
             # From a signal handler, such as Ctrl-C. Whether torch has read the reply by now is not known, so use a new
@@ -319,7 +319,7 @@ class Connection:
         """Return the keys under this connection's prefix, without the prefix; [] if the store cannot list its keys."""
         try:
             listed: list[str] = self._call(self._all_keys)
-        except (NotImplementedError, UnicodeDecodeError):
+        except NotImplementedError, UnicodeDecodeError:
             return []  # an older torch, a FileStore of one, or a foreign key that is not text
         return [key[len(self.prefix) :] for key in listed if key.startswith(self.prefix)]
 

@@ -4,6 +4,8 @@ TCPStore itself listens on all interfaces, whatever its host_name says, and it h
 bound here, and the server is given the socket.
 """
 
+from __future__ import annotations
+
 import errno
 import importlib.metadata
 import ipaddress
@@ -34,7 +36,7 @@ def resolve(host: str) -> str:
     for family in (socket.AF_INET, socket.AF_INET6):
         try:
             found += socket.getaddrinfo(host or " ", None, family, socket.SOCK_STREAM)
-        except (OSError, ValueError):  # such as a UnicodeError, or for a NUL in the name
+        except OSError, ValueError:  # such as a UnicodeError, or for a NUL in the name
             continue
     if not found:
         raise AddressError(f"{host[:200]!r} is neither an IP address nor a name that has one; such as 127.0.0.1")
@@ -73,7 +75,7 @@ def _torch_version() -> str:
         return str(torch.__version__)
 
 
-def listen(bound: socket.socket, host: str, **options: Any) -> "TCPStore":
+def listen(bound: socket.socket, host: str, **options: Any) -> TCPStore:
     """Start a TCPStore server in this process on the socket `bound`, and return the TCPStore that owns the server.
 
     Before torch 2.8, the server cannot take the socket, and listens on every address of the machine.

@@ -58,7 +58,7 @@ class FileStoreKind(StoreKind):
             )
         return _file_store(str(parsed.path), timeout)
 
-    def connect_to_read(self, address: str, timeout: timedelta) -> "FileView":
+    def connect_to_read(self, address: str, timeout: timedelta) -> FileView:
         """Return a read-only view of the file's keys. Raises StoreUnreachableError if there is no such file.
 
         It does not use FileStore, which writes to the file when it opens it.

@@ -8,7 +8,6 @@ import struct
 import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
-from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from torch import __version__ as torch_version
@@ -24,8 +23,6 @@ from coxless.stores.guards import NO_GUARD, Guard, guard_of, guarded
 from coxless.stores.kinds import StoreKind, address_forms
 from coxless.stores.resolver import needs_dns, without_dns
 from coxless.stores.torch_stores import CLONE_TIMEOUT, base_of, fresh_clone
-
-T = TypeVar("T")
 
 VANISHED_LIMIT = timedelta(seconds=0.3)
 """How long a read-only client waits for a key that was deleted between two requests."""
@@ -182,7 +179,7 @@ def _client(where: TcpAddress, address: str, timeout: timedelta) -> TCPStore:
     return _kept_alive(client)
 
 
-def _kept_alive(client: T) -> T:
+def _kept_alive[T](client: T) -> T:
     """Turn on TCP keep-alive for `client`, so that a NAT does not drop it during a long step. Returns `client`."""
     with contextlib.suppress(OSError):  # it is cut already, which its first use shows
         if (own_socket := TcpStoreKind().socket_of(base_of(client))) is not None:
@@ -296,7 +293,7 @@ def _meet_alone(client: TCPStore) -> None:
     client.delete_key(key)
 
 
-def _within(
+def _within[T](
     deadline: float,
     timeout: timedelta,
     action: Callable[[], T],

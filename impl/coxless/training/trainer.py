@@ -303,7 +303,7 @@ class DataParallel:
         token = object()
         return Loop(self._turns(total, token), partial(self._driver.leave, token))
 
-    def _turns(self, total: int, token: object) -> Generator[Step | None, None, None]:
+    def _turns(self, total: int, token: object) -> Generator[Step | None]:
         check_scheduled(
             optimizers_of(self.optimizer), [*schedulers_of(self.scheduler), *self._state.registered.values()]
         )

@@ -69,7 +69,7 @@ class Epochs:
         """Yields each epoch that the ranks come to. This rank has the state then."""
         return Loop(self._epochs(), self._leave)
 
-    def _epochs(self) -> Generator[int, None, None]:
+    def _epochs(self) -> Generator[int]:
         while (attempt := self._next_attempt()) is not None:
             if self._epoch < 0:
                 self._came_back = self._position()[0] != self._start or self._cursor.closed == self._start

@@ -106,7 +106,7 @@ class Collapse:
             values.append(self.keys.entries(code))
         return self._shape.whole(values) if self.split else values[0]
 
-    def tracked(self, code: int) -> tuple[Any, "ReadSet"]:
+    def tracked(self, code: int) -> tuple[Any, ReadSet]:
         """The shared part as a tracked copy, and its read set, which is filled when the copy is used."""
         values = self.values_in(code)
         reads = ReadSet()
@@ -117,7 +117,7 @@ class Collapse:
         reads.add(0)
         return values[0], reads
 
-    def difference(self, before: Any, after: Any, reads: "ReadSet") -> int:
+    def difference(self, before: Any, after: Any, reads: ReadSet) -> int:
         """What a step from `before` (a tracked copy) to the shared part `after` adds to the code.
 
         A component that the step replaces counts as read, even if the value is the same, because the difference depends
@@ -129,7 +129,7 @@ class Collapse:
             return self.number(0, after) - self.number(0, before)
         return self._difference(self._shape, before, after, reads)
 
-    def _difference(self, shape: "Shape", before: Any, after: Any, reads: "ReadSet") -> int:
+    def _difference(self, shape: Shape, before: Any, after: Any, reads: ReadSet) -> int:
         replaced = type(after) is not shape.tracked_kind
         if replaced:  # A new tuple: the difference depends on every component of the old one.
             reads.add_all(shape)
@@ -147,7 +147,7 @@ class Collapse:
                 raise ValueError(f"{shape.kind.__name__}: {value!r} stands where the layout says that nothing changes")
         return total
 
-    def read_masks(self, reads: "ReadSet") -> ReadMasks:
+    def read_masks(self, reads: ReadSet) -> ReadMasks:
         """The bits of each component that was read, in the order of reading, without repetitions."""
         read_masks, before = [], 0
         for what in reads.components:
@@ -176,7 +176,7 @@ class ReadSet:
     def forget(self) -> None:
         self._read.clear()
 
-    def add_all(self, shape: "Shape") -> None:
+    def add_all(self, shape: Shape) -> None:
         """Add every component of the shape."""
         for field in shape.fields:
             if type(field) in (int, KeyComponents):

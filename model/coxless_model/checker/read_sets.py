@@ -21,7 +21,7 @@ class TrackedState(State):
     ranks_read: set[int]
 
     @classmethod
-    def of(cls, state: State) -> "TrackedState":
+    def of(cls, state: State) -> TrackedState:
         tracked = cls(*state)
         tracked.ranks_read = set()
         return tracked

@@ -50,7 +50,7 @@ class Term(NamedTuple):
     generation: int = 0
     crew: tuple[int, ...] = ()
     """The voters without the spare. It is empty after a move, until they have met in the new store."""
-    parent: "Term | None" = None
+    parent: Term | None = None
     """Only the properties read this."""
 
     @property
@@ -62,7 +62,7 @@ class Term(NamedTuple):
         return self.host, self.generation
 
     @property
-    def history(self) -> tuple["Term", ...]:
+    def history(self) -> tuple[Term, ...]:
         return (*(self.parent.history if self.parent else ()), self)
 
 
@@ -72,7 +72,7 @@ class Acceptor(NamedTuple):
     accepted: Ballot = NO_BALLOT
     value: Term | None = None
 
-    def knowing(self, term: Term) -> "Acceptor":
+    def knowing(self, term: Term) -> Acceptor:
         return Acceptor(term) if term.position > self.term.position else self
 
 
@@ -125,26 +125,26 @@ class Job(NamedTuple):
     """Links, with the lower end first."""
     edition: int = EDITION
 
-    def change(self, who: int, **fields: Any) -> "Job":
+    def change(self, who: int, **fields: Any) -> Job:
         own = self.machines[who]._replace(**fields)
         return self._replace(machines=(*self.machines[:who], own, *self.machines[who + 1 :]))
 
-    def spend(self, fault: str) -> "Job":
+    def spend(self, fault: str) -> Job:
         return self._replace(budgets=self.budgets._replace(**{fault: getattr(self.budgets, fault) - 1}))
 
-    def noting(self, **fields: Any) -> "Job":
+    def noting(self, **fields: Any) -> Job:
         return self._replace(ghost=self.ghost._replace(**fields))
 
     def acceptor(self, who: int) -> Acceptor:
         return self.folder if who == FOLDER and self.folder else self.machines[who].acceptor
 
-    def with_acceptor(self, who: int, new: Acceptor) -> "Job":
+    def with_acceptor(self, who: int, new: Acceptor) -> Job:
         if who == FOLDER:
             return self._replace(folder=new)
         own = self.machines[who]
         return self.change(who, acceptor=new, proposal=own.proposal if new.term == own.term else None)
 
-    def teach(self, who: int, term: Term) -> "Job":
+    def teach(self, who: int, term: Term) -> Job:
         return self.with_acceptor(who, self.acceptor(who).knowing(term))
 
     def reaches(self, who: int, other: int) -> bool:

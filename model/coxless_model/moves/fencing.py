@@ -82,17 +82,17 @@ class Job(NamedTuple):
     dead: Group = ()
     history: History = History()
 
-    def with_store(self, number: int, **changes: Any) -> "Job":
+    def with_store(self, number: int, **changes: Any) -> Job:
         store = self.stores[number]._replace(**changes)
         return self._replace(stores=(*self.stores[:number], store, *self.stores[number + 1 :]))
 
-    def with_register(self, number: int, register: Decision) -> "Job":
+    def with_register(self, number: int, register: Decision) -> Job:
         earlier = self.earlier
         if number == len(self.stores) - 1 and self.budgets.stale_reads:
             earlier = (*earlier, (self.stores[number].register, self.within_reach(number)))
         return self.with_store(number, register=register, departed=(), permits=())._replace(earlier=earlier)
 
-    def with_signers(self, number: int, signers: Group, seen: Decision) -> "Job":
+    def with_signers(self, number: int, signers: Group, seen: Decision) -> Job:
         """The job in which these ranks are in a store, and have learned at least the decision `seen` there."""
         ranks = [*self.ranks]
         for who in {*signers} - {*self.dead}:
@@ -112,7 +112,7 @@ class Job(NamedTuple):
         known = [who for who in ranks if who not in new]
         return (_with(some, *new[:more]) for some in _subsets(known) for more in range(len(new) + 1))
 
-    def paying(self, budget: str) -> "Job":
+    def paying(self, budget: str) -> Job:
         return self._replace(budgets=self.budgets._replace(**{budget: getattr(self.budgets, budget) - 1}))
 
 

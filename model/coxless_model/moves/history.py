@@ -15,7 +15,7 @@ class History(NamedTuple):
     """Whether the run is beyond the move clause."""
     wrong: tuple[tuple[str, str], ...] = ()
 
-    def deciding(self, store: int, fenced: bool, iteration: int, record: Hashable) -> "History":
+    def deciding(self, store: int, fenced: bool, iteration: int, record: Hashable) -> History:
         """The history after `store` has ended the iteration of `record`. `fenced`: a newer store has had a permit."""
         after, fenced = self, fenced and not (self.void and store > 0)
         if fenced and store in self.late:
@@ -30,10 +30,10 @@ class History(NamedTuple):
             return after._noting("G2", f"two groups have trained iteration {iteration}, and both decide its update")
         return after
 
-    def beyond_the_clause(self) -> "History":
+    def beyond_the_clause(self) -> History:
         return self._replace(void=True, ended=())
 
-    def _noting(self, name: str, what: str) -> "History":
+    def _noting(self, name: str, what: str) -> History:
         return self._replace(wrong=tuple(sorted({*self.wrong, (name, what)})))
 
 

@@ -85,14 +85,14 @@ class Stores(NamedTuple):
         shared = self.servers[number].shared._replace(budgets=self.budgets)
         return shared._replace(ghost=shared.ghost._replace(void=True)) if self.history.void else shared
 
-    def with_view(self, number: int, shared: Shared) -> "Stores":
+    def with_view(self, number: int, shared: Shared) -> Stores:
         server = self.servers[number]._replace(shared=shared._replace(budgets=Budgets(), leaked=()))
         return self.with_server(number, server)._replace(budgets=shared.budgets)
 
-    def with_server(self, number: int, server: Server) -> "Stores":
+    def with_server(self, number: int, server: Server) -> Stores:
         return self._replace(servers=(*self.servers[:number], server, *self.servers[number + 1 :]))
 
-    def with_fence(self, fence: Fence) -> "Stores":
+    def with_fence(self, fence: Fence) -> Stores:
         return self.with_server(fence.server, self.servers[fence.server]._replace(permit=fence))._replace(fence=fence)
 
     def is_overruled(self, record: Record | None) -> bool:

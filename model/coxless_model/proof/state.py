@@ -170,7 +170,7 @@ def _constant(value: Value) -> Function:
 
 def put(function: Function, value: Value, sort: Any, *place: Value) -> Function:
     """The function with another value at one place."""
-    return lambda *x: If(And(*map(equal, x, place)), value, function(*x), sort)
+    return lambda *x: If(And(*map(equal, x, place, strict=False)), value, function(*x), sort)
 
 
 class Symbolic(State):
@@ -208,7 +208,7 @@ def _unknown(name: str, *sorts: Any) -> Function:
     def applied(*place: Value) -> Value:
         key = tuple((each.get_id(),) if symbolic(each) else each for each in place)
         if key not in made:
-            made[key] = function(*map(term, place, sorts))
+            made[key] = function(*map(term, place, sorts, strict=False))
         return made[key]
 
     return applied

@@ -24,7 +24,7 @@ class Bounds(NamedTuple):
     sizes: Mapping[str, int] = {}
     faults: Mapping[str, int] = {}
 
-    def over(self, usual: "Bounds") -> "Bounds":
+    def over(self, usual: Bounds) -> Bounds:
         """These bounds, completed by defaults. Naming one fault rules out the others."""
         return Bounds({**usual.sizes, **self.sizes}, self.faults or usual.faults)
 

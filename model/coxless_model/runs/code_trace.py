@@ -75,7 +75,7 @@ def difference(one: Event | None, other: Event | None) -> tuple[str, str]:
         call = each and f"{each.what}({', '.join(repr(plain(value)) for value in each.arguments)})"
         reply = each and each.answer and f" → {each.answer if each.reply is None else repr(plain(each.reply))}"
         texts.append("nothing" if each is None else f"{call}{reply}" if each.kind in CALLS else each.what)
-    at = sum(1 for _ in takewhile(bool, map(str.__eq__, *texts)))
+    at = sum(1 for _ in takewhile(bool, map(str.__eq__, *texts, strict=False)))
     cut = [text[:30] + "…" + text[at - 20 :] if at > 60 else text for text in texts]
     first, then = (
         f"{text[:90]}{'…' * (len(text) > 90)}" + (f" as rank {each.rank} at {each.time} s" if each else "")
@@ -176,7 +176,7 @@ def read(given: str) -> CodeTrace | None:
         typed = [(trace, (str, int, int, int, str, str, list, list, bool))]
         typed += [(each, (int, int, str, int)) for each in faults]  # type: ignore[misc]
         typed += [(each, (float | int, int, str, str, str, list)) for each in events]  # type: ignore[misc]
-        if not all(all(map(isinstance, values, kinds)) for values, kinds in typed):
+        if not all(all(map(isinstance, values, kinds, strict=False)) for values, kinds in typed):
             raise TypeError("a value has the wrong type")
         if not 0 < trace.ranks <= 16 or not events or any(not 0 <= each.rank < trace.ranks for each in events):
             raise TypeError("its events do not fit its ranks")

@@ -208,7 +208,7 @@ class Ghost(NamedTuple):
 
     This is the store-loss clause in docs/protocol.md.
     """
-    wrong: tuple["Violation", ...] = ()
+    wrong: tuple[Violation, ...] = ()
     """The violations of properties so far."""
     evicted: tuple[Silence, ...] = ()
     """The entries of `silent` that are evictions of live members."""

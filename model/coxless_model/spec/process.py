@@ -21,7 +21,7 @@ class Setting(NamedTuple):
     """
     missing: tuple[str, ...] = ()
     """The names of the guards (safety measures) that are switched off. Empty in the correct protocol."""
-    variants: tuple[tuple[str, "Callable[[int, Process, Move], Move]"], ...] = ()
+    variants: tuple[tuple[str, Callable[[int, Process, Move], Move]], ...] = ()
     """A user's changes to the protocol: pairs of a step's name and a function that replaces that step's move."""
 
     def guards(self, guard: str) -> bool:

@@ -68,7 +68,7 @@ class Sickness(NamedTuple):
         """Return whether the rank is the end of a cut network link that is held to be at fault."""
         return any(cut.culprit == rank for cut in self.cuts)
 
-    def without(self, member: Member | None) -> "Sickness":
+    def without(self, member: Member | None) -> Sickness:
         """Return a copy without the hangs, evictions and other entries of `member`, whose process has ended."""
         return Sickness(
             _minus(self.hung, member),
@@ -80,7 +80,7 @@ class Sickness(NamedTuple):
             _not_of(self.blamed, member),
         )
 
-    def renamed(self, perm: Perm) -> "Sickness":
+    def renamed(self, perm: Perm) -> Sickness:
         cuts = sorted(Cut(perm[culprit], perm[other]) for culprit, other in self.cuts)
         found: Sickness = rename(self._replace(cuts=()), perm)
         return found._replace(cuts=tuple(cuts))

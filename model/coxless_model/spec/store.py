@@ -71,13 +71,13 @@ class Store(NamedTuple):
     def keys(self) -> tuple[Key, ...]:
         return tuple(key for key, _ in self.entries)
 
-    def put(self, key: Key, value: Value) -> "Store":
+    def put(self, key: Key, value: Value) -> Store:
         entries = [entry for entry in self.entries if entry[0] != key]
         entries.append((key, value))
         entries.sort(key=lambda entry: entry[0])
         return Store(self.instance, tuple(entries), self.past)
 
-    def drop(self, key: Key) -> "Store":
+    def drop(self, key: Key) -> Store:
         return Store(self.instance, tuple(entry for entry in self.entries if entry[0] != key), self.past)
 
 

@@ -56,21 +56,21 @@ class Record(NamedTuple):
     attention: bool
     winner: Member | None
 
-    def raised(self) -> "Record":
+    def raised(self) -> Record:
         """Return a copy of this decision with the `attention` bit set, as a failed or joining rank requests.
 
         The bit makes the ranks read each member's vote on the training step before they decide the next iteration.
         """
         return self._replace(attention=True)
 
-    def lowered(self) -> "Record":
+    def lowered(self) -> Record:
         """Return a copy of this decision with the `attention` bit cleared.
 
         Without the bit, the ranks may decide the next iteration without reading who has failed or wants to join.
         """
         return self._replace(attention=False)
 
-    def same(self, other: "Record") -> bool:
+    def same(self, other: Record) -> bool:
         """Return whether both records are the same decision: equal in every field but `attention`.
 
         That bit is ignored because a failed or joining rank sets it later, to make the others read its vote.

@@ -85,7 +85,7 @@ def search_events(
     )
     try:
         run_state_machine_as_test(hypothesis.seed(seed)(Search), settings=quiet)
-    except (Exception, _Stop):
+    except Exception, _Stop:
         if not (hangs or others or watch.is_over()):
             raise
     if others and isinstance(others[0], Exception):

@@ -20,7 +20,7 @@ def without_local_constants() -> Iterator[None]:
     try:
         providers = import_module("hypothesis.internal.conjecture.providers")
         _, none, cached = providers._get_local_constants, providers.Constants, providers.CONSTANTS_CACHE.cache
-    except (ImportError, AttributeError):  # a version without these internals
+    except ImportError, AttributeError:  # a version without these internals
         providers = None
     if providers is None:
         yield

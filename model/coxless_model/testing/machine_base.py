@@ -60,7 +60,7 @@ ITERATIONS = _one_of(lambda run: range(min(run.iterations, 3)))
 RARE_EVENTS = _one_of(lambda run: run.rare_events)
 
 
-def allows(*budgets: str) -> Callable[["MachineBase"], bool]:
+def allows(*budgets: str) -> Callable[[MachineBase], bool]:
     """Return a Hypothesis rule precondition that holds while a fault of any of these kinds may still happen."""
 
     def has_budget(machine: MachineBase) -> bool:

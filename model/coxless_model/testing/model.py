@@ -3,7 +3,6 @@
 import warnings
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
-from typing import TypeVar
 
 from coxless_model import hypothesis_machine
 from coxless_model.checker.liveness import check_liveness
@@ -23,7 +22,6 @@ from coxless_model.testing.run import violation
 from coxless_model.testing.snapshot import Property, invariant
 from coxless_model.testing.variants import Variant, with_variants
 
-T = TypeVar("T")
 _SEARCHED = "Found by the search of all states. No run within these bounds fails sooner."
 _LASSO = "Found by the search of all fair runs."
 
@@ -44,7 +42,7 @@ def bounded(protocol: str, ranks: int, iterations: int, min_ranks: int, faults: 
     return system
 
 
-def listed(properties: Iterable[T]) -> Iterable[T]:
+def listed[T](properties: Iterable[T]) -> Iterable[T]:
     """Return `properties` unchanged. Raises TypeError if it is a string or not iterable, such as one function."""
     if not isinstance(properties, Iterable) or isinstance(properties, str):
         raise TypeError(f"properties is {properties!r:.60}: give a list of functions")

@@ -94,7 +94,7 @@ class Run:
         self.states.append(option.after)
         self._check()
 
-    def branch(self) -> "Run":
+    def branch(self) -> Run:
         """Return an independent copy of this run. The copy steps only the model, never the real library."""
         other = Run(self.system)
         other.states, other.actions, other.failure = [*self.states], [*self.actions], self.failure

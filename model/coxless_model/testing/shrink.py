@@ -1,7 +1,6 @@
 """Finds a small part of a list, or of a run, that still fails, by delta debugging (Zeller, Hildebrandt 2002)."""
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from coxless_model.checker.results import Limits
 from coxless_model.checker.search import explore
@@ -9,11 +8,10 @@ from coxless_model.checker.system import Action, System
 from coxless_model.registry.lookup import entry_of
 from coxless_model.testing.run import Failure, Option, Run, budgets, violation
 
-T = TypeVar("T")
 _SEARCHED = Limits(states=4000)
 
 
-def smallest(items: Sequence[T], fails: Callable[[tuple[T, ...]], bool], over: Callable[[], bool]) -> tuple[T, ...]:
+def smallest[T](items: Sequence[T], fails: Callable[[tuple[T, ...]], bool], over: Callable[[], bool]) -> tuple[T, ...]:
     """Shrink a failing list by removing as many items as possible. The rest keep their order.
 
     Args:

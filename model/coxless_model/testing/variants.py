@@ -2,14 +2,12 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from coxless_model.runs import names
 from coxless_model.spec import naive, step_table
 from coxless_model.spec.environment import Hardened
 from coxless_model.spec.store import MISSING, PROBE, THERE, Key, Operation
-
-AnyProtocol = TypeVar("AnyProtocol", bound=Hardened | naive.Naive)
 
 _ARGUMENTS = {
     "read": 0,
@@ -59,7 +57,7 @@ class ProtocolStep:
 
     def replace(
         self, *, operation: tuple[Any, ...] | None = None, reply: Callable[[Any], Any] | None = None
-    ) -> "ProtocolStep":
+    ) -> ProtocolStep:
         """Return a copy of this step with another store operation, another reply handler, or both."""
         return replace(
             self,
@@ -80,7 +78,9 @@ def step_named(system: Hardened | naive.Naive, name: str) -> str:
     return names.named(str(name), known, "step", f"{hint}the steps are {', '.join(known)}")
 
 
-def with_variants(system: AnyProtocol, variants: Mapping[str, Variant]) -> AnyProtocol:
+def with_variants[AnyProtocol: Hardened | naive.Naive](
+    system: AnyProtocol, variants: Mapping[str, Variant]
+) -> AnyProtocol:
     """Return the model with each named protocol step changed by the user's function for it in `variants`.
 
     Raises TypeError or ValueError for a bad function or step name.

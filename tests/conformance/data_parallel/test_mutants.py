@@ -22,7 +22,7 @@ def fails_a_claim(machine):
     try:
         for claim in CLAIMS:
             claim(machine)
-    except (Exception, pytest.fail.Exception):  # noqa: BLE001  (a mutant may raise anything)
+    except Exception, pytest.fail.Exception:  # noqa: BLE001  (a mutant may raise anything)
         return True
     return False
 

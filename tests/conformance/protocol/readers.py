@@ -61,7 +61,11 @@ def epoch_name(since: int, listed: str) -> str:
 def members(epoch: str, text: str) -> tuple[object, ...]:
     entries = signatures(text, "hj")
     ranks = [rank for (rank, _, _), _ in entries]
-    _require(ranks and all(map(int.__lt__, ranks, ranks[1:])) and epoch == epoch_name(int(epoch.split("-")[0]), text))
+    _require(
+        ranks
+        and all(map(int.__lt__, ranks, ranks[1:], strict=False))
+        and epoch == epoch_name(int(epoch.split("-")[0]), text)
+    )
     return tuple((each, flag == "h") for each, flag in entries)
 
 
@@ -84,7 +88,7 @@ def note(defaults: Mapping[str, object], text: str | None) -> tuple[object, ...]
         for name, default in defaults.items():
             _require(type(found[name]) in ((int, float) if type(default) is float else (type(default),)))
         member(found["member"])
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return None
     return tuple(found[name] for name in defaults)
 

@@ -109,7 +109,7 @@ def parts_from_the_model(guard: str) -> bool:
         else:
             for seed in range(100):
                 replay_walk(hardened(2, 2, crashes=1, restarts=1), Memory(), seed, 200)
-    except (Mismatch, CorruptStoreError):
+    except Mismatch, CorruptStoreError:
         return True
     return False
 

@@ -29,7 +29,7 @@ class Job:
         self.trains_on(*self.processes)
 
     @classmethod
-    def on(cls, cluster: Cluster, server: Host | None = None, **variables: object) -> "Job":
+    def on(cls, cluster: Cluster, server: Host | None = None, **variables: object) -> Job:
         """Without a launcher, and with `coxless serve` on `server`, which by default has no rank."""
         cluster.serve(server)
         store = (server or cluster.store).endpoint(29400)

@@ -30,7 +30,7 @@ class Logged:
         self._store, self._log = store, log
         self.fail_at: tuple[str, str] | None = None
 
-    def clone(self) -> "Logged":
+    def clone(self) -> Logged:
         return self
 
     def __getattr__(self, name: str) -> Any:

@@ -36,7 +36,7 @@ class Noting:
         self.looks = 0
         self.before_answering: list[Any] = []
 
-    def clone(self) -> "Noting":
+    def clone(self) -> Noting:
         return self
 
     def __getattr__(self, name: str) -> Any:

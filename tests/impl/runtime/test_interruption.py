@@ -54,7 +54,7 @@ class Interrupter:
             self._left -= 1
         return self._trace
 
-    def __enter__(self) -> "Interrupter":
+    def __enter__(self) -> Interrupter:
         sys.settrace(self._trace)
         return self
 

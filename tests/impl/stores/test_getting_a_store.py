@@ -78,7 +78,7 @@ class Listener:
         self.meets_itself -= 1
         return self
 
-    def __enter__(self) -> "Listener":
+    def __enter__(self) -> Listener:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -44,7 +44,7 @@ def test_a_loop_that_still_has_the_step_of_the_optimizer_is_refused(store: Any) 
 
     with pytest.raises(RuntimeError, match=r"the loop body called step\(\) of the optimizer: leave that out"):
         run(ported=False)
-    assert all(map(torch.equal, before, trainer.model.parameters()))
+    assert all(map(torch.equal, before, trainer.model.parameters(), strict=True))
     run(ported=True)
     assert trainer.position == 3
     trainer.optimizer.step()  # after the loop the user may do as he likes

@@ -45,7 +45,7 @@ class Text(NamedTuple):
     right: float
     base: float
 
-    def hides(self, other: "Text") -> bool:
+    def hides(self, other: Text) -> bool:
         beside = self.right <= other.left or other.right <= self.left
         return not beside and abs(self.base - other.base) < LINE - 3
 

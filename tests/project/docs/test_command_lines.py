@@ -110,7 +110,7 @@ def is_mention(line, words):
     assert {word for word in own if word.startswith("--")} <= options, line.text
     try:
         command.make_context(words[0], words[1:])
-    except (click.MissingParameter, click.BadOptionUsage):  # an argument or a value is left out
+    except click.MissingParameter, click.BadOptionUsage:  # an argument or a value is left out
         return True
     except click.exceptions.Exit:
         return False

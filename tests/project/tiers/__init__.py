@@ -30,11 +30,8 @@ timeouts.py   the stacks of a test that times out in a worker
 import os
 from collections import Counter
 from collections.abc import Generator
-from typing import TypeVar
 
 import pytest
-
-Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 pytest_plugins = [
     "tests.project.tiers.selection",
@@ -47,7 +44,7 @@ QUICK_START = {"PYTHONPATH": os.path.join(os.path.dirname(__file__), "quick_star
 """Variables that make new Python processes cheaper. Not for tests of how a process starts or exits."""
 
 
-def failed_if_not_installed(report: Report) -> Report:
+def failed_if_not_installed[Report: (pytest.TestReport, pytest.CollectReport)](report: Report) -> Report:
     """In CI, a skip for something that "is not installed", or for a namespace, fails. It would hide tests."""
     if report.skipped and os.environ.get("CI", "").lower() in ("true", "1"):
         reason = report.longrepr[-1] if isinstance(report.longrepr, tuple) else ""
@@ -67,7 +64,7 @@ def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest
     return failed_if_not_installed((yield))
 
 
-def pytest_terminal_summary(terminalreporter: "pytest.TerminalReporter") -> None:
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     skipped = terminalreporter.stats.get("skipped", ())
     reasons = Counter(each.longrepr[-1].removeprefix("Skipped: ") for each in skipped if type(each.longrepr) is tuple)
     for reason, count in sorted(reasons.items()):  # pytest's own list has a line for each test

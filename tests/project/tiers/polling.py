@@ -2,15 +2,12 @@
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 PATIENCE = 120
 """Seconds. Only a test that fails waits so long, so an overloaded machine fails none."""
 
 
-def until(
+def until[T](
     condition: Callable[[], T],
     failure: str | Callable[[], str] = "",
     *,

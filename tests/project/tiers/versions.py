@@ -96,7 +96,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     python = given.python.absolute()  # not resolved: the link is what makes it a virtual environment
     try:
         said = subprocess.check_output([python, "-c", _DESCRIBE], text=True, cwd=ROOT)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         parser.error(f"{python} is no Python with torch and coxless")
     torch, version, library = said.strip().split(" ", 2)
     if not Path(library).resolve().is_relative_to(ROOT):

@@ -39,7 +39,7 @@ class Closed:
     server_port = 4711
 
     def __init__(self, explorer: Explorer, port: int) -> None: ...
-    def __enter__(self) -> "Closed":
+    def __enter__(self) -> Closed:
         return self
 
     def __exit__(self, *error: object) -> None: ...

@@ -6,14 +6,11 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TypeVar
 
 from tests.forked import Forked
 
-T = TypeVar("T")
 
-
-def apart(function: Callable[..., T], *arguments: object) -> T:
+def apart[T](function: Callable[..., T], *arguments: object) -> T:
     """Call the function in a process of its own."""
     with TemporaryDirectory() as folder:
         file = Path(folder, "call")

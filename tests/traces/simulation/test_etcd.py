@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from contextlib import closing
-from typing import TypeVar
 
 import pytest
 from hypothesis import HealthCheck, example, given, settings
@@ -20,10 +19,8 @@ from tests.traces.simulation.test_store import CASES, PROMPT, SWAPS, Command, ou
 
 pytestmark = pytest.mark.slow
 
-T = TypeVar("T")
 
-
-def alone(program: Callable[[EtcdStore, Etcd, Scheduler], T]) -> T:
+def alone[T](program: Callable[[EtcdStore, Etcd, Scheduler], T]) -> T:
     scheduler, results = Scheduler(1), list[T]()
     server = Etcd(Network(scheduler))
     with simulated(scheduler, server.standins()):

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, example, given, settings
@@ -16,7 +16,6 @@ from coxless_traces.simulation.network.links import Network
 from coxless_traces.simulation.network.tcp_store import Server, SimulatedStore
 from tests.fuzz.reach import reached, reaches
 
-T = TypeVar("T")
 Command = tuple[str, tuple[Any, ...]]
 SHORT, LONG = timedelta(milliseconds=1), timedelta(seconds=30)
 
@@ -78,7 +77,7 @@ def outcomes(commands: Sequence[Command], told: Sequence[object]) -> Iterator[st
             there.discard(arguments[0])
 
 
-def alone(program: Callable[[Scheduler, Server, Network], T]) -> T:
+def alone[T](program: Callable[[Scheduler, Server, Network], T]) -> T:
     """Run a program as the main thread of a simulated process."""
     scheduler = Scheduler(1)
     server, network = Server(), Network(scheduler)

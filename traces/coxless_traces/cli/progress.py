@@ -24,7 +24,7 @@ class ProgressLine:
             text = f"{what}: {100 * done // max(1, total)} %"
             click.echo(f"\r\x1b[K{text}" if self._terminal else text, nl=not self._terminal, err=True)
 
-    def __enter__(self) -> "ProgressLine":
+    def __enter__(self) -> ProgressLine:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -337,7 +337,7 @@ def _replay_protocol(opened: Opened, asked: _Asked) -> int:
         for number, (before, action, after) in enumerate(run.steps, start=1):
             try:
                 lockstep.step(before, action, after)
-            except (RankProcessError, StoreUnreachableError):
+            except RankProcessError, StoreUnreachableError:
                 raise
             except Exception as error:  # noqa: BLE001  (whatever the library raises, the model has not)
                 if not isinstance(error, Mismatch):

@@ -1,5 +1,7 @@
 """Implements `coxless hypothesis training --target`: generated scripts on the real `DataParallel`."""
 
+from __future__ import annotations
+
 import math
 import random
 from pathlib import Path
@@ -99,14 +101,14 @@ def _refuse_bad_options(context: click.Context) -> None:
         raise click.UsageError(f"a failing loop is saved as a script, not as {options['output']}: give a folder")
 
 
-def _passed(total: "Verdict") -> str:
+def _passed(total: Verdict) -> str:
     passed = "No loop failed: every value was that of plain torch in one process."
     if total.faults.total():
         return passed
     return f"{passed}\nBut no fault has struck, so no recovery was tested. Raise --max-examples or --seconds."
 
 
-def _report(total: "Verdict", *, verbose: bool) -> str:
+def _report(total: Verdict, *, verbose: bool) -> str:
     counts = total.counts
     updates, transfers = counted(counts["updates"], "update"), counted(counts["transfers"], "state transfer")
     rows = {

@@ -1,5 +1,7 @@
 """`Library`, with which a user's test checks coxless against the model on a scenario, a trace or Hypothesis runs."""
 
+from __future__ import annotations
+
 import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, closing
@@ -49,7 +51,7 @@ class Library:
         CoxlessError: The store cannot be started or reached, or a crew cannot run on it.
     """
 
-    def __init__(self, store: "str | Store | Callable[[], Store]" = "tcp", *, address: str | None = None) -> None:
+    def __init__(self, store: str | Store | Callable[[], Store] = "tcp", *, address: str | None = None) -> None:
         if isinstance(store, str):
             others = f"give one of {', '.join(NAMES)}, a torch.distributed.Store, or a function that returns one"
             self._store = names.named(store, NAMES, "store", others)

@@ -30,7 +30,7 @@ class DirectWire(Wire):
     Messages are still encoded as JSON and decoded again, and the bytes of savepoints are still copied.
     """
 
-    def __init__(self, wires: list["DirectWire"], answer: Callable[[Message], Answer]) -> None:
+    def __init__(self, wires: list[DirectWire], answer: Callable[[Message], Answer]) -> None:
         self._wires, self._answer, self._received = wires, answer, 0
         self.port = len(wires)
         self.secret = f"{self.port:032x}"

@@ -4,6 +4,8 @@ A *line* is the store connection of one process. It performs every operation at 
 exists, because the trace, not a clock, decides when a wait times out.
 """
 
+from __future__ import annotations
+
 import contextlib
 from collections.abc import Callable, Iterator
 from datetime import timedelta
@@ -64,7 +66,7 @@ class Memory:
     def __init__(self) -> None:
         self.data: dict[str, str] = {}
 
-    def open(self) -> "Memory":
+    def open(self) -> Memory:
         return self
 
     def close(self) -> None:
@@ -111,7 +113,7 @@ class Wire:
     Otherwise the replay, which inspects the store over another connection, could miss the write.
     """
 
-    def __init__(self, connection: "Connection") -> None:
+    def __init__(self, connection: Connection) -> None:
         self.connection = connection
 
     def perform(self, operation: Operation) -> object:
@@ -154,7 +156,7 @@ class Torch:
     `store` is the client that reads the keys. With an `address`, ranks in other OS processes can connect too.
     """
 
-    def __init__(self, name: str, store: "object", address: str | None = None) -> None:
+    def __init__(self, name: str, store: object, address: str | None = None) -> None:
         from torch.distributed import FileStore, Store
 
         from coxless.stores.torch_stores import base_of
@@ -229,7 +231,7 @@ def target(name: str, address: str | None = None) -> Iterator[Target]:
         raise ValueError(f"there is no target {name!r}; there are {', '.join(NAMES)}")
 
 
-def checked_store(given: "Store | Callable[[], Store]") -> "Store | Callable[[], Store]":
+def checked_store(given: Store | Callable[[], Store]) -> Store | Callable[[], Store]:
     """Return `given` if it is a torch store or a callable, and otherwise raise TypeError."""
     from torch.distributed import Store
 
@@ -242,7 +244,7 @@ def checked_store(given: "Store | Callable[[], Store]") -> "Store | Callable[[],
 
 
 @contextlib.contextmanager
-def own_target(given: "Store | Callable[[], Store]") -> Iterator[Target]:
+def own_target(given: Store | Callable[[], Store]) -> Iterator[Target]:
     """Yield a user's store, or one from a factory, wrapped for use in replays, and empty it after the `with` block.
 
     A store from a factory is also closed at the end.

@@ -70,7 +70,8 @@ def _shown_before_written(lines: list[Line]) -> bool:
             case {"o": "Append", "a": [str(key), str(signature)]}:
                 _earliest(written, key + signature, line["b"])
             case {"s": "read_arrived", "a": [str(key)], "r": str(signatures)}:
-                lists[key, signatures] = min(line["e"], lists.get((key, signatures), line["e"]))
+                end: int = line["e"]
+                lists[key, signatures] = min(end, lists.get((key, signatures), end))
         if record := register_shown(line):
             _earliest(shown, record, line["e"])
     for (key, signatures), end in lists.items():

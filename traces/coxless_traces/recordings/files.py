@@ -257,7 +257,7 @@ def _parsed(text: str) -> Line | None:
     try:
         fields: Line = json.loads(text)
         return fields if type(fields["n"]) is int and type(fields["t"]) is str else None
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         return None
 
 

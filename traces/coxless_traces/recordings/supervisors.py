@@ -140,7 +140,7 @@ def contradictions(log: SupervisorLog, recordings: list[Recording], *, timed: bo
     for file, line, rank, text in log.marked:
         try:
             named = parse_member(text).rank
-        except (ValueError, CorruptStoreError):
+        except ValueError, CorruptStoreError:
             yield Flaw(file, line, f"{text!r}, marked dead, is no member")
             continue
         if named != rank:

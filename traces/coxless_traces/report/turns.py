@@ -16,11 +16,11 @@ class Iteration(NamedTuple):
     number: int
 
     @property
-    def previous(self) -> "Iteration":
+    def previous(self) -> Iteration:
         return self._replace(number=self.number - 1)
 
     @property
-    def next(self) -> "Iteration":
+    def next(self) -> Iteration:
         return self._replace(number=self.number + 1)
 
 

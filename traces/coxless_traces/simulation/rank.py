@@ -53,7 +53,7 @@ class WatchedCrew:
             began, process = world.scheduler.now, world.scheduler.running()
             try:
                 iteration: Iteration = self._crew.advance(ok, holds=holds)
-            except (IterationTimeoutError, StoreUnreachableError):
+            except IterationTimeoutError, StoreUnreachableError:
                 continue
             finally:
                 _check_time(world, process, "advance", began, world.pace.timeout)

@@ -253,7 +253,7 @@ def frozen_heap() -> Iterator[None]:
 def _finalizers_watched(world: World) -> Iterator[None]:
     """Python only prints an error of a finalizer, such as that of a loop which is left. Here it is a fault."""
 
-    def note(unraisable: "sys.UnraisableHookArgs") -> None:
+    def note(unraisable: sys.UnraisableHookArgs) -> None:
         if not world.scheduler.over and not isinstance(unraisable.exc_value, Killed):
             told = "".join(traceback.format_exception(unraisable.exc_value))
             world.observer.say(world.scheduler.now, f"a finalizer has swallowed an error: {told}")

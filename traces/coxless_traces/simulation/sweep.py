@@ -89,7 +89,7 @@ class Guide:
         return replace(parent, faults=mutated(parent.schedule, times, task.setup, chance))
 
 
-def sweep(tasks: Iterable[Task], *, workers: int) -> Generator[tuple[Task, Outcome], None, None]:
+def sweep(tasks: Iterable[Task], *, workers: int) -> Generator[tuple[Task, Outcome]]:
     """Run all of them, and give the results in their order. Whoever stops early ends what still runs."""
     context = multiprocessing.get_context("spawn")
     executor = ProcessPoolExecutor(

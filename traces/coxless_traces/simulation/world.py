@@ -123,7 +123,7 @@ class World:
     def __init__(
         self,
         network: Network,
-        main: Callable[["World", Place], None],
+        main: Callable[[World, Place], None],
         setup: Setup,
         *,
         pace: Pace,

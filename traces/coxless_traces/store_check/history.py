@@ -40,7 +40,7 @@ def check(history: History) -> list[Fault]:
     return faults
 
 
-def _judged(name: str, key: Key, passed: "_Passed") -> Fault | None:
+def _judged(name: str, key: Key, passed: _Passed) -> Fault | None:
     iteration = keys.iteration_of_barrier(name)
     if iteration is not None:
         match name.rpartition(":")[2]:

@@ -102,7 +102,7 @@ def _nobody_wrote(key: Key, iteration: int, token: str, read: Operation, missing
     """
     try:
         ((member, _),) = parse_signatures(iteration, token)
-    except (CorruptStoreError, ValueError):
+    except CorruptStoreError, ValueError:
         return False
     of_it = [one for one in key.history.processes if (one.rank, one.nonce) == (member.rank, member.nonce)]
     return bool(of_it) and sum(one.since <= read.end for one in of_it) < missing

@@ -80,7 +80,7 @@ def history_of(run: list[RecordedLines], log: SupervisorLog) -> History | None:
         try:
             for number, fields in recorded.lines if recorded.kind == "rank" else ():
                 file.read(number, fields)
-        except (_Unreadable, KeyError, TypeError, ValueError, IndexError, AttributeError):
+        except _Unreadable, KeyError, TypeError, ValueError, IndexError, AttributeError:
             return None
         if file.lines:
             files.append(file)

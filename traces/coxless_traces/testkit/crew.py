@@ -140,7 +140,7 @@ def _to_the_end(processes: ForkServer, ranks: int, job: Job, launch: Launch, tim
 
 
 @contextmanager
-def launched(processes: ForkServer, ranks: int, job: Job, launch: Launch) -> Iterator["Ranks"]:
+def launched(processes: ForkServer, ranks: int, job: Job, launch: Launch) -> Iterator[Ranks]:
     """The ranks of a job, ready to run, with a store and a folder of their own for the time of the block."""
     check_replicas(ranks, launch.replica_size)
     with tempfile.TemporaryDirectory(prefix="coxless-test-") as folder, ExitStack() as stack:

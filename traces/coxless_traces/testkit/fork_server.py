@@ -62,7 +62,7 @@ class ForkServer:
         self._server: Popen[bytes] | None = None
         self._running: set[int] = set()
 
-    def preloading(self, modules: str | Sequence[str]) -> "ForkServer":
+    def preloading(self, modules: str | Sequence[str]) -> ForkServer:
         """The server that has imported these modules as well. It is another one, since an import changes a process.
 
         It ends with this one.
@@ -190,7 +190,7 @@ def serve(descriptor: int) -> None:
         while True:
             try:
                 wanted, streams = _receive(end)
-            except (EOFError, ConnectionError):  # the tests are gone
+            except EOFError, ConnectionError:  # the tests are gone
                 os._exit(0)
             answer = _ended() if wanted is None else _fork(wanted)
             if answer == 0:

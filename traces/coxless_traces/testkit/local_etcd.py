@@ -174,7 +174,7 @@ class LocalEtcd:
             with _no_proxy.open(ask, timeout=0.5) as answer:
                 status: dict[str, Any] = json.load(answer)
                 return status
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def _last_words(self) -> str:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture(scope="session")
-def coxless_processes() -> "Iterator[ForkServer]":
+def coxless_processes() -> Iterator[ForkServer]:
     """Starts the processes of the fixtures below."""
     from coxless_traces.testkit.fork_server import ForkServer
 
@@ -32,7 +32,7 @@ def coxless_processes() -> "Iterator[ForkServer]":
 
 
 @pytest.fixture
-def crew(coxless_processes: "ForkServer") -> "RunCrew":
+def crew(coxless_processes: ForkServer) -> RunCrew:
     """A function that runs a crew of real processes, such as `crew(3, train, kill_at("arrive@40"))`."""
     from coxless_traces.testkit.crew import run_crew
 
@@ -40,7 +40,7 @@ def crew(coxless_processes: "ForkServer") -> "RunCrew":
 
 
 @pytest.fixture
-def torchrun(coxless_processes: "ForkServer") -> "RunTorchrun":
+def torchrun(coxless_processes: ForkServer) -> RunTorchrun:
     """A function that runs ranks as torchrun does, without coxless: the reference for `crew`."""
     from coxless_traces.testkit.crew import run_plain
 
@@ -48,7 +48,7 @@ def torchrun(coxless_processes: "ForkServer") -> "RunTorchrun":
 
 
 @pytest.fixture
-def differential(coxless_processes: "ForkServer") -> "RunDifferential":
+def differential(coxless_processes: ForkServer) -> RunDifferential:
     """A function that tests that no fault changes what a job leaves, such as `differential(2, "train.py")`."""
     from coxless_traces.testkit.differential.runs import run_differential
 
@@ -56,7 +56,7 @@ def differential(coxless_processes: "ForkServer") -> "RunDifferential":
 
 
 @pytest.fixture
-def coxless_store(coxless_processes: "ForkServer") -> "Iterator[StoreProcess]":
+def coxless_store(coxless_processes: ForkServer) -> Iterator[StoreProcess]:
     """An empty store in a process of its own. It has an `address`, and can `kill()` and `start()`."""
     from coxless_traces.testkit.store_process import StoreProcess
 

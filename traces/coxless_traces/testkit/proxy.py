@@ -181,7 +181,7 @@ class _Cut(Exception):
 class _Connection:
     """A connection of a rank, and the connection to the store that belongs to it."""
 
-    def __init__(self, forwarder: "_Forwarder", rank: int, client: socket.socket, server: socket.socket) -> None:
+    def __init__(self, forwarder: _Forwarder, rank: int, client: socket.socket, server: socket.socket) -> None:
         self.forwarder, self.rank, self.client, self.server = forwarder, rank, client, server
         self.number: int | None = None
         self.count = 0

@@ -161,7 +161,7 @@ def _do(what: Function | tuple[str, ...]) -> Any:
     # Not runpy, which drops the script's variables before the exit hooks run.
     script = sys.modules["__main__"] = ModuleType("__main__")
     script.__file__ = file = os.path.abspath(what[0])
-    script.__loader__ = SourceFileLoader("__main__", file)
+    vars(script)["__loader__"] = SourceFileLoader("__main__", file)
     exec(compile(Path(file).read_bytes(), file, "exec", dont_inherit=True), vars(script))
     return None
 

@@ -149,7 +149,7 @@ class Node(NamedTuple):
         at = self.cursor(place.thread)
         return place.thread // 2 >= self.upcoming if at is None else at <= place.at
 
-    def after_line(self, run: Run, thread: int) -> "Node":
+    def after_line(self, run: Run, thread: int) -> Node:
         """The node with the thread's next line read."""
         index = bisect_left(self.cursors, (thread, 0))
         at = self.cursors[index][1] + 1
@@ -167,28 +167,28 @@ class Node(NamedTuple):
         process: Process = self.state.ranks[slot.rank].processes[slot.place]
         return process
 
-    def with_shared(self, shared: Shared) -> "Node":
+    def with_shared(self, shared: Shared) -> Node:
         return self._replace(state=State(shared, self.state.ranks))
 
-    def with_rank(self, rank: int, local: Rank) -> "Node":
+    def with_rank(self, rank: int, local: Rank) -> Node:
         ranks = self.state.ranks
         return self._replace(state=State(self.state.shared, (*ranks[:rank], local, *ranks[rank + 1 :])))
 
-    def with_process(self, slot: Slot, process: Process) -> "Node":
+    def with_process(self, slot: Slot, process: Process) -> Node:
         rank, place = slot
         local: Rank = self.state.ranks[rank]
         processes = (*local.processes[:place], process, *local.processes[place + 1 :])
         return self.with_rank(rank, local._replace(processes=processes))
 
-    def with_truth(self, slot: Slot, truth: GroundTruth) -> "Node":
+    def with_truth(self, slot: Slot, truth: GroundTruth) -> Node:
         rank, place = slot
         local: Rank = self.state.ranks[rank]
         return self.with_rank(rank, local._replace(truths=(*local.truths[:place], truth, *local.truths[place + 1 :])))
 
-    def with_alive(self, rank: int, recordings: tuple[int, ...]) -> "Node":
+    def with_alive(self, rank: int, recordings: tuple[int, ...]) -> Node:
         return self._replace(alive=(*self.alive[:rank], recordings, *self.alive[rank + 1 :]))
 
-    def with_actions(self, *actions: Action) -> "Node":
+    def with_actions(self, *actions: Action) -> Node:
         return self._replace(actions=(*self.actions, *actions))
 
 

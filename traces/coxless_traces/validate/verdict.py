@@ -9,7 +9,7 @@ get its reply when its patience has run out.
 """
 
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from coxless_model.runs import itf
 from coxless_traces.conformance.data_parallel.recorded import check_updates
@@ -82,7 +82,7 @@ class Verdict(NamedTuple):
     """How many of them were made again after a restart of the whole job."""
     files: tuple[str, ...] = ()
     """The ranks' files that were judged."""
-    runs: tuple["Verdict", ...] = ()
+    runs: tuple[Verdict, ...] = ()
     """If the folder has several runs: the verdict on each. This one is the worst of them, with the sums."""
     savepoints: bool = False
     """The updates are the savepoints of an elastic function, not steps of an optimizer."""
@@ -129,7 +129,7 @@ def validate(folder: Path, progress: Progress = no_progress) -> Verdict:
     if len(verdicts) == 1:
         return verdicts[0]
     summed = ("lines", "explained", "wrong_suspicions", "steps_back", "updates", "repeated")
-    sums = {name: sum(getattr(verdict, name) for verdict in verdicts) for name in summed}
+    sums: dict[str, Any] = {name: sum(getattr(verdict, name) for verdict in verdicts) for name in summed}
     unchecked = tuple(dict.fromkeys(why for verdict in verdicts for why in verdict.unchecked))
     worst = min(verdicts, key=lambda one: _WORST_FIRST.index(one.code))
     return worst._replace(runs=tuple(verdicts), unchecked=unchecked, **sums)

@@ -141,7 +141,7 @@ def clear_dtensor_caches() -> None:
 def _clearer(module: str, name: str) -> Callable[[], object]:
     try:
         found: Callable[[], object] = reduce(getattr, name.split("."), import_module(f"{_DTENSOR}.{module}"))  # type: ignore[assignment]
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         raise CoxlessError(
             f"torch {torch.__version__} has no {_DTENSOR}.{module}.{name}, which coxless.elastic needs to use DTensor "
             f"with a new process group. It was tested with torch {TESTED}: install that version"

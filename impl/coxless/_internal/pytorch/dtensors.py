@@ -1,5 +1,7 @@
 """DTensors, without the import of their package, which takes a second."""
 
+from __future__ import annotations
+
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, TypeGuard
@@ -10,7 +12,7 @@ if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor
 
 
-def is_dtensor(value: object) -> "TypeGuard[DTensor]":
+def is_dtensor(value: object) -> TypeGuard[DTensor]:
     """Whether it is one."""
     kind = getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", None)
     return kind is not None and isinstance(value, kind)

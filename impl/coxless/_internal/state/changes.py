@@ -5,9 +5,8 @@ Its inputs are what the set-up built then, what the training made of that, and w
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
-_Key = TypeVar("_Key")
 _LISTED, _ROWS, _WIDTH = 6, 16, 40
 """The most changes in a sentence, applied ones in a table, and characters of a value."""
 
@@ -32,14 +31,14 @@ class Change(NamedTuple):
     saved: object = UNKNOWN
 
 
-def compare(
-    then: Mapping[_Key, Any],
-    saved: Mapping[_Key, Any],
-    now: Mapping[_Key, Any],
-    name: Callable[[_Key], str] = "`{}`".format,
+def compare[Key](
+    then: Mapping[Key, Any],
+    saved: Mapping[Key, Any],
+    now: Mapping[Key, Any],
+    name: Callable[[Key], str] = "`{}`".format,
     *,
     applies: bool = True,
-) -> dict[_Key, Change]:
+) -> dict[Key, Change]:
     """Return the edits by key. One applies if the training has left its value alone, and `applies` allows it."""
     return {
         key: Change(name(key), then[key], value, applies and same(saved[key], then[key]), saved[key])
@@ -48,7 +47,7 @@ def compare(
     }
 
 
-def applied(changes: Mapping[_Key, Change]) -> dict[_Key, Any]:
+def applied[Key](changes: Mapping[Key, Change]) -> dict[Key, Any]:
     """Return the new values that replace saved ones."""
     return {key: each.now for key, each in changes.items() if each.applies}
 
@@ -93,7 +92,7 @@ def table(changes: Iterable[Change]) -> list[str]:
         for name in names if len(names) < 3 else [f"{names[0]} and {len(names) - 1} more"]:
             rows.append((name, values[0], values[1], values[2], "applies" if applies else "NOT APPLIED"))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    lines = ["  ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in rows]
     return lines + [f"and {omitted} more"] * bool(omitted)
 
 

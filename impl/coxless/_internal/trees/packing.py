@@ -189,7 +189,7 @@ def parsed(shape: str) -> Any:
     """The JSON of a shape. Raises CorruptStateError."""
     try:
         return json.loads(shape)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise no_state(shape) from None
 
 

@@ -96,4 +96,4 @@ def has_nan(tensor: Tensor) -> bool:
 def same_trees(tree: object, other: object) -> bool:
     """Whether two trees have the same structure and the same bits."""
     (text, tensors), (other_text, others) = (pack(mapped(each, Tensor.cpu)) for each in (tree, other))
-    return text == other_text and all(map(same_bits, tensors, others))
+    return text == other_text and all(map(same_bits, tensors, others, strict=False))

@@ -80,7 +80,7 @@ def _explain(key: str, value: bytes) -> tuple[tuple[int, list[tuple[int, str]]],
         if match := re.fullmatch(pattern, key):
             try:
                 words = decode(match[match.re.groups], value.decode("latin-1"))
-            except (CorruptStoreError, ValueError):
+            except CorruptStoreError, ValueError:
                 words = "CORRUPT, no rank wrote this"
             return (place, natural), what.format(*map(_shortened, match.groups())) + (words and f": {words}")
     what = "a record of the launchers" if _OF_LAUNCHERS.search(key) else "not a key of the protocol"

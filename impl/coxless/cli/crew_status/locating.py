@@ -5,7 +5,6 @@ import socket
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from coxless.cli.crew_status.source import Reading, Source
 from coxless.errors import StoreUnreachableError
@@ -18,8 +17,6 @@ from coxless.storage.objects import locate
 from coxless.storage.ownership import read_leases, read_owner
 from coxless.stores.address import TcpAddress, is_local, parse
 from coxless.stores.blocking_calls import Attempt
-
-T = TypeVar("T")
 
 _FOLDER_LIMIT = 10.0
 """Seconds."""
@@ -43,7 +40,7 @@ class JobSource(Source):
         self._can_move = isinstance(given, TcpAddress)
         self._members = [given] if isinstance(given, TcpAddress) else []
 
-    def ask(self, question: Callable[[Reading], T]) -> T:
+    def ask[T](self, question: Callable[[Reading], T]) -> T:
         """As `Source.ask`."""
         try:
             if self._can_move:

@@ -146,7 +146,7 @@ def _published(look: Look) -> tuple[Member, Savepoints] | None:
     try:
         found = json.loads(text)
         told: Savepoints = typed(Savepoints, found, _is_plausible)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     members = [member for member, _ in look.members] or look.heartbeats  # without a register there is no list
     member = next((each for each in members if str(each) == found.get("member")), None)

@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import TypeVar
 
 from torch.distributed import DistStoreError
 
@@ -18,8 +17,6 @@ from coxless.protocol.values import corrupt
 from coxless.stores.address import kind_at, normalized
 from coxless.stores.blocking_calls import Attempt
 from coxless.stores.kinds import Readable, StoreKind
-
-T = TypeVar("T")
 
 CONNECT_LIMIT = timedelta(seconds=3)
 """How long connecting may take."""
@@ -50,7 +47,7 @@ class Reading:
         """Return all keys, or None if the store cannot list them."""
         try:
             return self._kind.list_keys(self._store)
-        except (AttributeError, NotImplementedError, UnicodeDecodeError):
+        except AttributeError, NotImplementedError, UnicodeDecodeError:
             return None
 
     def values(self, keys: Sequence[str]) -> dict[str, str]:
@@ -85,7 +82,7 @@ class Source:
         self._reading: Reading | None = None
         self._socket: socket.socket | None = None
 
-    def ask(self, question: Callable[[Reading], T]) -> T:
+    def ask[T](self, question: Callable[[Reading], T]) -> T:
         """Return the answer to the question.
 
         Raises:

@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from torch.distributed import Store
 
@@ -19,8 +19,6 @@ from coxless.protocol.operations import ConnectionBroken
 from coxless.runtime.run_identity import digest_of
 from coxless.stores.connection import Connection, LazyConnection, quiet_connection
 from coxless.stores.torch_stores import address
-
-T = TypeVar("T")
 
 PREFIX = "coxless_doctor/"
 SILENCE = 20.0
@@ -144,7 +142,7 @@ class Board:
                 time.sleep(_POLL)
         self._connection.close()
 
-    def ask(self, question: Callable[[Connection], T]) -> T:
+    def ask[T](self, question: Callable[[Connection], T]) -> T:
         """Call `question` until the store has answered it."""
         connection, deadline = self._connection, time.monotonic() + self._patience
         try:

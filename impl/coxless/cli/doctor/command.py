@@ -1,5 +1,7 @@
 """The command line of `coxless doctor`."""
 
+from __future__ import annotations
+
 import math
 import os
 import re
@@ -105,7 +107,7 @@ def _as_seconds(context: click.Context, parameter: click.Parameter, seconds: flo
     help="How long a collective may take. Each check with ranks gets twice as long.",
 )
 def doctor(
-    placement: "Placement",
+    placement: Placement,
     backend: str,
     device: str | None,
     checkpoint: str | None,
@@ -173,7 +175,7 @@ def doctor(
     sys.exit(0 if healthy else 1)
 
 
-def _arrive(opened: ExitStack, placement: "Placement", seconds: float) -> "Place":
+def _arrive(opened: ExitStack, placement: Placement, seconds: float) -> Place:
     """Meet the other hosts as the launchers of a torchrun line do. Where the job runs, its store has the port."""
     if placement.rendezvous is None:
         return opened.enter_context(placed(placement))

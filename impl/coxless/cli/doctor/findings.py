@@ -4,11 +4,10 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
 from itertools import combinations, groupby
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from coxless.runtime.peers.links import INTERFACE, Address
 
-K = TypeVar("K")
 _NAMED = 8
 """So many hosts or links are named in a sentence."""
 
@@ -217,7 +216,7 @@ def _troubles(outcomes: Mapping[int, Outcome], size: int, fix: str) -> list[Find
     return [Finding(Level.FAILED, f"there is no result of {ranks_text(unknown)}")] if unknown else []
 
 
-def _grouped(pairs: Iterable[tuple[K, str]]) -> dict[str, list[K]]:
+def _grouped[K](pairs: Iterable[tuple[K, str]]) -> dict[str, list[K]]:
     groups: dict[str, list[K]] = {}
     for each, value in pairs:
         groups.setdefault(value, []).append(each)

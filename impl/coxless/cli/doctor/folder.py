@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from coxless.cli.doctor.findings import Finding, Host, Level
 from coxless.errors import CheckpointError
@@ -17,8 +16,6 @@ from coxless.storage.objects import Url, locate
 from coxless.stores.blocking_calls import Attempt
 from coxless.training.restart.folder_check import check_folder
 from coxless.training.restart.mount import suspect_of
-
-T = TypeVar("T")
 
 HANG = 10.0
 """A file system that has not answered for so long (s) hangs."""
@@ -98,7 +95,7 @@ class Folder:
         warnings = of_mount, trouble and f"with DataParallel, {trouble}"
         return [Finding(Level.WARNING, each) for each in warnings if each]
 
-    def _within(self, limit: float, action: Callable[[], T]) -> T:
+    def _within[T](self, limit: float, action: Callable[[], T]) -> T:
         attempt = Attempt(action)
         if not attempt.ended(limit):
             self._hangs = True

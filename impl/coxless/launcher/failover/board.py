@@ -4,7 +4,7 @@ import json
 import logging
 from collections.abc import Callable
 from datetime import timedelta
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from torch.distributed import Store
 
@@ -16,8 +16,6 @@ from coxless.protocol.operations import ConnectionBroken
 from coxless.runtime.moving import HOST_KEY
 from coxless.stores.connection import Connection, LazyConnection
 from coxless.stores.outage import Outage
-
-T = TypeVar("T")
 
 TERM = "coxless_failover:term"
 """The latest `Term` that the launcher of this store knows. It may name another store."""
@@ -88,7 +86,7 @@ class Board:
         """The connection itself, for other keys than the board's."""
         return self._connection.get()
 
-    def get(self, kind: type[T], key: str) -> T | None:
+    def get[T](self, kind: type[T], key: str) -> T | None:
         """Read a record."""
         self._last_read = self._connection.get()
         return parsed(kind, self._last_read.read(key))

@@ -73,7 +73,7 @@ def sample_of(path: str) -> bytes | None:
     """The bytes by which a file is compared; None if it is missing or no regular file. Raises OSError."""
     try:
         status = os.stat(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     if not stat.S_ISREG(status.st_mode):  # a read would take a pipe's data
         return None

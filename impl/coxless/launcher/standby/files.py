@@ -31,7 +31,7 @@ def stamp(file: str) -> str:
     """What changes when a file is edited or replaced, as Python's bytecode cache assumes too; "" if it is missing."""
     try:
         status = os.stat(file)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     return f"{status.st_ino} {status.st_size} {status.st_mtime_ns}"
 
@@ -45,7 +45,7 @@ def globals_of(module: str) -> dict[str, Any]:
     """Those of an imported module; empty if there are none. A lazy module stays unloaded."""
     try:
         return dict(object.__getattribute__(sys.modules[module], "__dict__"))
-    except (KeyError, AttributeError):
+    except KeyError, AttributeError:
         return {}
 
 

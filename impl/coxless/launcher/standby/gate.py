@@ -107,7 +107,7 @@ class VariableGate:
         imported: Mapping[str, Imported],
         learned: Iterable[Import],
         known: Collection[tuple[str, str | None]],
-        cold: "ColdStart",
+        cold: ColdStart,
     ) -> None:
         """learned: the imports of the journals. The other arguments are as in `Gate`."""
         self._known, self._cold, self._at_start = known, cold, dict(os.environ)

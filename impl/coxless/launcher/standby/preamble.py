@@ -126,6 +126,6 @@ class Preamble:
         try:
             text = "".join(linecache.getlines(file)) or Path(file).read_bytes()  # the cache has the snapshot
             self._effects[file] = first_effect(text, is_main=module == "__main__")
-        except (OSError, SyntaxError, ValueError, RecursionError):  # compiled, or in an archive
+        except OSError, SyntaxError, ValueError, RecursionError:  # compiled, or in an archive
             self._effects[file] = 1
         return True

@@ -163,14 +163,14 @@ class Preloader:
         read, write, watching = variables.__getitem__, variables.__setitem__, True
         names, written = set[str](), set[str]()
 
-        def reading(environ: "os._Environ[str]", key: str) -> str:
+        def reading(environ: os._Environ[str], key: str) -> str:
             if watching:
                 names.add(name := os.fsdecode(key) if isinstance(key, bytes) else key)
                 if name in varying:
                     self._refuse(_READS.format(name), begun=True)
             return read(environ, key)
 
-        def writing(environ: "os._Environ[str]", key: str, value: str) -> None:
+        def writing(environ: os._Environ[str], key: str, value: str) -> None:
             write(environ, key, value)
             written.add(key)
 

@@ -74,7 +74,7 @@ def parse_claim(text: str | None) -> Claim | None:
     try:
         found = json.loads(text or "")
         claim = Claim(**{name: found[name] for name in Claim._fields})
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         return None
     return claim if list(map(type, claim)) == list(map(type, Claim())) else None
 

@@ -35,7 +35,7 @@ def _thread_is_exiting(pid: int, thread: str, *, gone: bool = False) -> bool:
     try:
         with open(f"{PROC}/{pid}/task/{thread}/stat", "rb", buffering=0) as file:
             return bool(int(file.read(1024).rpartition(b")")[2].split(None, _FLAGS + 1)[_FLAGS]) & _PF_EXITING)
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return gone
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return False

@@ -85,7 +85,7 @@ def updated(
 class CrewView:
     """One look at a crew. Each part is read once, when it is needed. Raises ConnectionBroken and CorruptStoreError."""
 
-    def __init__(self, connection: Connection, prefix: str, before: "CrewView | None" = None) -> None:
+    def __init__(self, connection: Connection, prefix: str, before: CrewView | None = None) -> None:
         self._connection, self._prefix = connection, prefix
         text = self.read(keys.REGISTER)
         record = None if text is None else parse_record(text)

@@ -369,7 +369,7 @@ class Crew:
                 iteration = self._advance(
                     ok, holds, began, self._timeout if timeout is None else timeout.total_seconds()
                 )
-        except (IterationTimeoutError, StoreUnreachableError):
+        except IterationTimeoutError, StoreUnreachableError:
             self.waited(time.monotonic() - began)  # the advance that ends the iteration knows only its own time
             if timeout is None:  # a caller with a timeout of its own expects this, and calls again
                 self._tell_ending(sys.exception())

@@ -84,7 +84,7 @@ def _call_at_exit(function: Callable[..., None]) -> None:
     try:
         # Runs before the other threads are joined. `atexit` is too late to start one.
         threading._register_atexit(function, early=True)  # type: ignore[attr-defined]
-    except (AttributeError, RuntimeError):
+    except AttributeError, RuntimeError:
         atexit.register(function, early=False)
 
 

@@ -1,7 +1,7 @@
 """The interface of adapters, and the table of the classes that have one."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, ClassVar, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple
 
 from torch import Tensor
 
@@ -130,11 +130,10 @@ class Adapter:
         raise StateMismatchError(f"the state of a {type(self.target).__name__} cannot be divided among other ranks")
 
 
-_A = TypeVar("_A", bound=type[Adapter])
 _registered: dict[type | str, type[Adapter]] = {}
 
 
-def register(*kinds: type | str) -> Callable[[_A], _A]:
+def register[A: type[Adapter]](*kinds: type | str) -> Callable[[A], A]:
     """Return a class decorator that registers an `Adapter` subclass for these classes and their subclasses.
 
     It applies to what `track` or a Trainer is given, and to the layers of their modules. The adapter of the nearest
@@ -150,7 +149,7 @@ def register(*kinds: type | str) -> Callable[[_A], _A]:
     if not (kinds and all(named)):
         raise TypeError(f"register is given {kinds!r}: write @register(Engine), or @register('package.module.Engine')")
 
-    def decorate(adapter: _A) -> _A:
+    def decorate(adapter: A) -> A:
         if not (isinstance(adapter, type) and issubclass(adapter, Adapter)):
             raise TypeError(f"{adapter!r} cannot be registered: derive it from coxless.adapters.Adapter")
         _registered.update(dict.fromkeys(kinds, adapter))

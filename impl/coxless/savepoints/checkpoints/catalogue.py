@@ -102,7 +102,7 @@ def cover(parts: Iterable[str], ranks: int) -> list[str] | None:
 class Found:
     """What there is of one savepoint."""
 
-    step: "Step"
+    step: Step
     saved: Saved
     parts: list[str]
     """Those with a record that are not known to be damaged."""

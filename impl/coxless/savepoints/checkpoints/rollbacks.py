@@ -37,7 +37,7 @@ def read(folder: Place) -> tuple[Rollback, ...]:
         if ROLLBACKS in files.names_in(folder):  # an outage
             raise
         return ()
-    except (ValueError, TypeError, LookupError):
+    except ValueError, TypeError, LookupError:
         raise CheckpointError(
             f"{folder / ROLLBACKS} is damaged, so it is not known which checkpoints were set aside. Delete that file, "
             "and choose a checkpoint with --resume-from"

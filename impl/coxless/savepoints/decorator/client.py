@@ -11,7 +11,7 @@ from torch import Tensor
 from coxless._internal.codec import encode
 from coxless.errors import CoxlessError
 from coxless.savepoints import messages, trees
-from coxless.savepoints.calls import Ask, Call, Park, R, Unparked, Written, decode
+from coxless.savepoints.calls import Ask, Call, Park, Unparked, Written, decode
 from coxless.savepoints.decorator.options import Options
 from coxless.savepoints.decorator.unwinding import Reenter
 from coxless.savepoints.messages import ABORTED
@@ -88,7 +88,7 @@ class ElasticClient(Client):
             self.iteration += 1
         return differing
 
-    def exchange(self, call: Call[R]) -> tuple[R, list[int]]:
+    def exchange[R](self, call: Call[R]) -> tuple[R, list[int]]:
         """As `Client.exchange`. The launcher ends a start by closing its connections."""
         bounded: Call[Any] = call
         if self._archives and isinstance(bounded, Ask):

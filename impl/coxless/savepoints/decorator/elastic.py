@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import fields, replace
 from datetime import timedelta
-from typing import Any, ParamSpec, TypeVar, overload
+from typing import Any, overload
 
 import torch.distributed as dist
 
@@ -26,17 +26,15 @@ from coxless.savepoints.inferred_state.script.inputs import Inputs
 from coxless.savepoints.rank.client.client import NotProtectedError
 from coxless.savepoints.rank.session import current, is_attached, warn_once
 
-P = ParamSpec("P")
-R = TypeVar("R")
 _ALONE = {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
 _NO_MASTER = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500"}
 """What a script reads of its launcher. Nothing listens at that port."""
 
 
 @overload
-def elastic(function: Callable[P, R], /) -> Callable[P, R]: ...
+def elastic[**P, R](function: Callable[P, R], /) -> Callable[P, R]: ...
 @overload
-def elastic(
+def elastic[**P, R](
     *,
     wait: timedelta | None = ...,
     timeout: timedelta = ...,
@@ -125,7 +123,7 @@ def elastic(
     """
     options = Options(wait, timeout, max_attempts, checkpoint, every, keep, compare_every, start_over)
 
-    def decorate(function: Callable[P, R]) -> Callable[P, R]:
+    def decorate[**P, R](function: Callable[P, R]) -> Callable[P, R]:
         lazy = (inspect.isgeneratorfunction, inspect.iscoroutinefunction, inspect.isasyncgenfunction)
         if not callable(function) or any(test(function) for test in lazy):
             raise TypeError(

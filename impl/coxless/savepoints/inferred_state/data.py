@@ -9,10 +9,9 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from torch import Tensor, nn
-from typing_extensions import override
 
 from coxless.savepoints._internal.introspection.kinds import Kind
 from coxless.savepoints.inferred_state.variables.attributes import Attributes

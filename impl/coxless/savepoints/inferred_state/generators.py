@@ -10,9 +10,7 @@ Patches:
 import functools
 import random
 import sys
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from coxless._internal.trees.generators import StateReader, state_of
 from coxless.savepoints.inferred_state.variables.bulk import memory

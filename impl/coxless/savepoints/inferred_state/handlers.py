@@ -9,9 +9,7 @@ Patches:
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from coxless.savepoints._internal.introspection.kinds import NUMERIC, Kind, fields, remove_field, set_field
 from coxless.savepoints._internal.observers import observing

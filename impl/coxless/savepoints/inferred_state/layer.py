@@ -3,9 +3,7 @@
 from collections.abc import Callable, Mapping
 from functools import partial
 from types import FrameType
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from coxless.savepoints._internal.observers import observing
 from coxless.savepoints._internal.pytorch.switches import switches

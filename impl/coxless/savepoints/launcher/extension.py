@@ -1,8 +1,7 @@
 """Savepoints as the `Extension` of a supervisor."""
 
 from collections.abc import Callable, Mapping
-
-from typing_extensions import override
+from typing import override
 
 from coxless.launcher.command_line import arguments_of, project_of, script_of
 from coxless.launcher.extension import Extension, Launch, Status

@@ -44,7 +44,7 @@ _TERMINATE = STACK_SIGNAL + 2
 class _Handler:
     """Stands before the script's handler, which it keeps as `own`."""
 
-    def __init__(self, handle: Callable[["_Handler", int, FrameType | None], None], own: Any) -> None:
+    def __init__(self, handle: Callable[[_Handler, int, FrameType | None], None], own: Any) -> None:
         self._handle, self.own = handle, own
 
     def __call__(self, number: int, frame: FrameType | None) -> None:

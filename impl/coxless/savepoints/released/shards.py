@@ -44,7 +44,7 @@ def newest(folder: Path | Url, rank: int) -> Callable[[int], Tree] | None:
         path = indexes[0][0]
         try:
             state_of = _verified(indexes, rank)
-        except (CheckpointError, MemoryError):
+        except CheckpointError, MemoryError:
             raise
         except Exception as error:  # whatever damage does to a file, an older one may be whole
             if getattr(error, "errno", None) not in (None, ENOENT, EINVAL):  # another rank may not meet this error

@@ -103,7 +103,7 @@ class Openings:
         root = self._layout.openings
         try:
             self._watch = Watch(self._cluster, self._lease, root, root[:-1] + b"0", limit=None, deadline=deadline)
-        except (Unanswered, Refused):  # then each caller asks etcd itself, and gets the error
+        except Unanswered, Refused:  # then each caller asks etcd itself, and gets the error
             return
         threading.Thread(target=self._listen, args=(self._watch,), name="coxless-etcd-barriers", daemon=True).start()
 
@@ -129,7 +129,7 @@ class Openings:
                         expectations = list(self._expected.get(key, ())) if self._watch is watch else []
                     for expectation in expectations:
                         expectation.opened(revision)
-        except (Unanswered, Refused, TimeoutError):
+        except Unanswered, Refused, TimeoutError:
             with self._lock:
                 if self._watch is watch:
                     self._end()

@@ -255,7 +255,7 @@ class Cluster:
             answer = self._stub(member, ALARM, False)(
                 rpc.AlarmRequest(), timeout=limit, metadata=self._metadata(deadline)
             )
-        except (grpc.RpcError, Unanswered, Refused, ValueError):
+        except grpc.RpcError, Unanswered, Refused, ValueError:
             return False
         return any(each.alarm == rpc.AlarmType.NOSPACE for each in answer.alarms)
 

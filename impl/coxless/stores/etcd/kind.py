@@ -1,5 +1,7 @@
 """The `StoreKind` of an EtcdStore. It imports gRPC only when a store is created."""
 
+from __future__ import annotations
+
 import sys
 from datetime import timedelta
 from typing import TYPE_CHECKING
@@ -28,7 +30,7 @@ class EtcdStoreKind(StoreKind):
         """Parse an etcd:// address. Raises ValueError if it is malformed."""
         return parse_etcd(address)
 
-    def connect(self, address: str, timeout: timedelta) -> "EtcdStore":
+    def connect(self, address: str, timeout: timedelta) -> EtcdStore:
         """Return an EtcdStore that is connected to the address, with `timeout` for connecting and for each operation.
 
         Raises:
@@ -48,7 +50,7 @@ class EtcdStoreKind(StoreKind):
         except DistError as error:  # out of reach, or it refuses the login
             raise StoreUnreachableError(str(error)) from None
 
-    def connect_to_read(self, address: str, timeout: timedelta) -> "EtcdView":
+    def connect_to_read(self, address: str, timeout: timedelta) -> EtcdView:
         """Return a read-only view of the store at the address, which neither creates nor renews the keys' lease.
 
         Raises CoxlessError if the extra `coxless[etcd]` is not installed, and ValueError for a bad address.
@@ -60,11 +62,11 @@ class EtcdStoreKind(StoreKind):
             raise _missing(parsed, error) from None
         return EtcdView(parsed, timeout)
 
-    def address_of(self, store: "EtcdStore") -> str:
+    def address_of(self, store: EtcdStore) -> str:
         """Return the store's address as `etcd://endpoints/run`, without the login and the options."""
         return str(store.etcd)
 
-    def lack_of_space(self, store: "EtcdStore | EtcdView", timeout: timedelta) -> str | None:
+    def lack_of_space(self, store: EtcdStore | EtcdView, timeout: timedelta) -> str | None:
         """Return a warning with advice if etcd is full or near its quota; otherwise None."""
         from coxless.stores.etcd.space import warning
 

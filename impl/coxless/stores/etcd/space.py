@@ -47,7 +47,7 @@ class Space(NamedTuple):
     """Whether the alarm NOSPACE is raised, so that etcd refuses writes."""
 
     @classmethod
-    def of(cls, status: Any) -> "Space":
+    def of(cls, status: Any) -> Space:
         """Parse etcd's StatusResponse."""
         told = [field.data for field in UnknownFieldSet(status) if field.field_number == _QUOTA_FIELD]
         quota = getattr(status, "dbSizeQuota", 0) or (told[0] if told else 0)
@@ -87,7 +87,7 @@ def space_in_metrics(address: EtcdAddress, endpoint: str, limit: float) -> Space
             found = dict(re.findall(rb"^(etcd_\w+) (\S+)$", web.getresponse().read(), re.MULTILINE))
         size, in_use, quota = (int(float(found[name])) for name in _METRICS)
         return Space(size, in_use, quota if quota > 0 else None, alarm=False)
-    except (OSError, KeyError, ValueError, http.client.HTTPException):
+    except OSError, KeyError, ValueError, http.client.HTTPException:
         return None
 
 

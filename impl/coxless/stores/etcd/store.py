@@ -42,7 +42,7 @@ _random = random.SystemRandom()  # drawing from the global generator would chang
 # torch keeps the C++ half of a store alive, but not its Python half: PrefixStore("p", EtcdStore(…)) would call methods
 # that are gone. So every store stays in this table until it is closed. That costs little: the connections belong to the
 # session.
-_alive: dict[int, "EtcdStore"] = {}
+_alive: dict[int, EtcdStore] = {}
 
 
 class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
@@ -87,7 +87,7 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
         self.set_timeout(timeout)
         _alive[id(self)] = self
 
-    def clone(self) -> "EtcdStore":
+    def clone(self) -> EtcdStore:
         """Return another store for the same address, which shares this store's keys.
 
         If the keys were lost, for example because their lease expired, the clone works again, but without the old keys.

@@ -104,7 +104,8 @@ class Ahead:
         forked = self._loader.num_workers > 0 and context.get_start_method() == "fork"
         self._loader.worker_init_fn = partial(begin_worker, self._begin, forked)
         with no_garbage_collection():  # a forked worker must not collect garbage before `begin_worker`
-            return iter(self._loader)
+            loaded: Iterator[Loaded] = iter(self._loader)
+        return loaded
 
 
 class _Tasks:

@@ -103,7 +103,7 @@ def _weight_of(piece: Any, weight: Callable[[Any], Any]) -> float:
     own = weight(piece)
     try:
         number = float(own)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         number = math.nan
     if not (math.isfinite(number) and number >= 0):
         raise ValueError(f"the weight of a micro-batch is {own!r}: return one number of 0 or more, such as its tokens")

@@ -386,7 +386,7 @@ class Context(ABC):
 
     def _has_loaded_optimizer(self) -> bool:
         """Whether the loop body has called `load_state_dict` of an optimizer, which replaces its `state`."""
-        return any(map(operator.is_not, self.optimizer_states, states_of(self.state.optimizer)))
+        return any(map(operator.is_not, self.optimizer_states, states_of(self.state.optimizer), strict=False))
 
     def publish_result(self) -> None:
         """If a training loop has just ended, record in the store at which global step, and wait briefly for the write.

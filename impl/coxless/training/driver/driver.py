@@ -62,7 +62,7 @@ class Driver(Context):
 
     _loop: object = None  # the `token` that `turns` got for the loop that the script is in
 
-    def turns(self, total: int, token: object) -> Generator[Step | None, None, None]:
+    def turns(self, total: int, token: object) -> Generator[Step | None]:
         """Run a training loop up to global step `total`, and yield a `Step` for each attempt at an update.
 
         Also yield None after each attempt, once the ranks have committed or rejected it. `token` is any unique object;

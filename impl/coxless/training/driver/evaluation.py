@@ -97,7 +97,7 @@ class Evaluation:
 def _as_tensor(leaf: Any) -> Tensor:
     try:
         return torch.as_tensor(leaf, dtype=torch.float64, device="cpu")
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise TypeError(
             f"the function of evaluate() returns a {type(leaf).__name__}: return the sums over its batch, as a number, "
             "a tensor, or a tuple or dictionary of them"

@@ -2,17 +2,14 @@
 
 import sys
 from collections.abc import Callable, Generator, Iterator
-from typing import TypeVar
 
 from coxless._internal.introspection.bytecode import is_unwinding
 
-T = TypeVar("T")
 
-
-class Loop(Iterator[T]):
+class Loop[T](Iterator[T]):
     """Wraps a generator to notice a `break` at once, even if a progress bar keeps the generator alive."""
 
-    def __init__(self, items: Generator[T, None, None], left: Callable[[bool], None]) -> None:
+    def __init__(self, items: Generator[T], left: Callable[[bool], None]) -> None:
         """Wraps `items`. On an early exit `left` is called, with True if an exception has caused it."""
         self._items, self._left = items, left
 

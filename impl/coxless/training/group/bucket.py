@@ -196,7 +196,7 @@ class Bucket:
     def gradients(self) -> list[Tensor | None]:
         """Returns each parameter's `.grad`; if all are views of the buffer, a list of one flat tensor spanning them."""
         gradients = [parameter.grad for parameter in self.parameters]
-        return [self._sums] if all(map(operator.is_, gradients, self._views)) else gradients
+        return [self._sums] if all(map(operator.is_, gradients, self._views, strict=False)) else gradients
 
     def reclaim(self) -> None:
         """Clones the gradients that are still views of the buffer, since the next all-reduce overwrites it."""

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
-
-T = TypeVar("T")
 
 
 class Alone:
@@ -37,7 +35,7 @@ class Alone:
         """Return whether `flag` is true on all ranks of this replica. `place` is a name for the call, equal on all."""
         return all(self.gather(place, flag))
 
-    def decide(self, place: str, function: Callable[[], T]) -> T:
+    def decide[T](self, place: str, function: Callable[[], T]) -> T:
         """Call `function` on the first rank of this replica, and return its result, a JSON value, on all its ranks.
 
         If it raises CollectiveError, all of them do. `place` names the call, and must be the same on all of them.

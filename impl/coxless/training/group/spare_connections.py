@@ -31,7 +31,7 @@ class Spares:
             if not guard_of(origin).is_stale(clone) and probe.ended(PATIENCE):
                 probe.result()
                 return clone
-        except (LookupError, OSError, RuntimeError):
+        except LookupError, OSError, RuntimeError:
             pass  # there is none, or it was cut
         return fresh_clone(origin)
 

@@ -39,7 +39,7 @@ class Lookout:
         with self._lock:
             try:
                 return self._ask(self._connection.get(), self._crew.iteration)
-            except (CoxlessError, ConnectionBroken, ReferenceError):
+            except CoxlessError, ConnectionBroken, ReferenceError:
                 self._detector.pause()
                 return None
 

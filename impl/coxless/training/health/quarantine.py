@@ -39,7 +39,7 @@ class SumCadence(NamedTuple):
     period: int = 0
     """The greatest common divisor of the gaps between the sums so far; 0 after a single one."""
 
-    def after(self, position: int) -> "SumCadence":
+    def after(self, position: int) -> SumCadence:
         """Return a new `SumCadence` that also accounts for a call of `trainer.sum` at global step `position`."""
         return SumCadence(position, 0 if self.last is None else math.gcd(self.period, position - self.last))
 

@@ -381,7 +381,7 @@ class Checkpoints:
         """
         try:
             saved = _read(self.folder / _name(position))
-        except (CheckpointError, MemoryError):
+        except CheckpointError, MemoryError:
             raise
         except Exception:  # noqa: BLE001  (damage can cause any error)
             return None

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any, BinaryIO, Generic, NamedTuple, TypeVar
+from typing import Any, BinaryIO, NamedTuple
 
 from coxless.protocol.text import printable
 from coxless.storage import activity
@@ -21,7 +21,6 @@ from coxless.storage.objects import Url
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 THREAD = "coxless-folder"
 """The name of the threads that touch a folder."""
@@ -110,7 +109,7 @@ class InPieces:
         return getattr(self._file, name)
 
 
-class Errand(Generic[T]):
+class Errand[T]:
     """An I/O task that starts at once on a daemon thread, so that a hung file system cannot block the process."""
 
     def __init__(self, work: Callable[[], T]) -> None:
@@ -170,14 +169,14 @@ class Mount:
         self._before_probe: list[Errand[Any]] = []
         self._pause = self._probe_at = 0.0
 
-    def start(self, work: Callable[[], T]) -> Errand[T]:
+    def start[T](self, work: Callable[[], T]) -> Errand[T]:
         """Start `work` on a daemon thread, watch it for hangs, and return its `Errand`."""
         errand = Errand(work)
         with self._lock:
             self._open.append(errand)
         return errand
 
-    def call(self, work: Callable[[], T], *, grace: float, waiting: Callable[[], object]) -> T:
+    def call[T](self, work: Callable[[], T], *, grace: float, waiting: Callable[[], object]) -> T:
         """Run `work` on a daemon thread, wait as long as it makes progress, and return its result.
 
         Args:

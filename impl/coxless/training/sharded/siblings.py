@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
@@ -31,7 +31,6 @@ from coxless.training.state.transfer import broadcast_state
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 _ROW = 512
 """The bytes that each rank sends in a `gather`. A longer value costs a second collective."""
 _LEAVING = "the end"
@@ -149,7 +148,7 @@ class Siblings(Alone):
                 return list(places), list(signalled), list(values)
             width = needed
 
-    def decide(self, place: str, function: Callable[[], T]) -> T:
+    def decide[T](self, place: str, function: Callable[[], T]) -> T:
         """Call `function` only on this replica's lowest rank, and return its result, a JSON value, on all its ranks.
 
         A CollectiveError from `function` is raised on all of them. `place` names the call, and must be equal on all.

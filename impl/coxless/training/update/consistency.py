@@ -78,7 +78,11 @@ class Consistency:
         not compared in this step.
         """
         fingerprints, now, then = self._state.fingerprints(), self._state.parameters(), self.parameters
-        same = fingerprints == self._fingerprints and len(now) == len(then) and all(map(operator.is_, now, then))
+        same = (
+            fingerprints == self._fingerprints
+            and len(now) == len(then)
+            and all(map(operator.is_, now, then, strict=False))
+        )
         return same, (*halves(fingerprints[0]), *halves(fingerprints[1]), *halves(digest or 0))
 
     def check_structure(self, iteration: IterationLike, rows: Sequence[Row]) -> None:

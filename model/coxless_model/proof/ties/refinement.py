@@ -334,7 +334,7 @@ def _may_delete(s: State, q: Process) -> Formula:
 
 def _same_store(s: State, other: State) -> Formula:
     return And(
-        *map(equal, s.register(), other.register()),
+        *map(equal, s.register(), other.register(), strict=False),
         s.arrived is other.arrived or s.every(lambda k, m, f: equal(s.arrived(k, m, f), other.arrived(k, m, f))),
         s.counted is other.counted or s.every(lambda k, m: equal(s.counted(k, m), other.counted(k, m))),
         s.counter is other.counter or s.every(lambda m: equal(s.counter(s.rank(m)), other.counter(s.rank(m)))),

@@ -84,7 +84,7 @@ def execute(path: Path, p: Value, operation: Operation) -> tuple[State, Any]:
 
 
 def _is(place: tuple[Value, ...], *these: Any) -> Formula:
-    return And(*map(equal, place, map(plain, these)))
+    return And(*map(equal, place, map(plain, these), strict=False))
 
 
 def _released(path: Path, members: List, counted: Any) -> str | None:

@@ -48,7 +48,7 @@ def _same(one: Any, other: Any) -> Formula:
     if isinstance(one, Symbol) or isinstance(other, Symbol):
         return one.equals(other) if isinstance(one, Symbol) else other.equals(one)
     if isinstance(one, tuple) and isinstance(other, tuple):
-        return len(one) == len(other) and And(*map(_same, one, other))
+        return len(one) == len(other) and And(*map(_same, one, other, strict=False))
     return bool(one == other)
 
 

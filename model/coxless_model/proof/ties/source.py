@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import ast
 import builtins
+import copy
 import inspect
 import traceback
 from collections.abc import Callable, Iterator, Mapping
@@ -109,7 +110,7 @@ class Functions:
                 exec(compile(code, inspect.getfile(module), "exec"), names)  # with the `annotations` of this file
             case ast.ClassDef(name="Indexed") if module is values:
                 text = [each for each in node.body if not _is_docstring(each)]
-                if ast.unparse(ast.ClassDef(**(vars(node) | {"body": text}))) != ast.unparse(ast.parse(INDEXED)):
+                if ast.unparse(copy.replace(node, body=text)) != ast.unparse(ast.parse(INDEXED)):
                     raise Refused("`Indexed` is taken for a tuple, but its text is not that in proof/ties/source.py")
                 names[node.name] = self._python.tuple_
             case ast.ClassDef() if (kind := vars(module).get(node.name)) in TUPLES:
@@ -320,7 +321,12 @@ class _Rewriter(ast.NodeTransformer):
         """`f(x) for x in xs if g(x)` becomes `<name>(xs, lambda each: [f(x) for x in each if g(x)])`, of one each."""
         self.generic_visit(node)
         (loop,) = node.generators
-        element = ast.Tuple([node.key, node.value], ast.Load()) if isinstance(node, ast.DictComp) else node.elt
+        if not isinstance(node, ast.DictComp):
+            element = node.elt
+        elif node.value is None:
+            raise Refused("a comprehension that unpacks with `**` has no formula: name its keys and values")
+        else:
+            element = ast.Tuple([node.key, node.value], ast.Load())
         one = ast.comprehension(loop.target, ast.Tuple([ast.Name("<each>", ast.Load())], ast.Load()), loop.ifs, 0)
         arguments = ast.arguments([], [ast.arg("<each>")], None, [], [], None, [])
         return _call(name, loop.iter, ast.Lambda(arguments, ast.ListComp(element, [one])))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Iterator
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import z3
 
@@ -28,7 +28,6 @@ from coxless_model.proof.logic import (
 from coxless_model.proof.state import State
 from coxless_model.spec import values
 
-T = TypeVar("T")
 EFFORT = 50_000
 """The most that z3 may do to rule out a branch, in its own unit. Where it gives up, the branch is run."""
 
@@ -84,7 +83,7 @@ class Path:
         self.used.append(what)
         return before
 
-    def cases(self, body: Callable[[], T]) -> list[tuple[Formula, T]]:
+    def cases[T](self, body: Callable[[], T]) -> list[tuple[Formula, T]]:
         """Every way through the body of a loop, with its condition. The path itself takes none of its branches."""
         outside = dict(vars(self))
         found: list[tuple[Formula, T]] = []
@@ -116,7 +115,7 @@ class Path:
         return True
 
 
-def paths(state: State, run: Callable[[Path], T], hint: Formula) -> Iterator[tuple[Formula, T | None]]:
+def paths[T](state: State, run: Callable[[Path], T], hint: Formula) -> Iterator[tuple[Formula, T | None]]:
     """Every way through the function: its condition, and its result.
 
     A branch that contradicts the hint is not run, and has None for a result. The caller has to prove it impossible, so
@@ -253,7 +252,7 @@ class Record(values.Record):
         if not isinstance(other, values.Record):
             return False
         epoch: Any = self.epoch
-        return bool(epoch.path.branch(And(*map(equal, map(plain, self), map(plain, other)))))
+        return bool(epoch.path.branch(And(*map(equal, map(plain, self), map(plain, other), strict=False))))
 
     def __ne__(self, other: object) -> bool:
         return not self == other

@@ -158,4 +158,4 @@ def _spread(sources: Mapping[int, tuple[int, ...]], machines: Sequence[int], cop
     for chosen in keepers:
         kept = [each for some in keepers for each in some]
         chosen.extend(sorted((each for each in machines if each not in chosen), key=kept.count)[: copies - len(chosen)])
-    return tuple(map(Placed, sources, sources.values(), map(tuple, keepers)))
+    return tuple(map(Placed, sources, sources.values(), map(tuple, keepers), strict=False))

@@ -117,7 +117,7 @@ class Machine(NamedTuple):
     stalled: str = ""
     broken: bool = False
 
-    def becomes(self, at: str, copies: tuple[Copy, ...], **fields: Any) -> "Machine":
+    def becomes(self, at: str, copies: tuple[Copy, ...], **fields: Any) -> Machine:
         """The machine in another phase, with only what outlives a start and a plan."""
         kept = {
             name: getattr(self, name) for name in ("leaving", "writes", "ending", "stalled", "broken", "has_trained")
@@ -243,16 +243,16 @@ class Job(NamedTuple):
     def present(self) -> tuple[int, ...]:
         return tuple(each for each in self.members if self.machines[each].at in (RECOVERING, TRAINING))
 
-    def put(self, who: int, machine: Machine) -> "Job":
+    def put(self, who: int, machine: Machine) -> Job:
         return self._replace(machines=(*self.machines[:who], machine, *self.machines[who + 1 :]))
 
-    def change(self, who: int, **fields: Any) -> "Job":
+    def change(self, who: int, **fields: Any) -> Job:
         return self.put(who, self.machines[who]._replace(**fields))
 
-    def vote(self, who: int, vote: int | str) -> "Job":
+    def vote(self, who: int, vote: int | str) -> Job:
         return self._replace(votes=(*self.votes[:who], vote, *self.votes[who + 1 :]))
 
-    def spend(self, budget: str) -> "Job":
+    def spend(self, budget: str) -> Job:
         return self._replace(budgets=self.budgets._replace(**{budget: getattr(self.budgets, budget) - 1}))
 
     def saved_at(self, tick: int) -> Saved:

@@ -18,15 +18,13 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from subprocess import DEVNULL, PIPE, STDOUT, Popen
-from typing import Literal, Self, TypeVar
+from typing import Literal, Self
 
 import pytest
 
 from coxless_traces.testkit.local_etcd import find_etcd
 from tests.project.tiers import QUICK_START
 from tests.project.tiers.polling import until
-
-T = TypeVar("T")
 
 PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"])
 PATIENCE = 120.0
@@ -390,7 +388,7 @@ class Cluster:
 
     # --- Waiting
 
-    def until(self, condition: Callable[[], T], what: str, seconds: float = PATIENCE) -> T:
+    def until[T](self, condition: Callable[[], T], what: str, seconds: float = PATIENCE) -> T:
         """The first true value of `condition`. If none comes in time, the test fails with the end of every log."""
         return until(condition, lambda: f"{what}\n{self.logs()}", seconds=seconds)
 

@@ -52,7 +52,7 @@ def await_the_others(connection: Any) -> None:
     until(lambda: connection.peek(connection.parts_of(keys.count(2))[0]) == str(SIZE - 1))
 
 
-def frozen_rank(pipe: Pipe, address: str, case: "Case") -> None:
+def frozen_rank(pipe: Pipe, address: str, case: Case) -> None:
     """The process that will be frozen. It ends when it has rejoined."""
     os.environ["COXLESS_FAULT"] = f"stop@{case.fault}"
     with crew_of(address, FROZEN_RANK, SIZE, patience=PATIENCE, join_timeout=case.join_timeout) as crew:

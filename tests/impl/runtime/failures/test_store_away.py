@@ -77,7 +77,7 @@ def state_of(model: nn.Module, optimizer: torch.optim.Optimizer) -> State:
 
 
 def same(one: State, other: State) -> bool:
-    return len(one) == len(other) and all(map(torch.equal, one, other))
+    return len(one) == len(other) and all(map(torch.equal, one, other, strict=True))
 
 
 def saved_and_loaded(rank: Rank) -> State:

@@ -21,7 +21,7 @@ ALIVE = on.Process(pids=(77,))
 def plan_of(action=Action.START, machines=4, **fields):
     """Each machine keeps its part of `SAVED`, and that of the one before."""
     keepers = [(place, (place + 1) % machines) for place in range(machines)]
-    parts = tuple(map(Placed, PARTS, keepers, keepers))
+    parts = tuple(map(Placed, PARTS, keepers, keepers, strict=False))
     return Plan(action, Past("job", 5, machines, 2 * machines), MACHINES[:machines], SAVED, parts)._replace(**fields)
 
 

@@ -59,7 +59,7 @@ class Writers:
             assert time.monotonic() < deadline, "nobody gets on"
             time.sleep(0.02)
 
-    def __enter__(self) -> "Writers":
+    def __enter__(self) -> Writers:
         for thread in self._threads:
             thread.start()
         self.await_progress()

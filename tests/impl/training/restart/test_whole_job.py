@@ -99,7 +99,7 @@ def test_a_job_that_is_killed_as_a_whole_goes_on_to_the_bits_of_one_that_was_not
     names = {"torch": torch, "model": torch.nn.Linear(8, 1)}
     monkeypatch.chdir(tmp_path)
     exec(code(1), names)
-    assert all(map(torch.equal, names["model"].parameters(), expected.parameters()))
+    assert all(map(torch.equal, names["model"].parameters(), expected.parameters(), strict=True))
 
 
 @pytest.mark.long

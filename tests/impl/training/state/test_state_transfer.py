@@ -278,7 +278,7 @@ def test_a_teacher_that_follows_the_model_does_so_once_for_each_position(store: 
     (smooth, written), (teacher, again) = run(False), run(True)
     assert torch.equal(smooth.weight, teacher.weight)
     assert torch.equal(again[2], again[3]), "a checkpoint has it as before the step"
-    assert all(map(torch.equal, written, [*again[:2], *again[3:]]))
+    assert all(map(torch.equal, written, [*again[:2], *again[3:]], strict=True))
 
 
 def test_what_is_too_large_to_be_put_back_is_told_when_it_has_changed(

@@ -206,26 +206,26 @@ class World(NamedTuple):
         assert isinstance(process, Process)
         return process
 
-    def put(self, rank: int, process: Process | int) -> "World":
+    def put(self, rank: int, process: Process | int) -> World:
         """Return a copy of the job's state in which `rank` runs `process`; an int is the exit code of an ended rank."""
         return self._replace(processes=(*self.processes[:rank], process, *self.processes[rank + 1 :]))
 
-    def but(self, rank: int, **fields: Any) -> "World":
+    def but(self, rank: int, **fields: Any) -> World:
         """Return a copy of the job's state in which the given fields of the rank's process are replaced."""
         return self.put(rank, self.of(rank)._replace(**fields))
 
-    def note(self, **fields: Any) -> "World":
+    def note(self, **fields: Any) -> World:
         """Return a copy of the job's state with new values in `ghost`, the history that only property checks read."""
         return self._replace(ghost=self.ghost._replace(**fields))
 
-    def require(self, holds: object, name: str, wrong: str) -> "World":
+    def require(self, holds: object, name: str, wrong: str) -> World:
         """Check a property: return this state if `holds` is true, and otherwise a copy that records a violation.
 
         `name` is the property, such as "T1", and `wrong` is the error message. Only the first violation is kept.
         """
         return self if holds or self.ghost.wrong else self.note(wrong=(name, wrong))
 
-    def changes(self, after: "World") -> Iterator[str]:
+    def changes(self, after: World) -> Iterator[str]:
         """Yield a line for each change from this state to `after`, for printing a counterexample."""
         for rank, now in enumerate(after.processes):
             if _told(now) != (self.processes and _told(self.processes[rank])):
@@ -234,7 +234,7 @@ class World(NamedTuple):
             if getattr(self, name) != (new := getattr(after, name)):
                 yield f"{name}: {getattr(new, 'copy', new)}"
 
-    def spend(self, budget: str) -> "World":
+    def spend(self, budget: str) -> World:
         """Return a copy of the job's state with 1 deducted from the fault or restart count `budget`, e.g. "crashes"."""
         left = self.budgets._replace(**{budget: getattr(self.budgets, budget) - 1})
         if budget != "restarts":

@@ -51,7 +51,7 @@ _SHORTEST_WAIT, _SHORT_WAIT, _PER_RANK = 0.005, 0.025, 0.001
 class CrewReplica(Replica):
     """Runs a real `Crew`, with a simulated clock and threads, as the counterpart of one process of the model."""
 
-    def __init__(self, state: RankState, lockstep: "CrewLockstep") -> None:
+    def __init__(self, state: RankState, lockstep: CrewLockstep) -> None:
         super().__init__(state, lockstep.target.open())
         self._lockstep = lockstep
         self.caller = Caller(state.rank, lockstep.system.setting, self._perform, self._serve)

@@ -216,7 +216,7 @@ def reads_early(process: Process, action: Action) -> bool:
 class Lockstep:
     """Runs the library's protocol code along a run of the model, from its initial state, and compares each step."""
 
-    def __init__(self, system: Hardened, target: Target, new_replica: "NewReplica | None" = None) -> None:
+    def __init__(self, system: Hardened, target: Target, new_replica: NewReplica | None = None) -> None:
         self.system = system
         self.target = target
         self.new_replica: NewReplica = new_replica or in_this_process

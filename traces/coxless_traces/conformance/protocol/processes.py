@@ -81,7 +81,7 @@ def serve(pipe: Pipe, address: str, rank: int, world_size: int, min_ranks: int) 
     while True:
         try:
             what, argument, drawn = pipe.recv()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             return
         answer: object = failed
         if failed is None:
@@ -142,7 +142,7 @@ class RemoteReplica(Replica):
                     f"the process of rank {rank} has not answered {what!r} within {ANSWER_LIMIT:.0f} s"
                 )
             answer: Any = self._pipe.recv()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             self.process.join()
             code = self.process.exitcode
             raise RankProcessError(

@@ -61,7 +61,7 @@ def _search(
 
     try:
         agrees()
-    except (Exception, _Stop):
+    except Exception, _Stop:
         if not (found or errors or watch.is_over()):
             raise
     if found:

@@ -49,7 +49,7 @@ Request = Operation | ListKeys
 class Server(NamedTuple):
     """The two callbacks behind a fake store client: one is told of each new connection, and one answers requests."""
 
-    connect: Callable[["SteppedStore"], object]
+    connect: Callable[[SteppedStore], object]
     serve: Callable[[Request, float], Any]
     """Answers a request. It gets the request and how long (s) it may wait, and returns the reply."""
 
@@ -68,7 +68,7 @@ class SteppedStore:
         """Whether the crew knows that this connection is broken. On a real one, a call could get an old reply."""
         self.runs_server = False
 
-    def clone(self) -> "SteppedStore":
+    def clone(self) -> SteppedStore:
         server = self._later.pop(0) if self._later else self._server
         clone = SteppedStore(server)
         server.connect(clone)

@@ -36,7 +36,7 @@ class StuckError(Exception):
 
 
 class _Running(threading.local):
-    process: "VirtualProcess | None" = None
+    process: VirtualProcess | None = None
 
 
 _running = _Running()
@@ -93,7 +93,7 @@ _replacements = _Replacements()
 
 
 @contextlib.contextmanager
-def inside(process: "VirtualProcess | None") -> Iterator[None]:
+def inside(process: VirtualProcess | None) -> Iterator[None]:
     """Make the library use this virtual process's clock and threads during the block; with None, the real ones."""
     before, _running.process = _running.process, process
     try:

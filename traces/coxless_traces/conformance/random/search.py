@@ -34,7 +34,7 @@ class Search:
         *,
         length: int,
         coverage: Coverage | None = None,
-        on_step: Callable[["Search"], None] = lambda search: None,
+        on_step: Callable[[Search], None] = lambda search: None,
     ) -> None:
         """Prepare a random search for a failing run of the model, without starting it.
 

@@ -23,10 +23,10 @@ class Job:
     """Faults have left only parts of its first checkpoints, and it has refused to start from step 0."""
     archived: int = 0
     """The highest step that was seen whole in the folder."""
-    latest: "Start | None" = None
+    latest: Start | None = None
     """The latest start that has committed."""
     committed_at: float = -math.inf
-    launches: dict["Start | None", tuple["Start", float]] = field(default_factory=dict)
+    launches: dict[Start | None, tuple[Start, float]] = field(default_factory=dict)
     """The last commit of each launch. Without a folder, machines that hear nothing of the job begin a second one."""
     has_bug: bool = False
     hangs: Counter[int] = field(default_factory=Counter)
@@ -45,7 +45,7 @@ class Launcher:
     ranks: dict[int, Process] = field(default_factory=dict)
     """By their local rank."""
     rescue: Path | None = None
-    launch: "Start | None" = None
+    launch: Start | None = None
     """The first start of the launchers with which it has trained, and of those before them."""
     position: int = 0
     """Of the last savepoint that it has committed or resumed."""

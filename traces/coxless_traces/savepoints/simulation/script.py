@@ -147,7 +147,7 @@ class Script:
             position = position or tree["position"]
             if self._is_plain:
                 break
-            if not all(map(torch.equal, tree[SHARED], _state(position, rank))):
+            if not all(map(torch.equal, tree[SHARED], _state(position, rank), strict=False)):
                 self._observer.say(f"the slot of rank {rank} has other bytes than those of position {position}")
         return position
 

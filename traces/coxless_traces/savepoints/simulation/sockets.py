@@ -34,7 +34,7 @@ class LanSockets(Socket):
         """The Unix sockets that listen."""
         self.ports: dict[tuple[Machine, type, int], Port] = {}
 
-    def _socket(self, family: int, kind: int = socket.SOCK_STREAM) -> "End":
+    def _socket(self, family: int, kind: int = socket.SOCK_STREAM) -> End:
         if family == socket.AF_UNIX:
             return End(self)
         return Port(self) if kind == socket.SOCK_STREAM else _Datagrams(self)
@@ -49,13 +49,13 @@ class LanSockets(Socket):
         self._scheduler.sleep(self.lan.lookup_time)
         return address[0], str(address[1])
 
-    def create_server(self, address: Address, **_: object) -> "Port":
+    def create_server(self, address: Address, **_: object) -> Port:
         port = Port(self)
         port.bind(address)
         port.accepts = port.arrive
         return port
 
-    def reach(self, address: Address, timeout: float) -> "Port":
+    def reach(self, address: Address, timeout: float) -> Port:
         """Wait for the handshake with a listener. Raises OSError."""
         lan, scheduler = self.lan, self._scheduler
         host, deadline = lan.resolve(address[0]), scheduler.now + timeout
@@ -71,7 +71,7 @@ class LanSockets(Socket):
             raise _error(errno.ECONNREFUSED)
         return port
 
-    def create_connection(self, address: Address, timeout: float) -> "Port":
+    def create_connection(self, address: Address, timeout: float) -> Port:
         listener, end = self.reach(address, timeout), Port(self)
         assert listener.accepts is not None
         end.peer = Port(self, listener)
@@ -80,10 +80,10 @@ class LanSockets(Socket):
         listener.accepts(end.peer)
         return end
 
-    def send_fds(self, end: "End", data: object, descriptors: Sequence[int]) -> None:
+    def send_fds(self, end: End, data: object, descriptors: Sequence[int]) -> None:
         end.peer.arrive(list(map(self._duplicate, descriptors)))
 
-    def recv_fds(self, end: "End", *_: int) -> tuple[bytes, list[int]]:
+    def recv_fds(self, end: End, *_: int) -> tuple[bytes, list[int]]:
         return b"", end.take() or []
 
     def expire(self) -> None:
@@ -97,7 +97,7 @@ class LanSockets(Socket):
 class End:
     """A Unix socket, and what all sockets have in common."""
 
-    def __init__(self, sockets: LanSockets, listener: "End | None" = None) -> None:
+    def __init__(self, sockets: LanSockets, listener: End | None = None) -> None:
         self._module, self._lan, self._number = sockets, sockets.lan, len(sockets.ends)
         self.owner: Any = listener.owner if listener else self._lan.scheduler.running()
         self.peer = self
@@ -140,7 +140,7 @@ class End:
     def listen(self, backlog: int) -> None:
         """It does once it is bound."""
 
-    def accept(self) -> tuple["End", None]:
+    def accept(self) -> tuple[End, None]:
         return self.take(), None
 
     def connect(self, address: object) -> None:

@@ -142,7 +142,7 @@ class _Client(SimulatedStore):
         lan.scheduler.sleep(2 * lan.lookup_time)
         self.check([])  # the constructor pings
 
-    def clone(self) -> "_Client":
+    def clone(self) -> _Client:
         return _Client(self.host, self.port, timeout=self.timeout)
 
 

@@ -82,7 +82,7 @@ class Saved(NamedTuple):
     parts: dict[str, Flat]
 
     @classmethod
-    def of(cls, state: Mapping[str, Any]) -> "Saved":
+    def of(cls, state: Mapping[str, Any]) -> Saved:
         """Copy the parts of a checkpoint that are compared."""
         names = ("model", "buffers", "modes", "optimizer", "scheduler", "registered", "values")
         parts = {name: flat(state.get(name) or {}, name) for name in names}

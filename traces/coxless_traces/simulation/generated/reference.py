@@ -50,7 +50,7 @@ class Replica(Job):
         set_generator_states(states)
         return parts
 
-    def make_trainer(self, crew: Any, *arguments: Any, **options: Any) -> "Trainer":
+    def make_trainer(self, crew: Any, *arguments: Any, **options: Any) -> Trainer:
         self._trainer = Trainer(self, *arguments, **options)
         return self._trainer
 
@@ -119,7 +119,7 @@ class Step:
 
     roster: Roster
 
-    def __init__(self, trainer: "Trainer") -> None:
+    def __init__(self, trainer: Trainer) -> None:
         self._trainer, self._replica, self.position = trainer, trainer.replica, trainer.position
         self.weight, self.metric = 1.0, None
         self.before = _buffers(trainer.model)

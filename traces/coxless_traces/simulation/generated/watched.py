@@ -39,7 +39,7 @@ class Job(ABC):
     """For the checkpoints."""
     nccl: Any = None
     """A backend that fails as NCCL does."""
-    trainer: "WatchedTrainer"
+    trainer: WatchedTrainer
     _crew: Any = None
 
     def run(self, train: Train, crew: Any) -> None:
@@ -49,7 +49,7 @@ class Job(ABC):
         FunctionType(train.__code__, train.__globals__ | names)(crew, self)
         self.trainer.next_call()
 
-    def _watched(self, *arguments: Any, **options: Any) -> "WatchedTrainer":
+    def _watched(self, *arguments: Any, **options: Any) -> WatchedTrainer:
         self.trainer = WatchedTrainer(self, *arguments, **options)
         return self.trainer
 
@@ -195,12 +195,12 @@ class WatchedTrainer:
     def state_dict(self) -> None:
         self._job.saved(self._trainer)
 
-    def steps(self, total: int) -> Iterator["WatchedStep"]:
+    def steps(self, total: int) -> Iterator[WatchedStep]:
         self.next_call()
         self._loops += 1
         return map(self._begin, self._trainer.steps(total))  # a generator would hide a `break` from the library
 
-    def _begin(self, step: Any) -> "WatchedStep":
+    def _begin(self, step: Any) -> WatchedStep:
         self._place, self._ordinal, self._is_averaged = self._place._replace(position=step.position), 0, False
         self._job.began(self._place, step)
         self._job.saw(self.site(STATE), self._state, in_attempt=False)

@@ -47,7 +47,7 @@ class Task:
 
     __slots__ = ("deaf", "done", "greenlet", "ident", "joined", "name", "process", "turn")
 
-    def __init__(self, process: "Process", name: str, ident: int) -> None:
+    def __init__(self, process: Process, name: str, ident: int) -> None:
         self.process = process
         self.name = name
         self.ident = ident

@@ -88,7 +88,7 @@ class Etcd(Listener):
     def _renew_all(self) -> None:
         self._expires = {lease: self._scheduler.now + ttl for lease, ttl in self.data.leases.items()}
 
-    def _call(self, link: Link, method: str, call: "Call") -> None:
+    def _call(self, link: Link, method: str, call: Call) -> None:
         scheduler = self._scheduler
         if scheduler.now < self._elected:
             link.reply((call, NO_LEADER))
@@ -100,7 +100,7 @@ class Etcd(Listener):
         answer = self._answer(method, call)
         link.reply((call, answer if isinstance(answer, tuple) else self._with_header(answer)))
 
-    def _late(self, cluster: int, method: str, call: "Call") -> None:
+    def _late(self, cluster: int, method: str, call: Call) -> None:
         if cluster == self._id and method == "Txn":
             self._transaction(call)
 
@@ -109,7 +109,7 @@ class Etcd(Listener):
         answer.header.revision = answer.header.revision or self.data.revision
         return answer
 
-    def _answer(self, method: str, call: "Call") -> Any:
+    def _answer(self, method: str, call: Call) -> Any:
         data, request = self.data, call.request
         match method:
             case "Txn":
@@ -135,7 +135,7 @@ class Etcd(Listener):
                 return rpc.LeaseRevokeResponse()
         return ("UNIMPLEMENTED", f"the simulated etcd has no {method}")
 
-    def _transaction(self, call: "Call") -> Any:
+    def _transaction(self, call: Call) -> Any:
         request, (member, revision, until) = call.request, self._behind
         past = self.data.at(revision) if call.member == member and self._scheduler.now < until else None
         if past is not None and all(each.HasField("request_range") for each in (*request.success, *request.failure)):

@@ -47,7 +47,7 @@ class Gloo:
             (gloo_sockets.keep_gloo_alive, self._keep_alive),
         ]
 
-    def like_nccl(self, store: Any, index: int, size: int, timeout: timedelta) -> "AbortableGroup":
+    def like_nccl(self, store: Any, index: int, size: int, timeout: timedelta) -> AbortableGroup:
         """A `backend` for `DataParallel` that fails as NCCL does."""
         group: AbortableGroup = type("Nccl", (AbortableGroup,), {"gloo": self})(store, index, size, timeout)
         return group
@@ -90,7 +90,7 @@ class Prefixed:
 class Work:
     """One peer's part in one collective."""
 
-    def __init__(self, peer: "Peer", tensor: torch.Tensor, source: Source, into: torch.Tensor, splits: Splits) -> None:
+    def __init__(self, peer: Peer, tensor: torch.Tensor, source: Source, into: torch.Tensor, splits: Splits) -> None:
         self.tensor, self.source, self._into, self.splits = tensor.detach(), source, into.detach(), splits
         self._peer, self._scheduler = peer, peer.network.scheduler
         self._until = self._scheduler.now + peer.timeout

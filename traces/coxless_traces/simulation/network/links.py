@@ -90,7 +90,7 @@ class Network:
 class Link:
     """A connection between one client and the server. Messages arrive in the order in which they were sent."""
 
-    def __init__(self, server: "Listener", network: Network, owner: Process) -> None:
+    def __init__(self, server: Listener, network: Network, owner: Process) -> None:
         self.server = server
         self.network = network
         self.owner = owner

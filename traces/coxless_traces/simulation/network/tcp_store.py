@@ -153,7 +153,7 @@ class SimulatedStore:
         """Close the connection."""
         self.link.close()
 
-    def clone(self) -> "SimulatedStore":
+    def clone(self) -> SimulatedStore:
         """Return a client with a connection of its own."""
         fresh = SimulatedStore(self._server, self._network)
         fresh.timeout = self.timeout

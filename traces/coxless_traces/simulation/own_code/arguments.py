@@ -17,7 +17,7 @@ def as_bytes(value: object) -> bytes:
         return bytes(value)
     try:
         return str.encode(value)  # type: ignore[arg-type]
-    except (TypeError, UnicodeError):
+    except TypeError, UnicodeError:
         raise TypeError(f"the store takes str or bytes, not {value!r:.60}") from None
 
 

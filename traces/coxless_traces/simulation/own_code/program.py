@@ -131,7 +131,7 @@ def _places(top: str) -> list[Path]:
         return []
     try:
         spec = importlib.util.find_spec(top)
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return []
     places = () if spec is None else spec.submodule_search_locations or [spec.origin or ""]
     return [Path(each) for each in places if Path(each).is_absolute()]

@@ -22,7 +22,7 @@ def first_difference(trace: CodeTrace, store: Store) -> str | None:
                 if each.what not in (*_VALUES, *_OTHERS):
                     raise TypeError
                 real = _perform(each, store)
-            except (TypeError, AttributeError, IndexError, UnicodeError):
+            except TypeError, AttributeError, IndexError, UnicodeError:
                 raise ValueError(f"{each.said} is no call of a store: save the trace again") from None
             if real != each.reply:
                 return f"{each.where}: the real store answers {each.said} with {real!r:.200}, not {each.answer}"

@@ -52,7 +52,7 @@ class Run:
         self,
         job: Job,
         faults: Sequence[Fault],
-        connect: Callable[["Run"], object],
+        connect: Callable[[Run], object],
         patience: int,
         budget: float,
         baseline: Baseline | None,
@@ -87,7 +87,7 @@ class Run:
         self._calm = self._lost = self._longest = 0.0
         self._error: BaseException | None = None
 
-    def go(self) -> "Run":
+    def go(self) -> Run:
         """Run to the end. Raises UncheckableCodeError."""
         computer, collects = self.computer, gc.isenabled()
         gc.disable()  # a finalizer must not run in the thread of another process
@@ -306,7 +306,7 @@ class Run:
         where = self._where([(frame, frame.f_lineno)] if frame else [])
         try:
             new = properties.entry_of(rank.number, rank.restarts, value)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             wanted = "yield the number of the iteration, or the number and the ranks that take part"
             self._stop(error=UncheckableCodeError(f"{where}: the code yields {value!r:.60}: {wanted}"))
         together = "" if new.participants is None else f" with the ranks {list(new.participants)}"

@@ -42,7 +42,7 @@ class Runner:
     def installed(self) -> Iterator[None]:
         """Patch the real process for the simulation during the block."""
 
-        def report(unraisable: "sys.UnraisableHookArgs") -> None:
+        def report(unraisable: sys.UnraisableHookArgs) -> None:
             if not isinstance(unraisable.exc_value, Killed):
                 hook(unraisable)
 

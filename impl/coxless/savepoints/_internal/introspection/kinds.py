@@ -18,15 +18,13 @@ from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from itertools import chain
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
 from coxless.savepoints._internal.introspection.libraries import belongs_to_process, is_machinery
 from coxless.savepoints._internal.pytorch.switches import Switch
-
-_T = TypeVar("_T")
 
 ATOMS = frozenset({type(None), bool, int, float, str})
 """Types that stand in a tree as they are."""
@@ -98,12 +96,12 @@ _COLLECTIONS: tuple[type[Any], ...] = (list, collections.deque, tuple, *SETS)
 _ADDRESS_BITS = id(object()).bit_length()
 
 
-def _per_class(function: Callable[[type], _T]) -> Callable[[type], _T]:
+def _per_class[T](function: Callable[[type], T]) -> Callable[[type], T]:
     """A cache that keeps no class alive: one that is defined in the training function can hold the model."""
-    known: dict[int, tuple[_T, object]] = {}
+    known: dict[int, tuple[T, object]] = {}
 
     @functools.wraps(function)
-    def cached(cls: type) -> _T:
+    def cached(cls: type) -> T:
         if (key := id(cls)) not in known:
             known[key] = function(cls), weakref.ref(cls, lambda _: known.pop(key, None))
         return known[key][0]
@@ -186,7 +184,7 @@ def fields(value: Any) -> Mapping[Any, Any]:
     if isinstance(value, types.CellType | ContextVar):
         try:
             return {"value": value.get()} if isinstance(value, ContextVar) else {"cell_contents": value.cell_contents}
-        except (ValueError, LookupError):
+        except ValueError, LookupError:
             return {}
     if isinstance(value, ctypes._SimpleCData | Switch):
         return {"value": value.value}

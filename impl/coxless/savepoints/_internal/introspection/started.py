@@ -42,7 +42,7 @@ def _entry_point(file: str) -> set[str]:
     """
     try:
         nodes = list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return set()
     if any(
         isinstance(each, _DEFINITIONS) or (type(each) is ast.Name and type(each.ctx) is ast.Store) for each in nodes

@@ -4,7 +4,7 @@ import gc
 import itertools
 import types
 from collections.abc import Collection, Iterator
-from typing import Any
+from typing import Any, cast
 
 from coxless._internal.introspection import frames
 from coxless._internal.introspection.heap import instances
@@ -23,7 +23,7 @@ def counting_wrapper(iterator: object, classes: Collection[type] = COUNTING) -> 
     for each in instances(*classes):
         if not _is_one_of(type(each), classes) or not _leads_to(each, iterator, between):
             continue
-        if type(each) is not zip or not all(map(_resumes, each.__reduce__()[1])):
+        if type(each) is not zip or not all(map(_resumes, cast(Any, each).__reduce__()[1])):
             return type(each).__name__
     return None
 

@@ -66,7 +66,7 @@ class NcclStatus:
                 for name, status in json.loads(dump(includeCollectives=False))["pg_status"].items():
                     stages = "enqueued", "started", "completed"
                     found[f"{backend} {name}"] = [int(status[f"last_{stage}_collective"]) for stage in stages]
-            except (RuntimeError, TypeError, ValueError, LookupError):  # a torch with another format
+            except RuntimeError, TypeError, ValueError, LookupError:  # a torch with another format
                 del self._dumps[backend]
         return found
 

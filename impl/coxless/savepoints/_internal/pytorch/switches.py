@@ -87,5 +87,5 @@ def switches() -> dict[str, Switch]:
 def _read(get: Callable[[], Any]) -> Any:
     try:
         return get()
-    except (AttributeError, RuntimeError):  # This torch lacks it, or the script has mixed the two APIs for TF32.
+    except AttributeError, RuntimeError:  # This torch lacks it, or the script has mixed the two APIs for TF32.
         return None

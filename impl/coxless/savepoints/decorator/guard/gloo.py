@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -18,8 +18,6 @@ from coxless._internal.pytorch.error_texts import is_of_the_network, reason_of
 from coxless.savepoints.decorator.guard.channel import POINT_TO_POINT, BrokenTransferError, Transfer, outputs_of
 from coxless.stores.blocking_calls import start_in_torch
 from coxless.training.group.pending_work import Background, disconnect
-
-T = TypeVar("T")
 
 
 class GlooChannel:
@@ -80,7 +78,7 @@ def _classified(error: RuntimeError) -> RuntimeError:
     return BrokenTransferError(reason_of(error)) if is_of_the_network(str(error)) else error
 
 
-def _classifying(call: Callable[[], T]) -> T:
+def _classifying[T](call: Callable[[], T]) -> T:
     try:
         return call()
     except RuntimeError as error:

@@ -3,10 +3,9 @@
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from types import FrameType
-from typing import Any
+from typing import Any, override
 
 from torch import nn
-from typing_extensions import override
 
 from coxless._internal.introspection.bytecode import assignments
 from coxless.savepoints._internal.introspection.libraries import Without

@@ -1,11 +1,10 @@
 """What one loop has changed outside of the explicit state."""
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, override
 
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
-from typing_extensions import override
 
 from coxless._internal.introspection import frames
 from coxless._internal.trees.mapping import mapped

@@ -7,9 +7,7 @@ Patches:
 import sys
 import weakref
 from collections.abc import Iterator
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from coxless.savepoints._internal.pytorch.switches import Switch
 from coxless.savepoints.inferred_state.script.frame_variables import script_variables

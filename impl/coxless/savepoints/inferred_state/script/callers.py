@@ -8,9 +8,7 @@ import types
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from types import FrameType
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from coxless._internal.introspection import bytecode, frames
 from coxless._internal.introspection.frames import caller, frames_between, is_called_from

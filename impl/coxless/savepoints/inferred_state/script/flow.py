@@ -12,8 +12,7 @@ from types import CodeType
 
 _JUMPS = frozenset(dis.hasjump)
 _NO_NEXT = frozenset(
-    {"RETURN_VALUE", "RAISE_VARARGS", "RERAISE"}
-    | {"JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT"}
+    {"RETURN_VALUE", "RAISE_VARARGS", "RERAISE"} | {"JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT"}
 )
 _PAIRS = {
     "LOAD_FAST_LOAD_FAST": ("load", "load"),

@@ -98,7 +98,7 @@ def _parsed(source: str) -> tuple[ast.Assign | ast.AnnAssign | ast.AugAssign, ..
     """The assignments of a file."""
     try:
         nodes = ast.walk(ast.parse(source))
-    except (SyntaxError, ValueError):  # the file is being edited
+    except SyntaxError, ValueError:  # the file is being edited
         return ()
     return tuple(each for each in nodes if isinstance(each, ast.Assign | ast.AnnAssign | ast.AugAssign))
 

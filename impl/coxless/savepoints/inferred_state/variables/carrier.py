@@ -6,10 +6,9 @@ from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
 from functools import partial
 from itertools import chain, islice
-from typing import Any
+from typing import Any, override
 
 from torch import Tensor, nn
-from typing_extensions import override
 
 from coxless._internal.garbage import Reference
 from coxless._internal.pytorch.dtensors import local

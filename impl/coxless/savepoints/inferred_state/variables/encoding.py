@@ -332,7 +332,7 @@ def class_tree(cls: type) -> list[Any]:
 def _can_be_sent(dtype: torch.dtype) -> bool:
     try:
         pack(torch.empty(0, dtype=dtype, device="cpu"))
-    except (TypeError, RuntimeError):
+    except TypeError, RuntimeError:
         return False
     return True
 

@@ -270,7 +270,7 @@ def _as_tensor(value: Any, baseline: Baseline | None = None) -> Tensor | None:
             return None
         try:
             value = torch.from_numpy(numpy.asarray(value))
-        except (TypeError, ValueError):  # of a dtype or with strides that torch lacks
+        except TypeError, ValueError:  # of a dtype or with strides that torch lacks
             value = torch.from_numpy(value.reshape(-1).view("uint8")) if value.flags.c_contiguous else None
     if not issubclass(type(value), Tensor) or not storage_of(value):
         return None
@@ -317,7 +317,7 @@ def _is_filled(item: Any, decoded: Any) -> bool:
     """Whether the decoder has written into the item, or into all that a tuple holds."""
     kind = kind_of(type(item))
     if kind is Kind.TUPLE and type(decoded) is type(item) and len(decoded) == len(item):
-        return all(map(_is_filled, item, decoded))
+        return all(map(_is_filled, item, decoded, strict=False))
     return decoded is item or kind in (Kind.ATOM, Kind.CONSTANT)
 
 

@@ -1,5 +1,7 @@
 """One launcher's share of a job, and the configuration of its state machine."""
 
+from __future__ import annotations
+
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from pathlib import Path
@@ -53,7 +55,7 @@ class Job(NamedTuple):
     record: Callable[..., None] | None = None
     """Takes the kind and the fields of a line of the `journal`."""
     line: Line = ()
-    failover: "Failover | None" = None
+    failover: Failover | None = None
     """Moves the store, if one of the launchers runs it."""
     entropy: Entropy = ()
     """See `Report.entropy`."""

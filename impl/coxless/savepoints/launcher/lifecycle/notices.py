@@ -122,7 +122,7 @@ class Status:
     loads: int
     """How many savepoints all ranks have loaded in this start."""
 
-    def reduced(self, other: "Status") -> "Status":
+    def reduced(self, other: Status) -> Status:
         """The status of the machines of both."""
         return Status(
             max(self.fence, other.fence),

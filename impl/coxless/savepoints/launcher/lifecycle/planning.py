@@ -310,7 +310,7 @@ def _start(draft: Plan, reports: Sequence[Report], limits: Limits) -> Plan:
     ranks, sources = parts_of(machines), _sources(reports, draft.saved)
     if list(sources) == ranks:
         ring = [tuple(dict.fromkeys((place, (place + 1) % len(ranks)))) for place in range(len(ranks))]
-        parts = tuple(map(Placed, ranks, sources.values(), ring))
+        parts = tuple(map(Placed, ranks, sources.values(), ring, strict=False))
     else:
         parts = _spread(sources, range(len(machines)), 2)
     past = past._replace(identity=identity.identity_of([each.line for each in reports], past.identity))

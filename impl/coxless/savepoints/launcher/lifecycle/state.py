@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable
 from enum import Enum, auto
-from typing import Any, Concatenate, NamedTuple, ParamSpec, Self
+from typing import Any, Concatenate, NamedTuple, Self
 
 from coxless.launcher.records import Machine
 from coxless.savepoints.faults import Fault
@@ -13,8 +13,6 @@ from coxless.savepoints.launcher.lifecycle.notices import Halt, Request
 from coxless.savepoints.launcher.lifecycle.planning import Limits
 from coxless.savepoints.machine import NEVER, Ledger, Saved
 from coxless.savepoints.records import Absence, Copy, Ending, Failure, Part, Past, Plan, Report
-
-_Fields = ParamSpec("_Fields")
 
 QUICK = 1.0
 """Seconds that a mirror or a write gets to end by itself, before something more urgent takes its place."""
@@ -392,9 +390,9 @@ class Stop(NamedTuple):
     """What was sent to the rescue folder, in case that the grace runs out."""
 
 
-def _typed_as(
-    replace: Callable[Concatenate[Any, _Fields], object],
-) -> Callable[[Callable[..., "Launcher"]], Callable[Concatenate["Launcher", _Fields], "Launcher"]]:
+def _typed_as[**Fields](
+    replace: Callable[Concatenate[Any, Fields], object],
+) -> Callable[[Callable[..., Launcher]], Callable[Concatenate[Launcher, Fields], Launcher]]:
     """Give a method the keywords of a record's `_replace`, so that mypy checks their names and types."""
     return lambda method: method
 
@@ -451,7 +449,7 @@ class Launcher(NamedTuple):
         period = self.config.keep_every
         return period is not None and self.config.checkpoints and step // period > self.saved_step // period
 
-    def with_final(self, saved: Saved | None) -> "Launcher":
+    def with_final(self, saved: Saved | None) -> Launcher:
         """Note a savepoint with which the job ends. The newest counts, even if a later plan has lost it."""
         known = filter(None, (saved, self.checkpoints.final))
         return self.with_checkpoints(final=max(known, key=lambda each: each.tick, default=None))
@@ -470,62 +468,62 @@ class Launcher(NamedTuple):
         return self._replace(copies=(*self.without(saved).copies, copy))
 
     @_typed_as(Rounds._replace)
-    def with_rounds(self, **fields: Any) -> "Launcher":
+    def with_rounds(self, **fields: Any) -> Launcher:
         """Replace fields of `rounds`."""
         return self._replace(rounds=self.rounds._replace(**fields))
 
     @_typed_as(RoundFacts._replace)
-    def with_facts(self, **fields: Any) -> "Launcher":
+    def with_facts(self, **fields: Any) -> Launcher:
         """Replace fields of `rounds.facts`."""
         return self.with_rounds(facts=self.rounds.facts._replace(**fields))
 
     @_typed_as(Ring._replace)
-    def with_ring(self, **fields: Any) -> "Launcher":
+    def with_ring(self, **fields: Any) -> Launcher:
         """Replace fields of `ring`."""
         return self._replace(ring=self.ring._replace(**fields))
 
     @_typed_as(Training._replace)
-    def with_training(self, **fields: Any) -> "Launcher":
+    def with_training(self, **fields: Any) -> Launcher:
         """Replace fields of `training`."""
         return self._replace(training=self.training._replace(**fields))
 
     @_typed_as(Recovery._replace)
-    def with_recovery(self, **fields: Any) -> "Launcher":
+    def with_recovery(self, **fields: Any) -> Launcher:
         """Replace fields of `recovery`."""
         return self._replace(recovery=self.recovery._replace(**fields))
 
     @_typed_as(End._replace)
-    def with_end(self, **fields: Any) -> "Launcher":
+    def with_end(self, **fields: Any) -> Launcher:
         """Replace fields of `end`."""
         return self._replace(end=self.end._replace(**fields))
 
     @_typed_as(Retries._replace)
-    def with_retries(self, **fields: Any) -> "Launcher":
+    def with_retries(self, **fields: Any) -> Launcher:
         """Replace fields of `end.retries`."""
         return self.with_end(retries=self.end.retries._replace(**fields))
 
     @_typed_as(Group._replace)
-    def with_group(self, **fields: Any) -> "Launcher":
+    def with_group(self, **fields: Any) -> Launcher:
         """Replace fields of `group`."""
         return self._replace(group=self.group._replace(**fields))
 
     @_typed_as(Starts._replace)
-    def with_starts(self, **fields: Any) -> "Launcher":
+    def with_starts(self, **fields: Any) -> Launcher:
         """Replace fields of `starts`."""
         return self._replace(starts=self.starts._replace(**fields))
 
     @_typed_as(Control._replace)
-    def with_control(self, **fields: Any) -> "Launcher":
+    def with_control(self, **fields: Any) -> Launcher:
         """Replace fields of `control`."""
         return self._replace(control=self.control._replace(**fields))
 
     @_typed_as(Checkpoints._replace)
-    def with_checkpoints(self, **fields: Any) -> "Launcher":
+    def with_checkpoints(self, **fields: Any) -> Launcher:
         """Replace fields of `checkpoints`."""
         return self._replace(checkpoints=self.checkpoints._replace(**fields))
 
     @_typed_as(Costs._replace)
-    def with_costs(self, **fields: Any) -> "Launcher":
+    def with_costs(self, **fields: Any) -> Launcher:
         """Replace fields of `costs`."""
         return self._replace(costs=self.costs._replace(**fields))
 

@@ -471,11 +471,11 @@ class Client:
         finally:
             self.row[READY] = 1
 
-    def call(self, call: calls.Call[calls.R]) -> calls.R:
+    def call[R](self, call: calls.Call[R]) -> R:
         """Ask the launcher."""
         return self.exchange(call)[0]
 
-    def exchange(self, call: calls.Call[calls.R]) -> tuple[calls.R, list[int]]:
+    def exchange[R](self, call: calls.Call[R]) -> tuple[R, list[int]]:
         """Ask the launcher, and return the answer with its descriptors."""
         self._sent += 1
         try:

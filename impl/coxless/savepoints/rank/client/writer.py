@@ -83,7 +83,7 @@ class Layout:
         self.size = self._end + len(self._index)
         """The bytes that the slot needs."""
 
-    def write(self, slot: "Mapped", number: int, known: Mapping[str, str]) -> dict[str, tuple[int, str]]:
+    def write(self, slot: Mapped, number: int, known: Mapping[str, str]) -> dict[str, tuple[int, str]]:
         """Fill the slot, and return owner and checksum of each shared tensor. known: checksums that were just taken."""
         slots.void(slot.memory)
         digests = self._digests = dict(known)

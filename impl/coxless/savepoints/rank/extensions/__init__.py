@@ -11,15 +11,13 @@ sites.py      tells apart several trainings in one script
 """
 
 from importlib import import_module
-from typing import TypeVar
 
 from coxless.runtime.config import Settings
 
-_T = TypeVar("_T")
 _PLUGIN = "coxless.savepoints.inferred_state.plugin"
 
 
-def extended(base: type[_T]) -> type[_T]:
+def extended[T](base: type[T]) -> type[T]:
     """Return the subclass of the hook class `base` that infers or lints untracked state; `base` if neither is on."""
     settings, chosen = Settings(), base
     if not settings.explicit_state():

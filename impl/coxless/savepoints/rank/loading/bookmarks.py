@@ -109,7 +109,7 @@ class Bookmarks:
         return sum(min(number, each.batches) for each in self.reports)
 
     def _pass(self, number: int) -> None:
-        proof = list(map(partial(self._proof, number), self._bookmarks, self.reports))
+        proof = list(map(partial(self._proof, number), self._bookmarks, self.reports, strict=False))
         earlier, self._passed = self._passed, number
         if self._resumed and earlier == self._resumed["number"]:
             self.has_arrived = [each[0] for each in proof] == [each[0] for each in self._resumed["proof"]]

@@ -455,13 +455,13 @@ class Cursor:
         parts = self._parts
         try:  # A DataLoader that was asked for the length of a stream warns when that is exceeded.
             return len(parts.dataset if parts.stream else parts.loader)  # type: ignore[arg-type]
-        except (TypeError, NotImplementedError):
+        except TypeError, NotImplementedError:
             return None
 
     def _count_samples(self) -> int | None:
         try:
             return None if self._parts.stream else len(self._parts.dataset)
-        except (TypeError, NotImplementedError):
+        except TypeError, NotImplementedError:
             return None
 
     def _end_pass(self) -> None:

@@ -1,14 +1,12 @@
 """What `State.enumerate` returns."""
 
 from collections.abc import Iterable, Iterator, Sized
-from typing import Generic, TypeVar, cast
+from typing import cast
 
 from coxless.savepoints.rank.loops.iterators import Link
 
-T = TypeVar("T")
 
-
-class Enumerated(Generic[T]):
+class Enumerated[T]:
     """The items of a tracked loop with their numbers, which go on after a resume."""
 
     def __init__(self, link: Link | None, items: Iterable[T], start: int) -> None:
@@ -23,7 +21,7 @@ class Enumerated(Generic[T]):
         return len(cast(Sized, self._items))
 
 
-class _Numbering(Iterator[tuple[int, T]]):
+class _Numbering[T](Iterator[tuple[int, T]]):
     def __init__(self, link: Link, items: Iterator[T], start: int) -> None:
         self._link, self._items, self._number = link, items, start - 1
 

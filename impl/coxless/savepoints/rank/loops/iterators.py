@@ -7,7 +7,7 @@ import os
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import suppress
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from coxless._internal.introspection.frames import (
     caller,
@@ -27,7 +27,6 @@ from coxless.savepoints.rank.loops.feeds import Feed
 from coxless.savepoints.rank.loops.loops import RANGE, Loop, Loops
 from coxless.savepoints.rank.loops.position import Replay
 
-T = TypeVar("T")
 OTHER_THREAD = (
     "A tracked loader is read by another thread, so its place after a fault is not that of the training. Give "
     "coxless.track() the object that starts the thread, or use the DataLoader's own workers to load ahead."
@@ -79,7 +78,7 @@ class Link:
         self._loops = None
 
 
-class Counted(Generic[T]):
+class Counted[T]:
     """What `State.range`, `count` and `iterate` return. Each `for` statement over it is a tracked loop."""
 
     def __init__(self, link: Link | None, items: Iterable[T], start: int = 0, step: int = 1) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import builtins
 import operator
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from torch.utils.data import DataLoader
 
@@ -13,8 +13,6 @@ from coxless._internal.state.values import Values
 from coxless.savepoints.rank.loops.enumerated import Enumerated
 from coxless.savepoints.rank.loops.iterators import Counted, Endless, Link
 from coxless.savepoints.rank.state.things import Things, is_thing
-
-T = TypeVar("T")
 
 
 class State:
@@ -71,7 +69,7 @@ class State:
         numbers = builtins.range(operator.index(start), start + 1, step)
         return Counted(self._link, Endless(numbers.start, numbers.step), numbers.start, numbers.step)
 
-    def iterate(self, items: Iterable[T]) -> Counted[T]:
+    def iterate[T](self, items: Iterable[T]) -> Counted[T]:
         """A resumable loop over `items`, which must yield the same items each time the script or function reruns.
 
         After a fault the items before the interrupted one are taken again, and dropped.
@@ -85,7 +83,7 @@ class State:
             )
         return Counted(self._link, items)
 
-    def enumerate(self, items: Iterable[T], start: int = 0) -> Enumerated[T]:
+    def enumerate[T](self, items: Iterable[T], start: int = 0) -> Enumerated[T]:
         """A resumable `enumerate` over a tracked loader, a loop of this state, or a progress bar around either.
 
         The numbers go on after a resume. With `--state explicit`, those of the builtin do not.

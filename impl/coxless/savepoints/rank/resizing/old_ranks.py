@@ -57,7 +57,7 @@ class OldRanks:
         if isinstance(one, dict):
             return one.keys() == other.keys() and all(self.same(each, other[key]) for key, each in one.items())
         if isinstance(one, list | tuple):
-            return len(one) == len(other) and all(map(self.same, one, other))
+            return len(one) == len(other) and all(map(self.same, one, other, strict=False))
         if not isinstance(one, Unread):
             return repr(one) == repr(other)  # NaN is not equal to itself
         own, theirs = one.stored, other.stored

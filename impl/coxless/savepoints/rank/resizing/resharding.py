@@ -99,7 +99,10 @@ class Resharding:
         slot, dtype = self._old.slots[stored.owner], getattr(torch, stored.dtype)
         stored = slot.index.tensors[stored.name]
         assert stored.offset is not None
-        first, length = sum(map(mul, start, stored.stride)), sum(map(mul, sizes, stored.stride), 1 - sum(stored.stride))
+        first, length = (
+            sum(map(mul, start, stored.stride, strict=False)),
+            sum(map(mul, sizes, stored.stride, strict=False), 1 - sum(stored.stride)),
+        )
         memory = slot.read(stored.offset + first * dtype.itemsize, length * dtype.itemsize)
         return tensor_on(memory, dtype).as_strided(sizes, stored.stride)
 

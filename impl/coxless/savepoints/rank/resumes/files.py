@@ -143,7 +143,7 @@ def _close(writer: Writer, draft: str) -> bool:
     """End the archive, and return whether the disk has taken all of it."""
     try:
         writer.__exit__(None, None, None)
-    except (OSError, RuntimeError):
+    except OSError, RuntimeError:
         return False
     return zipfile.is_zipfile(draft)  # torch may not notice that its last bytes were refused
 

@@ -237,6 +237,8 @@ def _states(then: Entry, now: Entry) -> Finding:
 
 
 def _sums_of(kind: str, then: Entry, now: Entry) -> Finding:
+    old: list[tuple[Any, ...]]
+    new: list[tuple[Any, ...]]
     old, new = ([(without_wrappers(name), *rest) for name, *rest in entry[kind]] for entry in (then, now))
     if [each[:2] for each in old] != [each[:2] for each in new]:
         counts = [sum(each[1] for each in buckets) for buckets in (new, old)]

@@ -80,7 +80,7 @@ def last_whole(output_dir: str) -> str | None:
     for folder in reversed(_folders(output_dir)):
         try:
             json.loads((folder / "trainer_state.json").read_text(encoding="utf-8"))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             logger.warning("%s was not written to its end, and is passed over", folder)
         else:
             return str(folder)

@@ -20,9 +20,9 @@ _NESTED = (
     "This train() has no savepoints, since it runs within another training. After a fault it begins anew, if that "
     "training comes to it again."
 )
-_running: "weakref.WeakSet[Any]" = weakref.WeakSet()
+_running: weakref.WeakSet[Any] = weakref.WeakSet()
 """After `protect`, a call on our own Trainer comes here twice."""
-used: "weakref.WeakSet[Any]" = weakref.WeakSet()
+used: weakref.WeakSet[Any] = weakref.WeakSet()
 """The models that a Trainer has evaluated or saved, other than within a training."""
 
 

@@ -96,7 +96,7 @@ def read(text: str) -> Manifest:
         for at, entry in enumerate(entries):
             first = entries[entry.same_as]
             sound &= 0 <= first.same_as == entry.same_as <= at and first[1:3] == entry[1:3]
-    except (ValueError, TypeError, LookupError, RecursionError):
+    except ValueError, TypeError, LookupError, RecursionError:
         sound = False
     if not sound:
         raise CorruptStateError(f"not the manifest of a state: {text!a:.80}")

@@ -43,7 +43,7 @@ class Behind(NamedTuple):
     proxy: Proxy
     direct: Any
     """A client of the store that does not use the proxy."""
-    points: "Counter[Point]"
+    points: Counter[Point]
     """For each point, the number of uncut runs that had it, in the order of the run."""
 
 

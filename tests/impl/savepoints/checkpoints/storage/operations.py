@@ -34,7 +34,7 @@ def resume(place, request=""):
     found = folder.take(resume_from=request)
     for descriptor in folder.open_part(found.name, BOTH, allocate):
         image = Image.of_file(descriptor, found.saved.number, lambda base: folder.open_base(base, allocate, nothing))
-        assert all(map(torch.equal, weights_of(image).values(), weights(found.saved.step).values()))
+        assert all(map(torch.equal, weights_of(image).values(), weights(found.saved.step).values(), strict=True))
     return found.saved.step
 
 

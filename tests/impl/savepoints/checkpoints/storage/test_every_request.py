@@ -49,7 +49,7 @@ def sweep(request, tmp_path, monkeypatch, caplog):
                 try:
                     with storage.struck(strike):
                         result = operation.run(storage.place)
-                except (OSError, CheckpointError, Crash):
+                except OSError, CheckpointError, Crash:
                     result = None
                 for image in storage.images():
                     digests = sorted((_RANDOM.sub("", k), hashlib.sha1(v).digest()) for k, v in image.items())

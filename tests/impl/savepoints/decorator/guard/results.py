@@ -49,7 +49,7 @@ def each_operation_fails(names):
                     init_process_group("gloo")
                     outcome = "true result" if scripts.same(getattr(scripts, name)(), expected) else "wrong result"
                     dist.barrier()
-                except (Reenter, RuntimeError):  # torch wraps what the callback of a future raises
+                except Reenter, RuntimeError:  # torch wraps what the callback of a future raises
                     outcome = "left" if raised(groups.settle) else "raised without a failure"
             store().set(key, "1")
             outcomes.setdefault(name, []).append(outcome)

@@ -189,5 +189,5 @@ def same(one, other):
     if isinstance(one, dict):
         return one.keys() == other.keys() and same(list(one.values()), list(other.values()))
     if isinstance(one, list | tuple):
-        return len(one) == len(other) and all(map(same, one, other))
+        return len(one) == len(other) and all(map(same, one, other, strict=True))
     return torch.equal(one, other) if isinstance(one, torch.Tensor) else one == other

@@ -75,7 +75,13 @@ def test_a_variable_outside_a_running_comprehension_is_read_and_written(form):
 
 @pytest.mark.parametrize(
     ("form", "released"),
-    [("top level", "seed=7, fold=1"), ("top level", ""), ("function", "seed=7, fold=1"), ("function", "seed=7"), ("top level", "seed=7")],
+    [
+        ("top level", "seed=7, fold=1"),
+        ("top level", ""),
+        ("function", "seed=7, fold=1"),
+        ("function", "seed=7"),
+        ("top level", "seed=7"),
+    ],
 )
 def test_a_training_in_a_comprehension_resumes_its_checkpoint_of_0_4_0_and_warns_if_that_names_no_fold(
     form, released, caplog

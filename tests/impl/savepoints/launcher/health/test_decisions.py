@@ -117,7 +117,7 @@ def test_an_hour_without_a_straggler_names_none(work):
     ],
 )
 def test_the_replica_that_differs_from_most_of_its_group_is_named(digests, models, suspects):
-    found = replicas.find(list(map(Replica, range(9), models, digests)), 5, host_of)
+    found = replicas.find(list(map(Replica, range(9), models, digests, strict=False)), 5, host_of)
     assert (found and found.ranks) == suspects
 
 

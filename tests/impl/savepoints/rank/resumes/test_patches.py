@@ -46,10 +46,13 @@ class Container(torch.optim.Optimizer):
             each.step()
 
     def state_dict(self):
-        return {"stages": list(map(get_optimizer_state_dict, self.stages, self.inner)), "tag": str(random.random())}
+        return {
+            "stages": list(map(get_optimizer_state_dict, self.stages, self.inner, strict=False)),
+            "tag": str(random.random()),
+        }
 
     def load_state_dict(self, state):
-        list(map(set_optimizer_state_dict, self.stages, self.inner, state["stages"]))
+        list(map(set_optimizer_state_dict, self.stages, self.inner, state["stages"], strict=False))
 
 
 @pytest.mark.slow

@@ -57,7 +57,7 @@ class Decisions:
                 if line["n"] != index:
                     break
                 self._read(number, line)
-            except (ValueError, KeyError, TypeError, CorruptStoreError):
+            except ValueError, KeyError, TypeError, CorruptStoreError:
                 break
 
     def _read(self, number: int, line: Line) -> None:

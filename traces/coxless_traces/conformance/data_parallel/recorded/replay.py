@@ -24,7 +24,7 @@ class Replay:
         before, event, name = self._machine.state, entry.event, type(entry.event).__name__
         try:
             state = self._machine.take(event)
-        except (RuntimeError, AssertionError, ValueError):
+        except RuntimeError, AssertionError, ValueError:
             raise DisagreementError(f"the training machine cannot take {name} in phase {before.phase.name}") from None
         if state.phase is not entry.phase:
             raise DisagreementError(

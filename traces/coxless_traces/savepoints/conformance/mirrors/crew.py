@@ -3,7 +3,7 @@
 import json
 from collections.abc import Mapping, Sequence
 from itertools import count
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from coxless import protocol
 from coxless.launcher.records import Machine, decoded
@@ -16,8 +16,6 @@ from coxless.savepoints.launcher.lifecycle.events import Decision, View
 from coxless.savepoints.records import Ending
 from coxless_traces.conformance.network import Network
 from coxless_traces.conformance.targets import Torch
-
-T = TypeVar("T")
 
 
 class SteppedCrew:
@@ -113,7 +111,7 @@ class SteppedMember:
     def put(self, record: NamedTuple) -> None:
         self._store.set(f"{type(record).__name__} {self.view.me.member}", json.dumps(record))
 
-    def get(self, kind: type[T], member: str) -> T | None:
+    def get[T](self, kind: type[T], member: str) -> T | None:
         return decoded(kind, self._store.get(f"{kind.__name__} {member}").decode())
 
     def progress(self) -> int | None:

@@ -5,7 +5,7 @@ import os
 import signal
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -26,7 +26,6 @@ from coxless.savepoints.trees import Flattened
 from coxless_traces.savepoints.conformance.machine.lockstep import Mismatch
 from coxless_traces.savepoints.conformance.mirrors.crew import SteppedCrew, SteppedMember
 
-T = TypeVar("T")
 Record = Callable[..., None]
 
 ALIVE, KILLED, EXITED = on.Process(pids=(1,)), on.Process(-signal.SIGKILL), on.Process(0, finished=True)
@@ -43,7 +42,7 @@ def contents(slot: Reader) -> list[int]:
 
 
 class _SteppedNode(Node):
-    def _aside(self, work: Callable[[Progress], T]) -> T:
+    def _aside[T](self, work: Callable[[Progress], T]) -> T:
         """Call `work` in this thread, where the real launcher uses a background thread, and return its result.
 
         While it waits for a thread, the launcher handles timers by the real clock, which a replay must not depend on.
@@ -142,7 +141,7 @@ class SteppedLauncher:
 
     # --- The crew's thread
 
-    def task(self, kind: type[T]) -> T:
+    def task[T](self, kind: type[T]) -> T:
         """Run the launcher until it asks for its next task, such as a vote or a transfer, and return that task.
 
         Tasks that have no step in the model are carried out on the way. Raises Mismatch if the task is not a `kind`.

@@ -8,7 +8,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterator
 from functools import partial
 from operator import attrgetter, iadd
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 import xxhash
@@ -24,7 +24,7 @@ _BATCH, _TENSORS, _ENTRIES = 4000, 500, 32_000
 """So many objects stay in the processor's cache from one pass over them to the next."""
 _PLAIN_ITERATORS = tuple(each.__iter__ for each in (list, tuple, set, frozenset, deque))
 
-Check: TypeAlias = Callable[[Integers], Mask]
+type Check = Callable[[Integers], Mask]
 """Takes the addresses of a batch, and tells which of its objects have changed."""
 
 
@@ -54,7 +54,7 @@ class Batch(NamedTuple):
     """None if they are immutable."""
 
 
-_Look: TypeAlias = Callable[[Integers], tuple[Entries | None, Check | None]]
+type _Look = Callable[[Integers], tuple[Entries | None, Check | None]]
 """Takes the first look at a batch."""
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -16,7 +16,7 @@ from coxless.savepoints.inferred_state.variables.bulk.memory import Integers, Ma
 _DEEPEST = 16
 """At this level a checksum covers all the rest. A linked list would have a level for each link."""
 
-Route: TypeAlias = list[int]
+type Route = list[int]
 """Names an object alike in each process: the index of an item, and a position in each object on the way from it."""
 
 

@@ -19,14 +19,14 @@ import sys
 import sysconfig
 from collections.abc import Iterator
 from operator import is_
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
-Integers: TypeAlias = NDArray[np.signedinteger[Any]]
-Mask: TypeAlias = NDArray[np.bool_]
+type Integers = NDArray[np.signedinteger[Any]]
+type Mask = NDArray[np.bool_]
 
 LONGEST_LIST = 2048
 """For `items_of_lists`, which keeps a view for each length."""
@@ -86,7 +86,8 @@ _space = functools.cache(_Space)
 
 
 def _field(offset: int, addresses: Integers) -> Integers:
-    return _space(offset).at.take(addresses >> 3)
+    words: Integers = _space(offset).at.take(addresses >> 3)
+    return words
 
 
 def addresses_of(objects: list[Any]) -> Integers:
@@ -180,7 +181,7 @@ def same(first: list[Any], second: list[Any]) -> bool:
     """Whether two lists hold the same objects."""
     length = len(first)
     if length < _SHORT or not READS_LISTS or type(first) is not list or type(second) is not list:
-        return length == len(second) and all(map(is_, first, second))
+        return length == len(second) and all(map(is_, first, second, strict=False))
     (one, left), (other, right) = _header(id(first)), _header(id(second))
     return one.value == other.value == length and not _memcmp(left, right, length * _WORD)
 

@@ -2,11 +2,10 @@
 
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, override
 
 import numpy as np
 from torch import Tensor
-from typing_extensions import override
 
 from coxless.savepoints._internal.introspection.kinds import ATOMS, Kind, contents, kind_of, slots_of
 from coxless.savepoints.inferred_state.variables import checksums

@@ -9,7 +9,7 @@ import threading
 import time
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from coxless.errors import CoxlessError
 from coxless.launcher.records import PUBLISH_EVERY, STATUS, Machine
@@ -27,7 +27,6 @@ from coxless.stores.torch_stores import close_store
 
 logger = logging.getLogger("coxless.launcher.drivers.cluster.alone")
 
-T = TypeVar("T")
 
 _TIMING = Timing(
     heartbeat_interval=timedelta(seconds=1),
@@ -71,7 +70,7 @@ class Alone:
         """Keep a report or a plan."""
         self._records[type(record)] = record
 
-    def get(self, kind: type[T], member: str) -> T | None:
+    def get[T](self, kind: type[T], member: str) -> T | None:
         """The last one."""
         return self._records.get(kind)
 

@@ -1,5 +1,7 @@
 """Keeps a launcher's crew to its term, where the store can move. See `launcher.failover`."""
 
+from __future__ import annotations
+
 import json
 import logging
 import math
@@ -33,7 +35,7 @@ class NoQuorumError(CoxlessError):
 class Mandate:
     """The crew's thread uses it, for one store."""
 
-    def __init__(self, launcher: Driver, failover: "Failover") -> None:
+    def __init__(self, launcher: Driver, failover: Failover) -> None:
         term = failover.voter.term
         self.store = failover.store_of(term)
         self.is_voter = term is not None and failover.voter.me.member in term.members

@@ -8,7 +8,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from coxless.errors import CoxlessError, IterationTimeoutError, StoreUnreachableError
 from coxless.launcher.failover.terms import StoreMovedError
@@ -33,8 +33,6 @@ from coxless.stores.blocking_calls import start_in_torch
 from coxless.stores.connect import connect
 from coxless.stores.connection import Connection
 from coxless.stores.torch_stores import close_store
-
-T = TypeVar("T")
 
 PROGRESS = "savepoint step"
 """Published from the first commit until the job has finished."""
@@ -250,7 +248,7 @@ class Membership:
         )
         self._ask(lambda connection: connection.set(key, text))
 
-    def get(self, kind: type[T], member: str) -> T | None:
+    def get[T](self, kind: type[T], member: str) -> T | None:
         """What a member has put in this iteration."""
         text = self._ask(lambda connection: connection.read(_key(kind, member))) or ""
         return decoded(kind, text.removeprefix(self.iteration)) if text.startswith(self.iteration) else None
@@ -268,13 +266,13 @@ class Membership:
         """The name of the present iteration, equal on all members."""
         return f"{self._present.epoch} {self._present.number} "
 
-    def _ask(self, question: Callable[[Connection], T]) -> T:
+    def _ask[T](self, question: Callable[[Connection], T]) -> T:
         try:
             return self._driver.ask(question)
         except StoreUnreachableError:
             raise VoteNeededError from None  # which waits for the store, and restores its data
 
-    def _retried(self, attempt: Callable[[], T]) -> T:
+    def _retried[T](self, attempt: Callable[[], T]) -> T:
         answered = self._answered_at = time.monotonic()
         while True:
             if self._mandate is not None:

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import xxhash
 
@@ -43,7 +43,6 @@ from coxless.stores.listening import bind, listen
 
 logger = logging.getLogger("coxless.launcher.drivers.cluster.node")
 
-T = TypeVar("T")
 
 LOOPBACK = "127.0.0.1"
 _SHORTEST_SILENCE = 5.0
@@ -72,7 +71,7 @@ class Member(Protocol):
     def put(self, record: NamedTuple) -> None:
         """Leave a report or a plan for its members."""
 
-    def get(self, kind: type[T], member: str) -> T | None:
+    def get[T](self, kind: type[T], member: str) -> T | None:
         """What a member has put."""
 
     def progress(self) -> int | None:
@@ -336,7 +335,7 @@ class Node:
             return on.Reported(tuple(self._await(Report, each) for each in members))
         return self.planned(self._await(Plan, members[0]))
 
-    def _await(self, kind: type[T], member: str) -> T:
+    def _await[T](self, kind: type[T], member: str) -> T:
         pause = 0.002
         while (record := self.member.get(kind, member)) is None:
             self._check()
@@ -405,7 +404,7 @@ class Node:
 
         return keep
 
-    def _aside(self, work: Callable[[Progress], T]) -> T:
+    def _aside[T](self, work: Callable[[Progress], T]) -> T:
         """Run a read of the checkpoint folder in a thread that can be left behind, since a file system may hang."""
         outcome: list[T | Exception] = []
         moved, abandoned = threading.Event(), threading.Event()
