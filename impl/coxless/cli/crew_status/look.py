@@ -3,7 +3,6 @@
 import contextlib
 import re
 from collections.abc import Callable, Iterable, Mapping
-from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from coxless.cli.crew_status.source import Reading
@@ -66,24 +65,24 @@ class Look(NamedTuple):
     """Who has signed at the present barrier."""
     counted: int = 0
     """How many members were counted at the present barrier."""
-    heartbeats: Mapping[Member, str] = MappingProxyType({})
+    heartbeats: Mapping[Member, str] = frozendict()
     """What each process has written last, of those in the list and of others."""
-    notes: Mapping[int, ProcessNote] = MappingProxyType({})
+    notes: Mapping[int, ProcessNote] = frozendict()
     """By rank."""
-    joined: Mapping[int, int] = MappingProxyType({})
+    joined: Mapping[int, int] = frozendict()
     """How many processes each rank has had."""
     abandoned: frozenset[int] = frozenset()
     """The ranks that their supervisor will not start again."""
-    told: Mapping[str, str] = MappingProxyType({})
+    told: Mapping[str, str] = frozendict()
     """What `coxless.training` or the launcher has published, by name."""
-    evictions: Mapping[int, Eviction] = MappingProxyType({})
+    evictions: Mapping[int, Eviction] = frozendict()
     """By rank, as the next three. Each is the last one that was written, and may be old."""
-    health: Mapping[int, HealthReport] = MappingProxyType({})
-    storage: Mapping[int, str] = MappingProxyType({})
+    health: Mapping[int, HealthReport] = frozendict()
+    storage: Mapping[int, str] = frozendict()
     """What is wrong with the checkpoint folder; "": nothing."""
-    replaced: Mapping[int, ProcessNote] = MappingProxyType({})
+    replaced: Mapping[int, ProcessNote] = frozendict()
     """A process that was alive when a newer one took its rank."""
-    activities: Mapping[int, str] = MappingProxyType({})
+    activities: Mapping[int, str] = frozendict()
     """What each launcher with savepoints has published of its transfers, failed writes and findings."""
     lack_of_space: str | None = None
     """A sentence, if the store is full or nearly so."""

@@ -30,7 +30,7 @@ ATOMS = frozenset({type(None), bool, int, float, str})
 """Types that stand in a tree as they are."""
 WEAK = (weakref.WeakKeyDictionary, weakref.WeakValueDictionary, WeakIdKeyDictionary, weakref.WeakSet)
 """Containers that are their entries, and not their attributes."""
-MAPPINGS: tuple[type[Any], ...] = (dict, *WEAK[:-1])
+MAPPINGS: tuple[type[Any], ...] = (dict, frozendict, *WEAK[:-1])
 SETS: tuple[type[Any], ...] = (set, frozenset, weakref.WeakSet)
 
 
@@ -41,6 +41,7 @@ class Kind(enum.Enum):
     CONSTANT = enum.auto()
     """Immutable, and holds nothing mutable: a path, a numpy scalar."""
     TUPLE = enum.auto()
+    """Immutable, but may hold what is not: a tuple, a frozenset, a frozendict."""
     COLLECTION = enum.auto()
     """A list, a deque, a set."""
     MAPPING = enum.auto()
@@ -131,7 +132,7 @@ def kind_of(cls: type) -> Kind:
             return Kind.CONSTANT
         if str(cls.__module__).startswith("numpy.random") and cls.__name__ in ("Generator", "RandomState"):
             return Kind.GENERATOR
-    if issubclass(cls, tuple | frozenset):
+    if issubclass(cls, tuple | frozenset | frozendict):
         return Kind.TUPLE
     if issubclass(cls, _COLLECTIONS):
         return Kind.COLLECTION

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import gc
 import itertools
 import os
 import re
@@ -65,6 +66,7 @@ _PLAIN = ("argparse", "types")
 _OTHER_HOOKS = "its hooks: register them where it is built"
 _CACHE = 'a functools cache: if it may begin empty, give the function the attribute not_carried = ("cache",)'
 _ENVIRONMENT = "an environment variable: set it in every iteration, or use a variable of the script"
+_LAZY = "a lazy import that the loop has resolved: use it before the loop, or import it without `lazy`"
 
 _Found = Iterator[tuple[str, Any]]
 """Paths and objects."""
@@ -192,7 +194,7 @@ class Baseline:
         return self._changed.keys()
 
     def lost_changes(self) -> dict[str, str]:
-        """What has changed and can only be named, by path: hooks, functools caches and environment variables."""
+        """What has changed and can only be named, by path: hooks, caches, environment variables and lazy imports."""
         return {path: what for path, (what, read, first) in self._probes.items() if read() != first}
 
     def _probe(self, path: str, what: str, read: Callable[[], object]) -> None:
@@ -430,6 +432,8 @@ class Baseline:
         elif cls in (types.MethodType, types.BuiltinMethodType):
             yield f"{path}.__self__", value.__self__
             yield f"{path}.__func__", getattr(value, "__func__", None)
+        elif cls is types.MappingProxyType:
+            yield f"{path}.<mapping>", gc.get_referents(value)[0]
         elif cls in (staticmethod, classmethod, property, functools.partial, functools._lru_cache_wrapper):
             names = ("__func__", "fget", "fset", "func", "args", "keywords", "__wrapped__")
             yield from ((f"{path}.{name}", getattr(value, name, None)) for name in names)
@@ -451,12 +455,25 @@ class Baseline:
                 value = each.get(name, sys.modules.get(name) if each is namespace else None)  # `import` in a function
                 if name in stored_in(code, attributes=each is not namespace):
                     yield Global(each, name).path, Global(each, name)
-                if issubclass(type(value), types.ModuleType):
+                if type(value) is types.LazyImportType:  # To resolve it here would run the module too early.
+                    path = f"{each.get('__name__')}.{name}"
+                    self._probe(path, _LAZY, functools.partial(self._may_have_state, each, name))
+                elif issubclass(type(value), types.ModuleType):
                     other = object.__getattribute__(value, "__dict__")  # Past a lazy module's look-up, which loads it.
                     if is_own and self._is_followed(other) and not any(other is known for known in namespaces):
                         namespaces.append(other)
                 elif is_own or not callable(value) or getattr(value, "__module__", None) == each.get("__name__"):
                     yield f"{each.get('__name__')}.{name}", None if name.startswith("__") else value
+
+    def _may_have_state(self, namespace: dict[str, Any], name: str) -> bool:
+        """Whether a lazy import has become something that would have been watched."""
+        value = namespace.get(name)
+        if issubclass(type(value), types.ModuleType):
+            return self._is_followed(object.__getattribute__(value, "__dict__"))
+        if issubclass(type(value), type | types.FunctionType):
+            return self._is_followed(_namespace(value))
+        is_plain = kind_of(type(value)) in (Kind.ATOM, Kind.CONSTANT, Kind.REPORTER)
+        return not is_plain and type(value) not in (types.LazyImportType, types.BuiltinFunctionType)
 
     def _probe_environment(self, code: types.CodeType, namespace: dict[str, Any]) -> None:
         """Only the variables that the script spells out: libraries set others for their own process."""
@@ -466,7 +483,7 @@ class Baseline:
                 self._probe(f"os.environ[{word!r}]", _ENVIRONMENT, functools.partial(path_variable, word, os.environ))
 
 
-def _namespace(cls: type) -> dict[str, Any]:
+def _namespace(cls: Any) -> dict[str, Any]:
     return getattr(sys.modules.get(cls.__module__), "__dict__", {})
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from itertools import islice, takewhile
-from types import CodeType, FrameType
+from types import CodeType, FrameType, LazyImportType
 from typing import Any
 
 from torch import nn
@@ -194,6 +194,8 @@ class Carried(CarriedVariables):
         live = head.live if here is head else head.live | here.live
         trees = {}
         for name, value in frame_variables.read(frame, [*live, *head.unlikely, *head.deleted]).items():
+            if type(scope.before.get(name)) is LazyImportType and name not in head.assigned:
+                continue  # The next process resolves it again, and the baseline warns if it has state.
             plain = type(value) in ATOMS
             if scope.before.get(name, MISSING) is not value:
                 scope.changed.add(name)

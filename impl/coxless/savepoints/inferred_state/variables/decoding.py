@@ -241,6 +241,8 @@ def _wrapped(module: nn.Module, trained: list[bool], has_device: bool, options: 
 def _tuple(cls: Any, items: list[Any]) -> Any:
     if issubclass(cls, frozenset):
         return frozenset.__new__(cls, items)
+    if issubclass(cls, frozendict):
+        return frozendict.__new__(cls, zip(items[::2], items[1::2], strict=True))
     # What `torch.max` returns is a structure from C, which only its own constructor can make.
     return cls(items) if hasattr(cls, "n_sequence_fields") else tuple.__new__(cls, items)
 

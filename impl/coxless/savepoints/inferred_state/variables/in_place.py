@@ -25,7 +25,7 @@ from coxless._internal.garbage import Reference
 from coxless._internal.pytorch.dtensors import local
 from coxless._internal.pytorch.private import version_of, without_wrappers
 from coxless._internal.trees.bits import storage_of
-from coxless.savepoints._internal.introspection.kinds import SETS, Kind, NotCarriedError, kind_of
+from coxless.savepoints._internal.introspection.kinds import SETS, Kind, NotCarriedError, contents, kind_of
 from coxless.savepoints.inferred_state.variables import checksums
 from coxless.savepoints.inferred_state.variables.baseline import Baseline
 from coxless.savepoints.inferred_state.variables.bulk import memory
@@ -317,7 +317,7 @@ def _is_filled(item: Any, decoded: Any) -> bool:
     """Whether the decoder has written into the item, or into all that a tuple holds."""
     kind = kind_of(type(item))
     if kind is Kind.TUPLE and type(decoded) is type(item) and len(decoded) == len(item):
-        return all(map(_is_filled, item, decoded, strict=False))
+        return all(map(_is_filled, contents(item), contents(decoded), strict=True))
     return decoded is item or kind in (Kind.ATOM, Kind.CONSTANT)
 
 

@@ -71,8 +71,8 @@ class Things:
             self._add_adapter(thing, name)
         elif adapter := adapter_for(type(thing)):
             self._add_adapter(adapter(thing), name)
-        elif isinstance(thing, dict | list | tuple):
-            for key, each in thing.items() if isinstance(thing, dict) else enumerate(thing):
+        elif isinstance(thing, dict | frozendict | list | tuple):
+            for key, each in thing.items() if isinstance(thing, Mapping) else enumerate(thing):
                 self.add(each, name and f"{name}.{key}")
         else:
             self.given.append(thing)
@@ -179,7 +179,7 @@ def is_thing(value: Any) -> bool:
     """Whether a keyword of `track` names objects, and no plain value."""
     if adapter_for(type(value)):
         return True
-    if isinstance(value, dict | list | tuple):
+    if isinstance(value, dict | frozendict | list | tuple):
         return any(map(is_thing, value.values() if isinstance(value, Mapping) else value))
     return isinstance(value, nn.Parameter) or _is_stateful(value) or is_generator(value) or is_loader(value)
 

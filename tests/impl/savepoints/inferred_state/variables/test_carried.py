@@ -125,6 +125,17 @@ def containers(entry):
     return repr((window, counts, sorted(seen), groups, recent, made))
 
 
+def read_only_mappings(entry):
+    history, view, totals = frozendict(losses=[]), types.MappingProxyType({"seen": []}), frozendict(steps=0)
+    rows = [frozendict(hits=[0]) for _ in range(3000)]
+    for step in entry.range(4):
+        history["losses"].append(step)
+        view["seen"].append(step)
+        rows[step]["hits"][0] += 1
+        totals |= {"steps": totals["steps"] + 1, step: [step]}
+    return repr((history, view, totals, rows[:5]))
+
+
 class Attributes(dict):
     def __init__(self, **entries):
         super().__init__(entries)
@@ -326,7 +337,7 @@ def copies_of_the_best_model(entry):
         *(aliases, a_default_that_is_replaced_stays_as_it_is, closure_with_nonlocal, method, method_of_a_module),
         *(class_within_the_function, generators_between, generator_that_is_one_batch_ahead, next_in_a_while_loop),
         *(next_in_the_condition, deleted_after_the_loop, sum_with_a_graph, evaluation_in_inference_mode),
-        *(write_that_leaves_the_version, copies_of_the_best_model, subclasses_of_containers),
+        *(write_that_leaves_the_version, copies_of_the_best_model, subclasses_of_containers, read_only_mappings),
     ],
 )
 def test_a_loop_that_is_resumed_gives_what_it_gives_undisturbed(function):
