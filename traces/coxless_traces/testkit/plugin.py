@@ -9,6 +9,8 @@ Fixtures:
       its data.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING
