@@ -9,10 +9,13 @@ divided by another's in the same block.
 
 Where etcd is installed, the crew is measured on it too: on a cluster of three members on this machine that writes to
 disk, and on one that keeps its data in memory.
+
+With --torchft, its agreement is measured too. Its servers listen on every interface, so use `unshare --net`.
 """
 
 import contextlib
 import datetime
+import functools
 import itertools
 import json
 import multiprocessing
@@ -25,6 +28,7 @@ import sys
 import tempfile
 import time
 import traceback
+from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, TypedDict
@@ -36,6 +40,7 @@ import coxless
 from bench import command_line, machine
 from bench.barriers import methods, report
 from bench.barriers.methods import FLOOR, IN_MEMORY, METHODS, ON_ETCD
+from bench.barriers.torchft_rank import TorchftRank
 from bench.barriers.traffic import traffic
 from coxless.stores.server import start_server
 from coxless_traces.testkit.local_etcd import LocalEtcd
@@ -54,8 +59,25 @@ def options_of(name: str, record: str) -> dict[str, str]:
     return {"record": record} if name.endswith("recording") else {}
 
 
+def timed(meet: methods.Meet, iterations: range) -> list[float]:
+    """Run these iterations, and return the seconds of each."""
+    taken = []
+    for i in iterations:
+        begun = time.perf_counter()
+        meet(i)
+        taken.append(time.perf_counter() - begun)
+    return taken
+
+
 def run_rank(
-    rank: int, size: int, servers: "Servers", names: list[str], blocks: int, iterations: int, record: str
+    rank: int,
+    size: int,
+    servers: "Servers",
+    names: list[str],
+    blocks: int,
+    iterations: int,
+    record: str,
+    torchft: Path | None,
 ) -> dict[str, Any]:
     """Run one rank.
 
@@ -67,28 +89,27 @@ def run_rank(
         store = coxless.connect(servers.address(names[0]))
     samples: dict[str, list[list[float]]] = {name: [] for name in names}
     server = dict.fromkeys(names, 0.0)
-    meets = {}
+    meets: dict[str, tuple[Callable[[range], list[float]], methods.Close]] = {}
     for number, name in enumerate(names):
         with methods.CONNECTING:
             client = coxless.connect(servers.address(name))
-        meets[name] = METHODS[name](rank, size, client, f"m{number}", **options_of(name, record))
+        if torchft and name in report.TORCHFT:
+            peer = TorchftRank(torchft, name, rank, size, client, f"m{number}")
+            meets[name] = peer.timed, peer.close
+        else:
+            meet, close = METHODS[name](rank, size, client, f"m{number}", **options_of(name, record))
+            meets[name] = functools.partial(timed, meet), close
     for block in range(blocks):
         # The same order for all ranks, and another one in each block, because a method can affect the one that
         # follows it.
         for name in random.Random(block).sample(names, len(names)):
-            meet, _ = meets[name]
+            run, _ = meets[name]
             first = block * (iterations + WARM_UP)
             store.barrier(f"start:{block}:{name}", size, methods.LONG)
-            for i in range(first, first + WARM_UP):
-                meet(i)
+            run(range(first, first + WARM_UP))
             store.barrier(f"warm:{block}:{name}", size, methods.LONG)
             before = servers.cpu(name) if rank == 0 else 0.0
-            taken = []
-            for i in range(first + WARM_UP, first + WARM_UP + iterations):
-                begun = time.perf_counter()
-                meet(i)
-                taken.append(time.perf_counter() - begun)
-            samples[name].append(taken)
+            samples[name].append(run(range(first + WARM_UP, first + WARM_UP + iterations)))
             store.barrier(f"end:{block}:{name}", size, methods.LONG)
             if rank == 0:
                 server[name] += servers.cpu(name) - before
@@ -154,13 +175,15 @@ class Row(TypedDict):
     server: float
 
 
-def measure(size: int, blocks: int, iterations: int, names: list[str], *, threads: bool) -> dict[str, Row]:
+def measure(
+    size: int, blocks: int, iterations: int, names: list[str], *, threads: bool, torchft: Path | None = None
+) -> dict[str, Row]:
     """Run these methods once, with so many blocks of each and so many iterations in a block."""
     record = tempfile.mkdtemp(prefix="coxless-bench-")
     try:
         with contextlib.ExitStack() as stack:
             servers = Servers(names, stack)
-            arguments = [(rank, size, servers, names, blocks, iterations, record) for rank in range(size)]
+            arguments = [(rank, size, servers, names, blocks, iterations, record, torchft) for rank in range(size)]
             results = in_processes(arguments, min(size, PROCESSES) if threads else size)
     finally:
         shutil.rmtree(record, ignore_errors=True)
@@ -180,13 +203,15 @@ def measure(size: int, blocks: int, iterations: int, names: list[str], *, thread
     return table
 
 
-def measure_all(size: int, iterations: int, names: list[str], *, threads: bool) -> dict[str, Row]:
+def measure_all(
+    size: int, iterations: int, names: list[str], *, threads: bool, torchft: Path | None = None
+) -> dict[str, Row]:
     """Measure the methods on etcd in a run of their own, with their own raw floor.
 
     Two clusters of three members, and as many clients again, would slow down the other methods.
     """
     plain = [name for name in names if name not in ON_ETCD]
-    table = measure(size, FEWER_BLOCKS if threads else BLOCKS, iterations, plain, threads=threads)
+    table = measure(size, FEWER_BLOCKS if threads else BLOCKS, iterations, plain, threads=threads, torchft=torchft)
     if len(plain) < len(names):
         on_etcd = measure(
             size, FEWER_BLOCKS, iterations, [FLOOR, *(name for name in names if name in ON_ETCD)], threads=threads
@@ -251,7 +276,12 @@ def in_processes(arguments: list[tuple[Any, ...]], processes: int) -> list[dict[
 )
 @click.option("--out", type=click.Path(path_type=Path, file_okay=False), default=Path("out/bench"), show_default=True)
 @click.option("--name", default="advance", show_default=True, help="Name of the result files.")
-def main(processes: str, threads: str, iterations: int, out: Path, name: str) -> None:
+@click.option(
+    "--torchft",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="The Python of torchft's environment. Without it, torchft is left out.",
+)
+def main(processes: str, threads: str, iterations: int, out: Path, name: str, torchft: Path | None) -> None:
     out.mkdir(parents=True, exist_ok=True)
     data: dict[str, Any] = {
         "command": command_line("bench.advance"),
@@ -267,10 +297,11 @@ def main(processes: str, threads: str, iterations: int, out: Path, name: str) ->
         report.write(data, out, name)
 
     names = list(METHODS)
+    with_peer, python = ([*names, *report.TORCHFT], torchft.absolute()) if torchft else (names, None)
     for size in numbers(processes):
-        data["latency"][size] = measure_all(size, iterations, names, threads=False)
+        data["latency"][size] = measure_all(size, iterations, with_peer, threads=False, torchft=python)
         report.show(f"{size} processes", data["latency"][size])
-    counted = [name for name in names if not name.endswith("recording") and "torchft" not in name]
+    counted = [name for name in names if not name.endswith("recording")]
     # In a process of its own: otherwise each forked rank would inherit the threads that gRPC starts for etcd.
     with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
         for size in (4, 16):

@@ -107,108 +107,6 @@ def gloo_barrier(rank: int, size: int, store: Any, tag: str) -> tuple[Meet, Clos
     return lambda i: group.barrier().wait(), nothing
 
 
-def torchft_quorum(rank: int, size: int, store: Any, tag: str) -> tuple[Meet, Close]:
-    """The requests that torchft's Manager makes in each step: start_quorum and should_commit.
-
-    The rest of a step is left out. A replica group is one rank, and rank 0 runs the lighthouse. Only where torchft is
-    installed.
-    """
-    os.environ.setdefault("RUST_LOG", "warn")  # else it logs several lines a step
-    from torchft.coordination import ManagerClient, ManagerServer
-
-    lighthouse, address = lighthouse_of(rank, size, store, tag)
-    server = ManagerServer(
-        replica_id=f"{tag}-{rank}",
-        lighthouse_addr=address,
-        hostname="127.0.0.1",
-        bind="127.0.0.1:0",
-        store_addr="",
-        world_size=1,
-        heartbeat_interval=timedelta(milliseconds=100),
-        connect_timeout=LONG,
-        quorum_retries=0,
-    )
-    client = ManagerClient(server.address(), connect_timeout=LONG)
-
-    def meet(i: int) -> None:
-        client._quorum(
-            group_rank=0,
-            step=i,
-            checkpoint_metadata="",
-            shrink_only=False,
-            timeout=LONG,
-            commit_failures=0,
-            init_sync=False,
-        )
-        client.should_commit(group_rank=0, step=i, should_commit=True, timeout=LONG)
-
-    def close() -> None:
-        server.shutdown()
-        if lighthouse is not None:
-            lighthouse.shutdown()
-
-    return meet, close
-
-
-def torchft_manager(rank: int, size: int, store: Any, tag: str) -> tuple[Meet, Close]:
-    """The Manager of torchft as its users call it: start_quorum and should_commit.
-
-    Nothing is reduced in between. It is the counterpart of `Crew.advance`.
-    """
-    lighthouse, manager = manager_of(rank, size, store, tag)
-
-    def meet(i: int) -> None:
-        manager.start_quorum()
-        manager.should_commit()
-
-    def close() -> None:
-        manager.shutdown(wait=False)
-        if lighthouse is not None:
-            lighthouse.shutdown()
-
-    return meet, close
-
-
-def manager_of(rank: int, size: int, store: Any, tag: str) -> tuple[Any, Any]:
-    """The lighthouse, if this is rank 0, and a Manager of torchft. Its replica group is this rank."""
-    os.environ.setdefault("RUST_LOG", "warn")
-    from torchft import Manager, ProcessGroupGloo
-
-    lighthouse, address = lighthouse_of(rank, size, store, tag)
-    own = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    manager = Manager(
-        pg=ProcessGroupGloo(),
-        load_state_dict=lambda state: None,
-        state_dict=dict,
-        min_replica_size=size,
-        replica_id=f"{tag}-{rank}",
-        store_addr="127.0.0.1",
-        store_port=own.port,
-        rank=0,
-        world_size=1,
-        lighthouse_addr=address,
-        hostname="127.0.0.1",
-        init_sync=False,
-        timeout=LONG,
-        quorum_timeout=LONG,
-        connect_timeout=LONG,
-    )
-
-    manager.bench_store = own  # the server lives as long as this object
-    return lighthouse, manager
-
-
-def lighthouse_of(rank: int, size: int, store: Any, tag: str) -> tuple[Any, str]:
-    """The address of torchft's lighthouse, which rank 0 runs."""
-    from torchft.coordination import LighthouseServer
-
-    key = f"{tag}:lighthouse"
-    lighthouse = LighthouseServer(bind="127.0.0.1:0", min_replicas=size) if rank == 0 else None
-    if lighthouse is not None:
-        store.set(key, f"http://127.0.0.1:{lighthouse.address().rpartition(':')[2]}")
-    return lighthouse, store.get(key).decode()
-
-
 def coxless_advance(rank: int, size: int, store: Any, tag: str, *, record: str = "") -> tuple[Meet, Close]:
     """The method `Crew.advance` of coxless in normal use, with heartbeats.
 
@@ -239,8 +137,6 @@ METHODS: dict[str, Callable[..., tuple[Meet, Close]]] = {
     "coxless": coxless_advance,
     "coxless, recording": coxless_advance,
 }
-if importlib.util.find_spec("torchft"):  # in an environment of its own: see bench/README.md
-    METHODS |= {"torchft quorum + commit": torchft_quorum, "torchft Manager": torchft_manager}
 ON_ETCD = ON_DISK, IN_MEMORY = ("coxless on etcd", "coxless on etcd, in memory")
 if find_etcd() and importlib.util.find_spec("aetcd"):
     METHODS |= {ON_DISK: coxless_advance, IN_MEMORY: coxless_advance}

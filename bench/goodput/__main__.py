@@ -29,11 +29,14 @@ from bench.goodput.report import markdown
 from bench.goodput.settings import LARGE_STRESS, STRESS, Setting, settings, tiny
 from bench.goodput.systems import REFERENCE, SYSTEMS, System
 
-PEERS = {"torchft": "torchft==0.2.0 opentelemetry-sdk==1.39.1", "dlrover": "'dlrover[k8s]==0.6.1' protobuf"}
-"""Those with an environment of their own, and what it needs beside torch."""
+PEERS = {
+    "torchft": ("python3.13", "torchft==0.2.0 opentelemetry-sdk==1.39.1"),
+    "dlrover": ("python", "'dlrover[k8s]==0.6.1' protobuf standard-telnetlib"),
+}
+"""Those with an environment of their own: its Python, and what it needs beside torch."""
 INSTALL = """{peer} is not installed for {python}, so it is left out. To measure it:
 
-    python -m venv .venv-{peer}
+    {base} -m venv .venv-{peer}
     .venv-{peer}/bin/pip install --constraint constraints.txt torch numpy
     .venv-{peer}/bin/pip install {packages}
 """
@@ -46,7 +49,8 @@ def version_of(peer: str, python: Path) -> str | None:
     try:
         return subprocess.run([python, "-c", code], capture_output=True, text=True, check=True).stdout.strip()
     except (OSError, subprocess.CalledProcessError):
-        click.echo(INSTALL.format(peer=peer, python=python, packages=PEERS[peer]), err=True)
+        base, packages = PEERS[peer]
+        click.echo(INSTALL.format(peer=peer, python=python, base=base, packages=packages), err=True)
         return None
 
 

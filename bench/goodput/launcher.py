@@ -20,7 +20,7 @@ PATIENCE = 180.0
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
     "GLOO_SOCKET_IFNAME": "lo",
-    "PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "impl")]),  # a peer's environment need not have coxless
+    "PYTHONPATH": str(ROOT),
     "RUST_LOG": "error",  # else torchft logs several lines a step
     "no_proxy": "*",  # torchft heals over HTTP
     "KUBECONFIG": os.devnull,  # DLRover's master looks for a cluster

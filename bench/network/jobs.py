@@ -1,6 +1,5 @@
 """The systems that are compared, and a running job: each rank on a host of its own, and the store on one more."""
 
-import os
 import shlex
 import tempfile
 import time
@@ -84,8 +83,7 @@ class Job:
         self.cluster.until(patiently, f"{self._system.title}: {what}", PATIENCE)
 
     def start(self, rank: int) -> None:
-        path = os.pathsep.join([str(ROOT), str(ROOT / "impl")])  # torchft's environment need not have coxless
-        variables = {"STORE": self.cluster.store.endpoint(29400), "COMPUTE": self._compute, "PYTHONPATH": path}
+        variables = {"STORE": self.cluster.store.endpoint(29400), "COMPUTE": self._compute, "PYTHONPATH": str(ROOT)}
         self.ranks[rank] = self.cluster.hosts[rank].start(self._system.rank, RANK=rank, **variables)
 
     def wait_for_imports(self) -> None:

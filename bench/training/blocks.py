@@ -8,7 +8,6 @@ Each method has processes of its own. In a shared process, the method that began
 
 import contextlib
 import functools
-import importlib.util
 import itertools
 import multiprocessing
 import re
@@ -26,7 +25,6 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 import coxless
-from bench.barriers.methods import manager_of
 from bench.training import times
 from bench.training.script import SMALLEST, batch_of, chain, loss, optimizer_of
 from coxless.stores.server import start_server
@@ -71,23 +69,7 @@ def train_coxless(model: nn.Module, batch: Tensor, rank: int, size: int, address
             loss(model, batch).backward()
 
 
-def train_torchft(model: nn.Module, batch: Tensor, rank: int, size: int, address: str) -> Steps:
-    """The same with torchft, where a replica group is one rank."""
-    _lighthouse, manager = manager_of(rank, size, coxless.connect(address), "training")
-    from torchft import DistributedDataParallel, Optimizer
-
-    optimizer = optimizer_of(model)
-    parallel, wrapped = DistributedDataParallel(manager, model), Optimizer(manager, optimizer)
-    while True:
-        wrapped.zero_grad()
-        loss(parallel, batch).backward()
-        wrapped.step()
-        yield
-
-
 METHODS = {"DDP": train_ddp, "coxless": train_coxless}
-if importlib.util.find_spec("torchft"):  # in an environment of its own: see bench/README.md
-    METHODS["torchft"] = train_torchft
 OTHERS = [method for method in METHODS if method != "DDP"]
 COLUMNS = (
     *("parameters", "ranks", *times.titles(OTHERS)),
