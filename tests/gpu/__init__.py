@@ -1,7 +1,7 @@
 """Tests of torch's CUDA build, on real GPUs or on a stand-in for them. They have never run on real ones.
 
     make test-gpu                                              on this machine's GPUs
-    make test-long AREA=platforms/gpu                          on the stand-in, with torch 2.14.1 and 2.16.0
+    make test-long AREA=platforms/gpu                          on the stand-in, with torch 2.15.0 and 2.16.0
     make test-gpu OPTIONS="--stand-in 2.16.0 -k lightning"     a part of that
 
 The process of pytest does not use CUDA. Each test starts an ordinary CUDA script from `scripts`. Most tests need two

@@ -7,8 +7,8 @@ import venv
 
 from tests.gpu.jobs import ROOT
 
-VERSIONS = ("2.14.1", "2.16.0")
-"""The last release whose "nccl" is the old backend, and the newest that is supported."""
+VERSIONS = ("2.15.0", "2.16.0")
+"""The first release with a build for Python 3.15, and the newest that is supported."""
 
 
 def install(version):

@@ -3,7 +3,6 @@
     python -m tests.project.tiers.versions ../new/bin/python               the tests of the gate
     python -m tests.project.tiers.versions ../old/bin/python --training    only those of training
     python -m tests.project.tiers.versions ../old/bin/python --savepoints  those of savepoints, the long ones too
-    python -m tests.project.tiers.versions ../new/bin/python --bytecode    those that read bytecode or follow imports
 
 The interpreter needs this checkout, installed as in the Makefile but without the pins of torch and sympy. A run
 replaces the row of the same torch, Python and tests, and the other rows stay. The exit code is that of pytest.
@@ -42,14 +41,6 @@ SAVEPOINTS = (
     "",
     "--timeout",
     "900",
-)
-BYTECODE = (
-    "tests/impl/savepoints/inferred_state",
-    "tests/impl/savepoints/rank/tracked",
-    "tests/impl/launcher/standby",
-    "tests/impl/savepoints/rank/resumes",
-    "tests/impl/savepoints/rank/resizing/test_constants.py",
-    "tests/impl/savepoints/trainers/test_bootstrap.py",
 )
 HEAD = (
     "| torch | Python | tests | passed | failed | skipped | commit | date |",
@@ -90,7 +81,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     part = parser.add_mutually_exclusive_group()
     part.add_argument("--training", action="store_true", help=f"only {' and '.join(TRAINING)}")
     part.add_argument("--savepoints", action="store_true", help=f"only {SAVEPOINTS[0]}, with its long tests")
-    part.add_argument("--bytecode", action="store_true", help="only the gate's tests that depend most on the Python")
     parser.add_argument("--out", type=Path, default=Path("out/bench"), metavar="FOLDER", help="(out/bench)")
     given = parser.parse_args(arguments)
     python = given.python.absolute()  # not resolved: the link is what makes it a virtual environment
@@ -106,8 +96,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         tests, chosen = "the gate, training only (`--training`)", TRAINING
     elif given.savepoints:
         tests, chosen = "savepoints, with the long tests (`--savepoints`)", SAVEPOINTS
-    elif given.bytecode:
-        tests, chosen = "the gate, bytecode and imports only (`--bytecode`)", BYTECODE
     environment = os.environ | {"PATH": f"{python.parent}{os.pathsep}{os.environ['PATH']}"}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
     with tempfile.TemporaryDirectory(prefix="coxless-versions-") as folder:

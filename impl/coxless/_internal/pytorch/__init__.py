@@ -13,7 +13,8 @@ dtensors.py     the local shards of a DTensor
 fsdp2.py        the parameter groups of `fully_shard`
 
 Versions:
-    Use torch 2.6 or later, and the same version for the store and all ranks: `join` refuses incompatible ones.
+    Use the same version of torch for the store and all ranks: `join` refuses incompatible ones. Torch has builds for
+    Python 3.15 from 2.15 on. A build of your own must be 2.6 or later, and older ones have these limits:
 
     - Up to 2.12, **`@coxless.elastic` raises `RuntimeError`**, since it needs private functions of `torch.distributed`.
     - Up to 2.11 there is no `Store.barrier`, so each rank needs one more store command for each iteration.
