@@ -72,18 +72,19 @@ def _legacy_labels(saved: Site) -> list[str]:
     """The labels that earlier releases would have given this site.
 
     Up to 0.6.0 they lack the frames of an installed project, and in 0.4.0 what an inlined comprehension has or hides.
+    On Python 3.12 one at the top level hid no globals.
     """
     frames = script_frames()
     seen = [each for each in frames if module_of(each) == "__main__" or not is_installed(each.f_globals)]
     frames = seen if len(saved.calls) == len(seen) else frames
-    return [_label_of(frames, inlined=each) for each in (True, False)]
+    return [_label_of(frames, inlined=inlined, hides=hides) for inlined in (True, False) for hides in (True, False)]
 
 
-def _label_of(frames: list[FrameType], *, inlined: bool) -> str:
+def _label_of(frames: list[FrameType], *, inlined: bool, hides: bool) -> str:
     found: dict[str, Any] = {}
     for frame in frames:
-        names = [each for each in targets_at(frame.f_code, frame.f_lasti, inlined=inlined) if each in frame.f_locals]
-        found = read(frame, names) | found
+        names = targets_at(frame.f_code, frame.f_lasti, inlined=inlined)
+        found = read(frame, [each for each in names if each in frame.f_locals or not hides]) | found
     return _label(found)
 
 

@@ -1,4 +1,4 @@
-"""What the bytecode says about a caller is the same in each supported Python."""
+"""What the bytecode says about a caller."""
 
 import sys
 
