@@ -6,10 +6,11 @@ which rounds such float32 scalars as NAdam's `mu_product`.
 """
 
 from collections.abc import Iterator
+from contextlib import nullcontext
 from itertools import chain
 from typing import Any
 
-from torch import Tensor, strided
+from torch import Tensor, optim, strided
 from torch.optim import Optimizer
 
 from coxless.training.group.bucket import with_strides_of
@@ -17,6 +18,7 @@ from coxless.training.state.several import Optimizers
 
 _ROW_MAJOR = "row_major"
 """The key that lists the state tensors which are row-major although their parameter is not, as in Adafactor."""
+_preserve_dtypes = getattr(optim, "preserve_state_dtype_on_load", nullcontext)
 
 
 def state_of(thing: Any) -> dict[str, Any]:
@@ -45,7 +47,8 @@ def load_state(thing: Any, state: dict[str, Any], *, keep_dtypes: bool) -> None:
         for number, each in enumerate(thing.each):
             load_state(each, state[str(number)], keep_dtypes=keep_dtypes)
         return
-    thing.load_state_dict(state)
+    with _preserve_dtypes(False):  # Left to its default, torch warns that it will stop casting.
+        thing.load_state_dict(state)
     for index, parameter, key, value in _optimizer_tensors(thing):
         saved = state.get("state", {}).get(index, {}).get(key)
         if keep_dtypes and isinstance(saved, Tensor) and saved.dtype != value.dtype == parameter.dtype:

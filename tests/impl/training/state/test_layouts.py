@@ -164,6 +164,7 @@ def test_the_usual_layouts_train_as_in_plain_torch_in_every_dtype(name, kernel, 
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("error::FutureWarning")
 @pytest.mark.parametrize("name", ["NAdam", "ASGD"])
 def test_float32_state_of_a_bfloat16_parameter_is_not_rounded(name):
     through_a_rejoin_and_a_restart(name, "for-loop", [CHANNELS_LAST], torch.bfloat16)
