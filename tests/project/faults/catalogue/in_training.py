@@ -263,7 +263,7 @@ FAULTS: tuple[Fault, ...] = (
         "a difference between weights is noticed only at the end",
         (f"{WHAT_IS_TRAINED}test_weights_that_differ_are_an_error_that_names_the_ranks",)),
     Fault("training.update.consistency:Consistency.look",
-        "all(map(operator.is_, now, then))", "True",
+        "all(map(operator.is_, now, then, strict=False))", "True",
         "the gradients of a parameter that was replaced during the training are not averaged",
         (f"{REPLACED}test_a_parameter_that_was_replaced_is_trained",)),
     Fault("training.update.averager:Averager._exchange",
