@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 sys.path.insert(0, str(Path(__file__).parents[2] / "scripts"))
 from strike import _kept, strike
 
+torch.multiprocessing.set_start_method("fork")  # any other worker would run this script again
 torch.set_default_dtype(torch.float64)
 dist.init_process_group("gloo")
 torch.manual_seed(0)

@@ -84,6 +84,10 @@ def test_a_stream_of_hugging_face_keeps_its_buffer_and_its_later_epochs(shuffled
     assert warned() == []
 
 
+def number_of(sample):
+    return {"n": int(sample["cls"])}
+
+
 @pytest.fixture
 def pipeline(tmp_path):
     wds = pytest.importorskip("webdataset", reason="webdataset is not installed")
@@ -96,7 +100,7 @@ def pipeline(tmp_path):
 
     def make():
         shards = wds.SimpleShardList(f"{tmp_path}/{{0..1}}.tar"), wds.split_by_worker, wds.tarfile_to_samples()
-        return wds.DataPipeline(*shards, wds.detshuffle(9, 9, seed=5), wds.map(lambda each: {"n": int(each["cls"])}))
+        return wds.DataPipeline(*shards, wds.detshuffle(9, 9, seed=5), wds.map(number_of))
 
     return make
 
