@@ -2,6 +2,7 @@
 
 import contextlib
 import math
+import re
 import signal
 import time
 from collections import deque
@@ -25,6 +26,9 @@ _TIME_FOR_STACKS = 1.0
 """Seconds that a hung process gets to print its stacks."""
 _TIME_TO_FAIL = 2.0
 """Seconds that a process gets to end by itself, with its own traceback, when its process group is broken."""
+
+_PDB_QUITS = re.compile(r"Quit anyway\? \[y/n\] *[yY]?\s*$")
+"""What the pdb of `breakpoint()` asks before it exits without a traceback, and any answer that means yes."""
 
 
 class Hang(NamedTuple):
@@ -76,6 +80,8 @@ class Rank:
         """Of its last process that has ended."""
         self.last_lines: deque[str] = deque(maxlen=100)
         """Of the stderr of its latest process."""
+        self._last_output = ""
+        """Its last line that is not blank. On a terminal both streams count as stderr."""
         self.watchdog_line = ""
         """The first line there in which NCCL's watchdog reports an error."""
         self._reaped: RankProcess | None = None
@@ -101,6 +107,7 @@ class Rank:
             self._end_file.unlink()
         self._signals, self._regroups, self._why_ended = None, False, self._why_ended and ""
         self.last_lines.clear()
+        self._last_output = ""
         self.watchdog_line = ""
         self.process = start(self._end_file)
         if self.restarts.count:
@@ -108,11 +115,20 @@ class Rank:
         else:
             self._report(Kind.STARTED, self.number, pid=self.process.pid)
 
-    def printed(self, line: str) -> None:
-        """Take note of a line of its stderr. Any thread may call this."""
+    def printed(self, stream: str, line: str) -> None:
+        """Take note of a line of its "stdout" or "stderr". Any thread may call this."""
+        if line.strip():
+            self._last_output = line
+        if stream == "stdout":
+            return
         self.last_lines.append(line)
         if not self.watchdog_line and watchdog_error(line):
             self.watchdog_line = line
+
+    def has_quit_debugger(self, code: int | None) -> bool:
+        """Whether a process that has ended with this exit code was ended by pdb."""
+        raised = any(each.endswith("bdb.BdbQuit") for each in list(self.last_lines))
+        return code == 1 and (raised or _PDB_QUITS.search(self._last_output) is not None)
 
     def at_prompt(self) -> None:
         """Note that its process waits for the user, and so does not hang."""
@@ -227,7 +243,7 @@ class Rank:
         # A rank that has never joined may have the wrong address.
         elif in_vain := self.restarts.in_vain(ending.timeout if self.joined else 0.0, now):
             detail = f"{in_vain}, last with {ending.error}"
-        elif code == 1 and any(each.endswith("bdb.BdbQuit") for each in list(self.last_lines)):
+        elif self.has_quit_debugger(code):
             detail = "its debugger was quit, or has no input"
         else:
             delay = self._policy.delay(exited)

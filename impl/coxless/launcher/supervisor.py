@@ -619,8 +619,8 @@ class Supervisor:
         self._starter.start(rank)
 
     def _forward(self, rank: int, stream: str, line: str) -> None:
-        if stream == "stderr" and rank in (numbers := self._numbers):
-            self._ranks[self._first_rank + numbers.index(rank)].printed(without_colors(line[:1000]))
+        if rank in (numbers := self._numbers):
+            self._ranks[self._first_rank + numbers.index(rank)].printed(stream, without_colors(line[:1000]))
         self._on_line(rank, stream, line)
         if rank == self._first_rank and "environment variable MASTER_ADDR expected" in line:
             logger.warning("this store gives the ranks no MASTER_ADDR. If they call coxless.track(), add --savepoints")

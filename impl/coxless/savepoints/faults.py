@@ -49,6 +49,7 @@ class Raised(NamedTuple):
     """It comes from torch.distributed, so another rank may be its cause."""
 
 
+DEBUGGER_QUIT = Raised("BdbQuit", "", "a breakpoint", "", in_collective=False)
 NOT_RESUMED = Raised("SystemExit", "code 0, without going on with the training", "its end", "", in_collective=False)
 """Stands for a guard that takes the output of an interrupted training for that of a finished one."""
 ABORTED_IN_A_STALL = Raised("SIGABRT", "probably a timeout, during a stall", _WATCHDOG, "", in_collective=True)

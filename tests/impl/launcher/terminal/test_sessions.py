@@ -113,6 +113,7 @@ def test_a_line_that_wraps_can_be_edited_and_recalled_and_quit_restarts_nothing(
     terminal.answer("(Pdb) ", "\x1b[A" + "\x1b[D" * 100 + "\x7f\x7f")
     terminal.see("] 138$")
     terminal.answer("(Pdb) ", "q")
+    terminal.answer("[y/n] ", "y")
     assert terminal.exit_code() == 1 and terminal.find("debugger was quit")
     for count in (70, 69):
         assert f"(Pdb) p len('{'ab' * count}')[rank 0] {2 * count}" in terminal.screen.text.replace("\n", "")
@@ -211,6 +212,8 @@ def test_ctrl_c_or_quit_at_a_prompt_ends_the_job_with_its_state_saved(terminal, 
     terminal.run(training(f"rank or {asks}"), "coxless run --ranks 2 --savepoint-every 1 --grace 500 train.py")
     terminal.at("(Pdb) ")
     terminal.type(keys)
+    if code == 1:
+        terminal.answer("[y/n] ", "y")
     assert terminal.exit_code() == code and terminal.find("state is saved") and not terminal.find(r"rank \d restarted")
 
 
@@ -278,3 +281,9 @@ with coxless.join_from_env() as crew:
     terminal.idle(30)
     terminal.type("yes\r")
     assert terminal.exit_code() == 0 and not terminal.find("killed")
+
+
+def test_a_breakpoint_without_input_ends_the_job_and_restarts_nothing(terminal):
+    terminal.run("breakpoint()\npass", "coxless run train.py < /dev/null")
+    assert terminal.exit_code() == 1 and terminal.find("debugger was quit"), terminal.screen.text
+    assert not terminal.find(r"rank \d restarted")
