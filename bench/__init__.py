@@ -3,7 +3,6 @@
 Each writes out/bench/NAME.md, which begins with `provenance`. `python -m bench.publish` copies it to bench/results/.
 """
 
-import contextlib
 import datetime
 import os
 import re
@@ -12,12 +11,14 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
+try:
+    from coxless.launcher.torch_environment import LOGS
+except ModuleNotFoundError:  # The peers lack coxless, and inherit these variables.
+    LOGS = {}
+
 # Before torch is imported: a timed-out wait would log, and look names up for it. The ranks run this file too, and after
 # a call such as `quiet_torch()` the default standby would leave the import of torch to them.
-with contextlib.suppress(ModuleNotFoundError):  # The peers lack coxless, and inherit these variables.
-    from coxless.launcher.torch_environment import LOGS
-
-    os.environ.update({name: value for name, value in LOGS.items() if not os.environ.get(name)})
+os.environ.update({name: value for name, value in LOGS.items() if not os.environ.get(name)})
 
 HARDWARE = re.compile(r"\d+ cores?(?: \(.*?\)(?=[,.:]))?")
 """Finds the cores and the processor in the text of `machine`."""
