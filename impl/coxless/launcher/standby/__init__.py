@@ -22,8 +22,8 @@ torch, numpy and coxless, and only if torch is the first library.
 `--standby` gives any job a standby from its start, with fewer checks. It preloads all installed imports, except those
 that leave a thread, an open file or an initialized device, read a rank's variables, or use a global RNG.
 
-Python counts as not initialized in `sitecustomize`, and extensions made with PyO3 refuse to load then. So both kinds
-of standby leave a library that imports one, such as wandb, to the ranks.
+Python counts as not initialized in `sitecustomize`. A library whose import fails on that, as wandb's does, is left to
+the ranks.
 """
 
 ROLE = "COXLESS_STANDBY"
