@@ -1,7 +1,7 @@
 """The standby: a fork server that has done the imports of a rank, so that a restart need not.
 
-The standby is started with the very command line of a rank, and is held in `sitecustomize`, before Python turns to the
-script. A fork returns from there. So Python itself runs the script, and arguments, flags, `__main__`, tracebacks and
+The standby is started with the very command line of a rank, and is held just before Python turns to the script.
+A fork returns from there. So Python itself runs the script, and arguments, flags, `__main__`, tracebacks and
 exit codes are those of any other start.
 
 `keeper` is the supervisor's side; start there. `startup` is where a process begins: a rank that starts cold writes a
@@ -21,9 +21,6 @@ torch, numpy and coxless, and only if torch is the first library.
 
 `--standby` gives any job a standby from its start, with fewer checks. It preloads all installed imports, except those
 that leave a thread, an open file or an initialized device, read a rank's variables, or use a global RNG.
-
-Python counts as not initialized in `sitecustomize`. A library whose import fails on that, as wandb's does, is left to
-the ranks.
 """
 
 ROLE = "COXLESS_STANDBY"

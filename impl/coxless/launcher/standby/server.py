@@ -34,6 +34,33 @@ _PR_SET_PDEATHSIG = 1
 _NAME = Path("/proc/self/comm")
 
 
+def serve_once_initialized(role: Mapping[str, Any]) -> None:
+    """Call `serve` after the interpreter's start-up, and before the script is read.
+
+    In `sitecustomize`, `Py_IsInitialized` is still false, and some extensions, such as wandb's, refuse to load.
+    """
+    profiler = sys.getprofile()
+
+    def at_any_call(*_: object) -> None:
+        if ctypes.pythonapi.Py_IsInitialized():
+            sys.setprofile(profiler)
+            serve(**role)
+
+    def importer_of_script(path: str) -> Any:
+        if ctypes.pythonapi.Py_IsInitialized():
+            sys.path_hooks = [each for each in sys.path_hooks if each is not importer_of_script]
+            serve(**role)
+            # The fork may have added a `SavedScript` to the cache, into which Python has looked already.
+            if importer := sys.path_importer_cache.get(path):
+                return importer
+        raise ImportError
+
+    if sys.argv[0] in ("-m", "-c"):
+        sys.setprofile(at_any_call)
+    else:
+        sys.path_hooks.insert(0, importer_of_script)
+
+
 def serve(
     channel: int,
     folder: str,

@@ -18,7 +18,7 @@ from coxless.launcher.standby.seeding import take_seed
 
 
 def begin() -> None:
-    """Undo `hooked`, and take the role. In the standby this returns only in a fork, which then runs the script."""
+    """Undo `hooked`, and take the role. Only a fork of the standby gets as far as the script."""
     role = json.loads(os.environ.pop(ROLE))
     hook, search = role.pop("hook"), role.pop("search")
     sys.path.remove(hook)
@@ -40,6 +40,6 @@ def begin() -> None:
 
             keep_journal(role["journal"], dict(os.environ), role["marks"])
         elif role:
-            from coxless.launcher.standby.server import serve
+            from coxless.launcher.standby.server import serve_once_initialized
 
-            serve(**role)
+            serve_once_initialized(role)

@@ -26,6 +26,7 @@ if __name__ == "__main__":
         "argv": [sys.argv, sys.orig_argv],
         "path": sys.path,
         "main": [__name__, __file__, __spec__ and __spec__.name, type(__loader__).__name__, sorted(globals())],
+        "hooks": [len(sys.path_hooks), sys.getprofile(), heavy.is_initialized],
         "flags": [list(sys.flags), sys.warnoptions],
         "folder": os.getcwd(),
         "files": {n: stat.S_IFMT(os.fstat(n).st_mode) for n in range(99) if os.path.exists(f"/proc/self/fd/{n}")},
@@ -49,7 +50,8 @@ if __name__ == "__main__":
 def test_a_warm_rank_finds_what_the_cold_one_has_found(project, words):
     project.script(PORTRAIT, end="")
     project.write("site/sitecustomize.py", "mark = 'of the user'")
-    project.library("heavy", f"import random; os.environ['SET_BY_HEAVY'] = os.environ[{NVML!r}] = '1'")
+    asks = "import ctypes; is_initialized = ctypes.pythonapi.Py_IsInitialized()"
+    project.library("heavy", f"import random; os.environ['SET_BY_HEAVY'] = os.environ[{NVML!r}] = '1'; {asks}")
     cold = project.start(words)[1]
     project.ready()
     warm = project.restart(0, 1)
