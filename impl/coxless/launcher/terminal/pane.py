@@ -3,6 +3,7 @@
 import codecs
 import math
 import os
+import re
 import signal
 import termios
 import threading
@@ -22,6 +23,7 @@ _QUIET = 0.04
 """Seconds without output after which the text of a prompt is complete."""
 _STEP_SEEN_WITHIN = 0.5
 """Seconds after which the launcher has seen the step that came before a prompt."""
+_CURSOR_KEY = re.compile(rb"\x1b\[([ABCDFH])")
 
 
 class Output:
@@ -79,6 +81,10 @@ class Output:
         """Whether the output has rested in an unfinished line for a second."""
         with self._lock:
             return self._rows.has_open_line and self._clock() - self._read_at >= 1.0
+
+    def as_expected(self, keys: bytes) -> bytes:
+        """The keys in the cursor key mode that the rank has asked for. The real terminal never gets that request."""
+        return _CURSOR_KEY.sub(b"\x1bO\\1", keys) if self._rows.is_editing else keys
 
     def wrap_at(self, columns: int) -> None:
         """See `Rows.wrap_at`."""
@@ -146,7 +152,7 @@ class Pane:
         edits = self.is_at_prompt and not self.line_modes() & termios.ICANON
         self.on_terminal.wrap_at(self._size[1] if edits else 0)
         with suppress(OSError):  # it has ended, or reads no more
-            os.write(self._master, keys)
+            os.write(self._master, self.on_terminal.as_expected(keys))
         if keys.endswith(LINE_ENDS):
             self.waits_since = math.inf
 

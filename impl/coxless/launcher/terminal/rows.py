@@ -71,6 +71,8 @@ class Rows:
         """on_terminal: each line sets its own colours, and loses the sequences that would affect the whole screen."""
         self.wrap_at = 0
         """Set it to the terminal's width while a line editor runs, which moves within wrapped lines."""
+        self.is_editing = False
+        """Whether the cursor keys are in application mode. pdb's line editor sets it, and may return to any row."""
         self._on_terminal = on_terminal
         self._rows, self._y, self._x = [_Row()], 0, 0
         self._final: list[str] = []
@@ -97,7 +99,7 @@ class Rows:
     def settle(self, now: float, *, hurry: bool = False) -> list[str]:
         """Finish the rows that the cursor has left for good. hurry: at once, unless it has ever come back."""
         patience = 0.0 if hurry and not self._has_gone_up else SETTLED
-        while self._y and not self._draws_frames and now - self._rows[0].left_at >= patience:
+        while self._y and not (self._draws_frames or self.is_editing) and now - self._rows[0].left_at >= patience:
             self._finish(1)
         return self._taken()
 
@@ -180,7 +182,7 @@ class Rows:
             row.source = row.source + text if len(row.source) < 4 * LONGEST_LINE else None
 
     def _write(self, text: str) -> None:
-        if self._begins_frame and self._draws_frames:
+        if self._begins_frame and self._draws_frames and not self.is_editing:
             self._finish(self._y)
         row = self._rows[self._y]
         if self._has_moved or self._x < len(row.cells):
@@ -219,7 +221,7 @@ class Rows:
             return
         self._down()
         self._x, self._has_moved = 0, False
-        if not (self._draws_frames or row.is_redrawn or row.is_blank):
+        if not (self._draws_frames or self.is_editing or row.is_redrawn or row.is_blank):
             self._finish(self._y)
 
     def _down(self) -> None:
@@ -263,6 +265,8 @@ class Rows:
                 self._move_to(0)
             case "J" | "K" | "P" | "@":
                 self._edit(command, number)
+            case "h" | "l" if arguments == "?1":
+                self.is_editing = command == "h"
             case "h" | "l" if arguments == "?25":
                 self._is_hidden, self._begins_frame = command == "l", False
                 for row in self._rows:  # rich erases a transient bar after it has shown the cursor

@@ -109,7 +109,7 @@ class RankGroup:
         watchdog = faults.of_the_watchdog(rank.watchdog_line)
         if rank.process is None:
             printed = faults.raised_in(list(rank.last_lines), rank.returncode) if rank.returncode else None
-            if printed is None and rank.has_quit_debugger(rank.returncode):
+            if rank.has_quit_debugger(rank.returncode):
                 printed = faults.DEBUGGER_QUIT
             code, pids = rank.returncode or 0, rank.leftovers()
             return on.Process(code, pids, watchdog or printed, finished, tracked_code=own)

@@ -7,6 +7,7 @@ import psutil
 import pytest
 
 from coxless.launcher.events import WARM
+from coxless.launcher.terminal.rows import SETTLED
 from tests.project.tiers.polling import until
 
 pytestmark = pytest.mark.processes
@@ -108,15 +109,19 @@ wait_for("never")
 @long
 def test_a_line_that_wraps_can_be_edited_and_recalled_and_quit_restarts_nothing(terminal):
     terminal.run("breakpoint()\npass")
-    terminal.answer("(Pdb) ", f"len('{'ab' * 70}')\x01p ")
-    terminal.see("] 140$")
-    terminal.answer("(Pdb) ", "\x1b[A" + "\x1b[D" * 100 + "\x7f\x7f")
-    terminal.see("] 138$")
+    terminal.answer("(Pdb) ", f"len('{'ab' * 110}')\x01p ")
+    terminal.see("] 220$")
+    terminal.at("(Pdb) ")
+    for keys in ("\x1b[A", "\x1b[D" * 100 + "\x7f\x7f", "\x1b[D" * 100 + "\x7f\x7f"):
+        terminal.type(keys)
+        terminal.idle(2 * SETTLED)
+    terminal.type("\r")
+    terminal.see("] 216$")
     terminal.answer("(Pdb) ", "q")
     terminal.answer("[y/n] ", "y")
     assert terminal.exit_code() == 1 and terminal.find("debugger was quit")
-    for count in (70, 69):
-        assert f"(Pdb) p len('{'ab' * count}')[rank 0] {2 * count}" in terminal.screen.text.replace("\n", "")
+    unwrapped = terminal.screen.text.replace("\\\n[rank 0] ", "")  # pdb ends a full row with a backslash
+    assert "".join(f"[rank 0] (Pdb) p len('{'ab' * each}')\n[rank 0] {2 * each}\n" for each in (110, 108)) in unwrapped
 
 
 @long
@@ -209,7 +214,9 @@ def test_ctrl_z_stops_the_ranks_too_and_that_time_is_no_hang(terminal, waits):
     [("breakpoint()", "\x03", 130), ("input('(Pdb) ')", "\x03", 130), ("breakpoint()", "q\r", 1)],
 )
 def test_ctrl_c_or_quit_at_a_prompt_ends_the_job_with_its_state_saved(terminal, asks, keys, code):
-    terminal.run(training(f"rank or {asks}"), "coxless run --ranks 2 --savepoint-every 1 --grace 500 train.py")
+    handled = "try:\n    1 / 0\nexcept ZeroDivisionError:\n    sys.excepthook(*sys.exc_info())"
+    script = training(f"rank or {asks}", before=handled)
+    terminal.run(script, "coxless run --ranks 2 --savepoint-every 1 --grace 500 train.py")
     terminal.at("(Pdb) ")
     terminal.type(keys)
     if code == 1:
