@@ -79,7 +79,8 @@ class _Space:
     """All memory from an offset on, which numpy needs to be above 0. The class keeps a debugger from printing it."""
 
     def __init__(self, offset: int, dtype: str = "i8", stride: int = _WORD) -> None:
-        self.at: NDArray[Any] = np.asarray(_Region(offset, _SPACE // stride, dtype, stride))
+        # As an NDArray, the nested indices in `items_of_lists` would take mypy five minutes.
+        self.at: Any = np.asarray(_Region(offset, _SPACE // stride, dtype, stride))
 
 
 _space = functools.cache(_Space)
