@@ -88,6 +88,8 @@ def check_command(command: Sequence[str]) -> None:
     for word in words:
         if not word.startswith("-") or word.startswith(("-m", "-c")):
             break
+        if word == "-":
+            raise ValueError("a standby cannot read the program from stdin: put it into a file, or run without one")
         if _NO_HOOK.match(word):
             raise ValueError(f"a standby cannot start with Python's option {word}: run without one of the two")
         if word in ("-W", "-X"):

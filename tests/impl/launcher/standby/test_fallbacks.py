@@ -154,6 +154,7 @@ def test_a_launcher_that_is_killed_leaves_neither_its_standby_nor_a_fork(project
     [
         (["sh", "train.sh"], "needs a command that begins with .*, not 'sh'"),
         ([sys.executable, "-W", "error", "-uI", "train.py"], "cannot start with Python's option -uI"),
+        ([sys.executable, "-"], "cannot read the program from stdin"),
     ],
 )
 def test_a_command_that_a_standby_cannot_run_is_refused(command, error):
