@@ -17,7 +17,7 @@ from torch.distributed import distributed_c10d as c10d
 
 from coxless.errors import CoxlessError
 
-TESTED = "2.13"
+TESTED = "2.16"
 
 _HELPER = ["group_size", "group_rank", "global_ranks_in_group", "backend", "store", "group_name"]
 OVERLAPPING_CALLERS = frozenset(

@@ -28,7 +28,7 @@ def check_loader(loader: DataLoader[Any]) -> None:
     if missing := [name for name in (ITERATOR, "_index_sampler") if not hasattr(loader, name)]:
         raise RuntimeError(
             f"the DataLoader of torch {torch.__version__} has no {missing[0]}, which coxless needs to resume a "
-            "pass. It is tested with torch 2.13"
+            "pass. It is tested with torch 2.16"
         )
 
 

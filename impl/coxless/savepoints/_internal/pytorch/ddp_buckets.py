@@ -26,7 +26,7 @@ from torch.utils.hooks import RemovableHandle
 from coxless._internal.patching import Wrapper
 from coxless._internal.trees.mapping import copy_of
 
-TESTED = "2.13"
+TESTED = "2.16"
 _PRIVATE = {
     DistributedDataParallel: ("_ddp_init_helper",),
     dist.Reducer: (
