@@ -16,8 +16,8 @@ from torch import Tensor
 
 logger = logging.getLogger(__name__)
 
-WIDTH = 3
-"""The number of doubles for one reported name: its hash, and the rank's sum and mean."""
+WIDTH = 4
+"""The number of doubles for one reported name: its hash, and the rank's sum, mean and whether any is nonzero."""
 
 
 class Totals(NamedTuple):
@@ -69,8 +69,7 @@ class Reported:
         """Returns whether any rank gave `Step.report` a true or nonzero value as `name` in the last committed update.
 
         Use it for the condition of a `break`. Unlike `mean` and `sum`, it starts as False after a resume from a
-        checkpoint. So the deadline that has stopped one run does not stop the next. Values that one rank reports in
-        one step can cancel out, as 1 and -1 do.
+        checkpoint. So the deadline that has stopped one run does not stop the next.
         """
         return self._of(name).any
 
@@ -109,11 +108,12 @@ class OwnReport:
             self._numbers.setdefault(name, []).append((value, share))
 
     def row(self) -> list[float]:
-        """Returns this rank's reported numbers as a flat list to send: for each name its hash, sum and mean."""
+        """Returns this rank's reported numbers as a flat list to send: for each name its hash, sum, mean and any."""
         row: list[float] = []
         for name, given in self._numbers.items():
             parts = [(float(value), share) for value, share in given]
-            row += _key_of(name), sum(value for value, _ in parts), _mean(parts)
+            values = [value for value, _ in parts]
+            row += _key_of(name), sum(values), _mean(parts), float(any(values))
         return row
 
 
@@ -121,20 +121,20 @@ def totals_of(rows: Sequence[Sequence[float]], weights: Sequence[float]) -> dict
     """Combines the numbers that all ranks gave to `Step.report`. Returns [sum, mean, any] by the hash of each name.
 
     Args:
-        rows: For each rank, a flat list of (name's hash, sum, mean) triples, which may be padded with zeros.
+        rows: For each rank, a flat list of (name's hash, sum, mean, any), which may be padded with zeros.
         weights: The weight of each rank in the means.
     """
-    given: dict[str, list[tuple[float, float, float]]] = {}
+    given: dict[str, list[tuple[float, float, float, float]]] = {}
     for row, weight in zip(rows, weights, strict=True):
         for start in range(0, len(row), WIDTH):
-            key, total, mean = row[start : start + WIDTH]
+            key, total, mean, is_set = row[start : start + WIDTH]
             if key:
-                given.setdefault(f"{key:.0f}", []).append((total, mean, weight))
+                given.setdefault(f"{key:.0f}", []).append((total, mean, weight, is_set))
     return {
         key: [
-            sum(total for total, _, _ in parts),
-            _mean((mean, weight) for _, mean, weight in parts),
-            any(total != 0 or mean != 0 for total, mean, _ in parts),
+            sum(total for total, *_ in parts),
+            _mean((mean, weight) for _, mean, weight, _ in parts),
+            any(is_set for *_, is_set in parts),
         ]
         for key, parts in given.items()
     }

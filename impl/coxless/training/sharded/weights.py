@@ -10,6 +10,7 @@ import math
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import batched
 from typing import Any
 
 import torch
@@ -109,7 +110,7 @@ class ReplicaStep:
     def combine(self, report: Sequence[float]) -> list[float]:
         """All-gather within this replica to set its `weight` and `metric`, and return its merged `Step.report` numbers.
 
-        `report` has this rank's numbers as a flat list of (name's hash, sum, mean) triples. The result has the same
+        `report` has this rank's numbers as a flat list of (name's hash, sum, mean, any). The result has the same
         form, with extra keys that `reported_of` decodes. Call it before the gradients are averaged across replicas.
 
         Raises RuntimeError if the replica has several data-parallel ranks, and a `Step.weight` has changed since the
@@ -126,18 +127,12 @@ class ReplicaStep:
         given = [(weight, each) for weight, (each, _) in zip(weights, said, strict=True) if weight and each is not None]
         self.metric = sum(w * each for w, each in given) / sum(w for w, _ in given) if given else None
         flags = totals_of([row for _, row in everybody], [0.0] * len(everybody))
-        sent = [number for key, (*_, is_set) in flags.items() for number in (float(key), 0.0, float(is_set))]
+        sent = [number for key, (*_, is_set) in flags.items() for number in (float(key), 0.0, 0.0, float(is_set))]
         for weight, (_, row) in zip(weights, said, strict=True):
-            for key, total, mean in zip(*[iter(row)] * WIDTH, strict=True):
-                sent += (
-                    key,
-                    total,
-                    0.0,
-                    *(-key, weight * mean if weight else 0.0, 0.0),
-                    *(key + _WEIGHTS, weight, 0.0),
-                )
-        merged = totals_of([sent], [1.0])
-        return [number for key, (total, mean, _) in merged.items() for number in (float(key), total, mean)]
+            for key, total, mean, _ in batched(row, WIDTH, strict=True):
+                for each, value in ((key, total), (-key, weight * mean if weight else 0.0), (key + _WEIGHTS, weight)):
+                    sent += each, value, 0.0, 0.0
+        return [float(number) for key, totals in totals_of([sent], [1.0]).items() for number in (key, *totals)]
 
     def _gather(self, place: str, value: Any) -> tuple[list[float], list[Any]]:
         step = self._step

@@ -195,6 +195,20 @@ def test_the_reports_of_two_replicas_add_up_as_those_of_their_four_ranks(weights
         assert totals == {key: pytest.approx(each, nan_ok=True) for key, each in flat.items()}
 
 
+def test_values_that_cancel_out_still_count_for_any_with_and_without_shards():
+    report = OwnReport()
+    for value in (1, -1):
+        report.add({"moved": value, "still": 0}, 0.5)
+
+    def main(siblings, _):
+        (step := Step(0, None)).weigh(1, 2)
+        return reported_of(totals_of([ReplicaStep(step, siblings).combine(report.row())], [2.0]))
+
+    for totals in (totals_of([report.row()], [1.0]), *on_siblings(main)):
+        reported = Reported(totals, Names())
+        assert (reported.sum("moved"), reported.any("moved"), reported.any("still")) == (0, True, False)
+
+
 @pytest.mark.parametrize(("later", "is_refused"), [((2, 2), True), ((0, 1), True), ((0, 0), False)])
 def test_after_a_backward_pass_the_weights_can_only_all_become_zero(later, is_refused):
     def main(siblings, _):

@@ -23,7 +23,7 @@ LOSSES = f"{REPORTS}test_each_rank_reads_the_loss_of_each_global_batch_through_a
 FAULTS: tuple[Fault, ...] = (
     # --- reports
     Fault("training.reports:totals_of",
-        "(total, mean, weight)", "(total, mean, 1.0)",
+        "(total, mean, weight, is_set)", "(total, mean, 1.0, is_set)",
         "the logged loss of uneven shards is not that of the batch", (LOSSES,)),
     Fault("training.driver.attempt:Attempt.report",
         "1.0 if share is None else share", "1.0",
