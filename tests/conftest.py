@@ -97,6 +97,11 @@ def pytest_collection_finish() -> None:
     gc.enable()
 
 
+def pytest_unconfigure() -> None:
+    if "triton" in sys.modules:  # it would print the frozen objects as leaks, below the summary
+        gc.unfreeze()
+
+
 @pytest.fixture(autouse=True, scope="module")
 def frozen_heap():
     """Keeps the millions of objects of imports and earlier tests out of each collection and each search of the heap."""
