@@ -94,6 +94,8 @@ class Search:
         self._deadline = time.monotonic() + self.seconds
         with frozen_heap(), without_local_constants(), warnings.catch_warnings():
             warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")  # after a scaler has skipped one
+            # Hypothesis asks the collector who holds its RNG, and that does not see a frozen holder.
+            warnings.filterwarnings("ignore", "It looks like `register_random`")
             with suppress(_Stop, _FailedError):
                 for batch in batches:
                     self._try_batch(batch, on_progress, sharded=False)
