@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from coxless.savepoints.launcher.drivers.cluster.transfer import Transfers
-from coxless.savepoints.launcher.lifecycle import blame, commits, control, planning
+from coxless.savepoints.launcher.lifecycle import blame, commits, control, evidence, planning
 from coxless_traces.cli.simulate_command import simulate
 from coxless_traces.savepoints.simulation.presets import Line
 from coxless_traces.simulation.faults import Fault
@@ -53,6 +53,10 @@ CASES = {
     "a machine that wakes up": (struck("freeze host", 40.0), {"replaced launcher ended", "finish"}),
     "a lost mirror": (struck("kill neighbours", checkpoints=True), {"resume of an older checkpoint", "finish"}),
     "all is lost": (struck("kill all"), {"loss reported"}),
+    "a lost mirror at the end": (
+        Task(405109, THREE, 30.0, (Fault(6.075, "kill neighbours", 2, 22.258, message=-1),)),
+        {"lost last checkpoint reported"},
+    ),
     "an empty store": (struck("lose store"), {"finish"}),
     "a notice at a real size": (job(Fault(20.0, "notice", 1, 1.0), **LARGE), {"hand-over", "finish"}),
     "SIGTERM to all at a real size": (job(Fault(20.0, "preempt", 1, 1.0), **LARGE), {"hand-over", "finish"}),
@@ -132,6 +136,10 @@ PLANTED = {
         *("a notice at a real size", "SIGTERM has lost"),
     ),
     "a forgotten commit": (planning._fall_back, "fallback.progress", "None", "all is lost", "from step 0"),
+    "a doubted checkpoint": (
+        *(evidence.unconfirmed_result, "is_confirmed(state, last)", "False"),
+        *("a lost mirror", "no good cause: the training has finished"),
+    ),
     "no trial": (blame.judge, "set(suspects) <= set(trial.suspects)", "True", "a bug of one rank", "is left out"),
 }
 """Each has a function, its text, the replacement, the case that shows it, and the words of the complaint."""

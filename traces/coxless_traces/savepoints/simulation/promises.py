@@ -131,6 +131,9 @@ class Promises(Observer):
                 case, right = "finish", self.start.finished == self.start.size
             elif "no checkpoint" in reason:
                 case, right = "loss reported", self._may_lose() and not self._archived
+            elif "has not confirmed" in reason:  # machines were lost while they wrote the last checkpoint
+                is_missing = self.start.finished == self.start.size and self._archived < self.start.furthest
+                case, right = "lost last checkpoint reported", is_missing and self._may_lose()
             else:
                 alone = 2 * sum(each.is_broken for each in peers) > len(peers)
                 known = ("ValueError", launcher.job.has_bug), ("CUDA", alone), ("waiting", repeats)
