@@ -5,4 +5,5 @@ from loop import train
 
 import coxless
 
-report(**coxless.elastic(train)())
+if __name__ == "__main__":
+    report(**coxless.elastic(train)())

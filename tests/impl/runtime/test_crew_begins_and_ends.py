@@ -2,6 +2,7 @@
 
 import gc
 import os
+import subprocess
 import sys
 import threading
 import time
@@ -286,6 +287,27 @@ def test_a_crew_can_be_joined_and_left_in_any_thread() -> None:
             return crew.advance().number
 
     assert in_threads(2, body) == [1, 1]
+
+
+UNGUARDED = """
+import multiprocessing, coxless
+with coxless.join("file://{store}", rank=0, world_size=1) as crew:
+    crew.advance()
+    (worker := multiprocessing.get_context("{method}").Process(target=int)).start()
+    worker.join()
+    print(worker.exitcode, crew.advance().number)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.parametrize("method", ["forkserver", "spawn"])
+def test_a_worker_that_imports_an_unguarded_script_is_refused_and_does_not_replace_its_rank(tmp_path, method):
+    (script := tmp_path / "train.py").write_text(UNGUARDED.format(store=tmp_path / "store", method=method))
+    ended = subprocess.run([sys.executable, script], capture_output=True, text=True, check=False)
+    assert "calls coxless.join again: put the training under" in ended.stderr
+    assert "ReplacedError" not in ended.stderr
+    assert ended.stdout == "1 2\n", ended.stderr
 
 
 @pytest.mark.slow

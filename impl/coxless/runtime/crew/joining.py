@@ -2,6 +2,7 @@
 
 import functools
 import logging
+import multiprocessing
 import os
 import time
 from dataclasses import fields
@@ -77,6 +78,7 @@ def join(
 
     Raises:
         ValueError: For a bad argument or variable; TypeError for an argument of a wrong type.
+        RuntimeError: A child of `multiprocessing` calls it while importing a script that lacks the `__main__` guard.
         OtherRunError: Another run uses the store. This is found out within a heartbeat timeout.
         PeerUnreachableError: With `watch_peers`, GLOO_SOCKET_IFNAME names an interface that this host lacks.
         ReleaseMismatchError: Other ranks of this run have a release of coxless that cannot work with this one.
@@ -110,6 +112,11 @@ def join(
 
 
 def _join(store: Store | str | None, world: World, timing: Timing, run: Wanted, *, as_host: bool = False) -> Crew:
+    if getattr(multiprocessing.current_process(), "_inheriting", False):  # it would replace its own rank
+        raise RuntimeError(
+            "a new process, such as a worker of a DataLoader, imports the script and calls coxless.join again: put the "
+            "training under `if __name__ == '__main__':`"
+        )
     meet_launcher(as_host=as_host)
     try:
         return _open(store, world, timing, run)

@@ -128,7 +128,8 @@ class Keeper:
         elif rank in start.attached and not hello.only_asks:
             reason = (
                 f"a second process of rank {hello.rank} calls coxless.track(), and a rank has the savepoints of "
-                "only one: let 'coxless run --ranks N' start the processes, in place of mp.spawn"
+                "only one: let 'coxless run --ranks N' start the processes, in place of mp.spawn. If it is a worker of "
+                "a DataLoader, put the script's training under `if __name__ == '__main__':`"
             )
             driver.dispatch(on.Fatal(reason))
         start.attached.update(() if hello.only_asks else [rank])
