@@ -8,7 +8,7 @@ not called exact. Files that the job has written, or reads only in its loop, are
 ledger.py    what the processes of a launch have read and written. Start here
 sources.py   imports the user's modules as the launch first imported them, and script.py does so for the script
 inputs.py    notices that another file of the set-up, such as a config, has changed before a restart reads it
-process.py   installs both in a rank and in its spawned workers
+process.py   installs both in a rank and in its spawned workers, and fork_server.py in their fork server
 keeper.py    the launcher's side
 """
 

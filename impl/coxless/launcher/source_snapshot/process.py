@@ -1,7 +1,8 @@
 """Snapshots the sources and watches the inputs of a rank, and of the workers that `multiprocessing` spawns for it.
 
 Patches:
-    - `multiprocessing.spawn.get_preparation_data`: spawned workers run the sources of the launch too.
+    - `multiprocessing.spawn.get_preparation_data`: spawned workers run the sources of the launch too. So does the
+      fork server, whose list of modules to preload begins with `fork_server`.
 """
 
 import json
@@ -14,6 +15,7 @@ from types import ModuleType
 from typing import Any
 
 from coxless._internal.import_hook import ImportHook
+from coxless._internal.patching import replaced
 from coxless.launcher.source_snapshot import SOURCE_SNAPSHOT
 from coxless.launcher.source_snapshot.inputs import Inputs, Stage
 from coxless.launcher.source_snapshot.ledger import Fact, Launch, Ledger
@@ -23,6 +25,9 @@ from coxless.launcher.standby.files import OURS, installed_in
 
 _MAIN = "init_main_from_path"
 """The key of the script's path in what `multiprocessing` sends to a new process."""
+_FORK_SERVER = f"{__package__}.fork_server"
+_FOR_WORKERS = ("coxless.savepoints.rank.loading.workers", "coxless.savepoints.inferred_state.plugin")
+"""What each worker of a tracked loader imports. That would take longer than its start."""
 
 
 class SourceSnapshot:
@@ -57,14 +62,24 @@ class SourceSnapshot:
         """Do in a spawned process what its rank has done, before `multiprocessing` imports the script there."""
         # Only its writes count: its rank has compared the config already.
         Inputs(launch, self._install_sources(launch), self._installed, self.stage).install(reads=False)
-        if (file := preparation.get(_MAIN)) and (saved := self.edited_script(file)):
+        file, imported = preparation.get(_MAIN), getattr(sys.modules["__main__"], "__file__", None)
+        if file and file != imported and (saved := self.edited_script(file)):
             from multiprocessing import spawn
 
             spawn.prepare({key: value for key, value in preparation.items() if key != _MAIN})
-            # `multiprocessing` leaves a main module alone that has the script's path.
-            sys.modules["__main__"] = sys.modules["__mp_main__"] = main = ModuleType("__mp_main__")
-            main.__file__ = file
-            exec(compile(saved[0], file, "exec", dont_inherit=True), vars(main))
+            _import_main(file, saved[0])
+
+    def begin_fork_server(self, launch: Launch, file: str) -> None:
+        """Import the launch's script ahead, as the fork server would the one on the disk, so that no worker has to."""
+        from multiprocessing import current_process, spawn
+
+        self._install_sources(launch).is_read_only = True
+        # An error is left to the worker, which then imports the script itself.
+        with replaced(current_process(), "_inheriting", True), suppress(Exception):
+            if saved := self.edited_script(file):
+                _import_main(file, saved[0])
+            else:
+                spawn.import_main_path(file)
 
     def changed_inputs(self) -> list[str]:
         """The files that a restart of this launch has read with other contents than the first start."""
@@ -98,10 +113,10 @@ class SourceSnapshot:
         def get_preparation_data(name: str) -> dict[str, Any]:
             assert self._sources is not None
             data: dict[str, Any] = original(name)
-            if name == "ignore":  # for the fork server, which would import the script from the disk
-                return {key: value for key, value in data.items() if key != _MAIN}
             if os.fsdecode(spawn.get_executable()) != sys.executable:  # that Python may have no coxless
                 return data
+            if name == "ignore":
+                return _for_fork_server(self._sources.launch, data)
             return data | {SOURCE_SNAPSHOT: _WorkerStart(self._sources.launch, data)}
 
         spawn.get_preparation_data = get_preparation_data
@@ -116,6 +131,28 @@ def source_snapshot() -> SourceSnapshot:
 def _take_launch() -> Launch | None:
     told = os.environ.pop(SOURCE_SNAPSHOT, None)
     return Launch(*json.loads(told)) if told else None
+
+
+def _import_main(file: str, text: bytes) -> None:
+    # `multiprocessing` leaves a main module alone that has the script's path.
+    sys.modules["__main__"] = sys.modules["__mp_main__"] = main = ModuleType("__mp_main__")
+    main.__file__ = file
+    first, sys.argv[0] = sys.argv[0], file  # as `runpy` does
+    try:
+        exec(compile(text, file, "exec", dont_inherit=True), vars(main))
+    finally:
+        sys.argv[:1] = [first]
+
+
+def _for_fork_server(launch: Launch, preparation: dict[str, Any]) -> dict[str, Any]:
+    """Make the fork server call `begin_fork_server`. It takes no objects, so the arguments go into its `sys.argv`."""
+    server = sys.modules["multiprocessing.forkserver"]._forkserver
+    modules = [each for each in server._preload_modules if each != _FORK_SERVER]
+    if (file := preparation.pop(_MAIN, None)) and "__main__" in modules:
+        modules.insert(0, _FORK_SERVER)
+        preparation["sys_argv"] = [json.dumps([launch, file]), *preparation["sys_argv"]]
+    server._preload_modules = modules + [each for each in _FOR_WORKERS if each in sys.modules and each not in modules]
+    return preparation
 
 
 class _WorkerStart:

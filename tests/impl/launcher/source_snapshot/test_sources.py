@@ -95,6 +95,24 @@ def test_a_restart_and_its_workers_run_and_show_the_sources_of_the_first_start(s
 
 
 @pytest.mark.long
+def test_the_fork_server_imports_the_script_once_for_all_workers_as_without_a_launcher(starts):
+    script = """
+        import multiprocessing, os, sys, model
+        print("imported", model.value, __name__, sys.argv, flush=True)
+        if __name__ == "__main__":
+            for _ in range(3):
+                (worker := multiprocessing.get_context("forkserver").Process(target=int)).start()
+                worker.join()
+        """
+    starts.write({"work/train.py": script, "work/model.py": "value = 'old'"})
+    expected = starts.plain("work/train.py", "x")
+    assert expected[1].count("imported old") == 2
+    assert starts.start("work/train.py", "x") == expected
+    edit()
+    assert starts.start("work/train.py", "x") == expected
+
+
+@pytest.mark.long
 def test_a_new_launch_takes_an_edit_that_pythons_cache_misses_and_a_restart_does_not(starts):
     starts.write({"train.py": "import model; print(model.value)", "model.py": "value = 1"})
     os.utime("model.py", (1000.1, 1000.1))
