@@ -157,6 +157,12 @@ def _is_its_attributes(base: type) -> bool:
 
 
 @_per_class
+def has_dict(cls: type) -> bool:
+    """Whether `vars` works on instances without asking a `__getattr__`. A TypeVar and a Future hide their dict."""
+    return bool(cls.__dictoffset__) and any("__dict__" in vars(base) for base in cls.__mro__)
+
+
+@_per_class
 def slots_of(cls: type) -> tuple[str, ...]:
     """The attributes that instances keep outside of a `__dict__`."""
     return tuple(
@@ -191,7 +197,7 @@ def fields(value: Any) -> Mapping[Any, Any]:
         return {"value": value.value}
     if not (slots := slots_of(type(value))):
         return cast("Mapping[Any, Any]", getattr(value, "__dict__", {}))
-    found = dict(vars(value)) if type(value).__dictoffset__ else {}
+    found = dict(vars(value)) if has_dict(type(value)) else {}
     for name in slots:
         with suppress(AttributeError):  # Past a `__getattr__`, which may fill an empty slot, or raise anything.
             found[name] = object.__getattribute__(value, name)

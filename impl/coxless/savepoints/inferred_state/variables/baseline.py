@@ -46,6 +46,7 @@ from coxless.savepoints._internal.introspection.kinds import (
     Kind,
     contents,
     fields,
+    has_dict,
     kind_of,
     may_be_address,
 )
@@ -340,7 +341,7 @@ class Baseline:
     def _entries(self, path: str, value: Any, kind: Kind, ignored: frozenset[str]) -> _Found:
         if kind in _CONTAINERS:
             yield from self._items(path, value)
-            if type(value).__dictoffset__ and not isinstance(value, WEAK):
+            if has_dict(type(value)) and not isinstance(value, WEAK):
                 yield f"{path}.__dict__", vars(value)
             if isinstance(value, defaultdict):
                 yield f"{path}.default_factory", value.default_factory

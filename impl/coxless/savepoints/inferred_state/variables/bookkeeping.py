@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from coxless._internal.introspection.bytecode import assignments
 from coxless._internal.pytorch.private import MODULE_CACHES, OPTIMIZER_CACHES
+from coxless.savepoints._internal.introspection.kinds import has_dict
 from coxless.savepoints._internal.introspection.libraries import WRAPPERS, in_packages, is_subclass
 
 _OF_A_MODULE = frozenset(vars(nn.Module())) - {"training"} | {
@@ -44,7 +45,7 @@ def has_parts(owner: object) -> bool:
 
 def bookkeeping(value: object, *, tracked: bool) -> frozenset[str]:
     """The attributes that a library keeps for itself, that `track` restores, or that `not_carried` names."""
-    attributes = vars(value) if type(value).__dictoffset__ else {}  # else a `__getattr__` would be asked
+    attributes = vars(value) if has_dict(type(value)) else {}
     own = attributes.get("not_carried", getattr(type(value), "not_carried", ()))
     names = _of_library(value, tracked=tracked)
     return names.union(own) if isinstance(own, tuple | list | set | frozenset) and own else names

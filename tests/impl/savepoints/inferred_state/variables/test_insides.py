@@ -1,6 +1,7 @@
 """Changes within modules, datasets, bulk data and the objects of libraries. The reference is the plain function."""
 
 import array
+import asyncio
 import contextvars
 import copy
 import decimal
@@ -14,7 +15,9 @@ import re
 import sys
 import threading
 import types
+import typing
 import weakref
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -491,6 +494,16 @@ def test_attributes_carry_the_changes_of_their_roots_and_take_back_all_others():
     assert (second.callback.losses, second.callback.average.mean()) == ([0.5], 2)
     attributes.rewind()
     assert (first.own, first.stock, first.callback.losses) == (0, 1, [])
+
+
+@pytest.mark.parametrize("make", [lambda: typing.TypeVar("T"), lambda: asyncio.Future(loop=Mock())])
+def test_an_object_that_hides_its_dict_does_not_keep_its_owner_from_being_carried(make):
+    owner = types.SimpleNamespace(hidden=make(), count=1)
+    attributes = Attributes({"owner": owner})
+    owner.count = 2
+    saved, owner.count = attributes.state_dict(), 3
+    attributes.load_state_dict(saved)
+    assert owner.count == 2
 
 
 def test_an_empty_slot_is_read_past_the_getattr_of_its_class():

@@ -14,7 +14,7 @@ import numpy as np
 import xxhash
 from torch import Tensor, nn
 
-from coxless.savepoints._internal.introspection.kinds import Kind, contents, kind_of, slots_of
+from coxless.savepoints._internal.introspection.kinds import Kind, contents, has_dict, kind_of, slots_of
 from coxless.savepoints.inferred_state.variables import checksums
 from coxless.savepoints.inferred_state.variables.bulk import memory
 from coxless.savepoints.inferred_state.variables.bulk.memory import Integers, Mask
@@ -99,7 +99,7 @@ def _ways(cls: Any, addresses: Integers) -> Iterator[tuple[Integers | slice, int
     elif kind in (Kind.TUPLE, Kind.COLLECTION) and cls.__iter__ in _PLAIN_ITERATORS:
         yield every, _BATCH, _once if kind is Kind.TUPLE else partial(_by_identity, _items)
     elif kind in (Kind.OBJECT, Kind.MODULE):
-        is_plain = cls.__dictoffset__ and not slots_of(cls) and not issubclass(cls, threading.local)
+        is_plain = has_dict(cls) and not slots_of(cls) and not issubclass(cls, threading.local)
         yield every, _BATCH, partial(_by_identity, _namespaces if is_plain else _contents)
 
 

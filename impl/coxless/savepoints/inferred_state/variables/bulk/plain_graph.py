@@ -7,7 +7,7 @@ from typing import Any, override
 import numpy as np
 from torch import Tensor
 
-from coxless.savepoints._internal.introspection.kinds import ATOMS, Kind, contents, kind_of, slots_of
+from coxless.savepoints._internal.introspection.kinds import ATOMS, Kind, contents, has_dict, kind_of, slots_of
 from coxless.savepoints.inferred_state.variables import checksums
 from coxless.savepoints.inferred_state.variables.bulk.graph import Graph, Known, Route
 from coxless.savepoints.inferred_state.variables.bulk.memory import Integers, same
@@ -89,6 +89,6 @@ def _entries_of(value: Any) -> list[Any]:
     cls = type(value)
     if cls is dict:
         return [*value, *value.values()]
-    if kind_of(cls) in (Kind.OBJECT, Kind.MODULE) and cls.__dictoffset__ and not slots_of(cls):
+    if kind_of(cls) in (Kind.OBJECT, Kind.MODULE) and has_dict(cls) and not slots_of(cls):
         return [vars(value)]
     return list(contents(value))
