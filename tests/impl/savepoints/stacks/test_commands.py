@@ -28,8 +28,9 @@ ON_CPUS = {"output_dir": "output", "use_cpu": True, "ddp_backend": "gloo", "bf16
 OLDER_HUB = ("huggingface_hub==1.33.0", "httpx==0.29.0", "httpcore==1.0.9", "fsspec==2025.3.0")
 LLAMA_FACTORY = (
     *("llamafactory==0.9.5", "transformers==5.6.0", "tokenizers==0.22.2", "accelerate==1.11.0", "peft==0.18.1"),
-    *("trl==0.24.0", "datasets==4.0.0", "dill==0.3.8", "multiprocess==0.70.16"),
+    *("trl==0.24.0", "datasets==4.8.4"),
 )
+"""It asks for datasets 4.0.0 at most, which cannot hash a dataset on Python 3.15."""
 SWIFT = ("ms-swift==4.6.0", "transformers==5.19.0", "peft==0.20.0", "trl==0.29.1", "datasets==4.8.4")
 FOR_SWIFT = (
     *("modelscope==1.33.0", "addict==2.4.0", "binpacking==2.0.1", "dacite==1.9.3"),
@@ -131,7 +132,8 @@ def test_the_line_for_accelerate_keeps_fsdp2_and_bf16_and_ends_as_without_coxles
     check(documented("accelerate launch"), "accelerate launch --config_file x.yaml train.py", folder, files)
 
 
-def test_the_line_for_llama_factory_ends_as_without_coxless(folder, installed):
+def test_the_line_for_llama_factory_ends_as_without_coxless(folder, installed, monkeypatch):
+    monkeypatch.setenv("DISABLE_VERSION_CHECK", "1")
     write_samples(folder, "instruction", "output")
     columns = {"prompt": "instruction", "response": "output", "query": None}
     (folder / "data/dataset_info.json").write_text(

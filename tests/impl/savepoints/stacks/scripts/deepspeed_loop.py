@@ -9,9 +9,6 @@ from tests.impl.savepoints.scripts.strike import RANK, strike, track
 from torch.utils.data import DataLoader, DistributedSampler
 
 os.environ.setdefault("LOCAL_RANK", str(RANK))
-deepspeed.init_distributed("gloo", auto_mpi_discovery=False)
-torch.manual_seed(0)
-data = samples(28 * torch.distributed.get_world_size())  # seven batches, so an accumulation spans two epochs
 
 
 def initialize(name, **given):
@@ -27,32 +24,36 @@ def initialize(name, **given):
     return deepspeed.initialize(model=model, optimizer=optimizer, lr_scheduler=scheduler, config=config, **given)
 
 
-names = os.environ["ENGINES"].split()
-teacher = deepspeed.initialize(model=network(), config=config_of("3-fp32"))[0]
-if len(names) == 1:
-    engine, optimizer, loader, scheduler = initialize(names[0], training_data=data)
-    engines, sampler = [engine], loader.data_sampler
-    state = track(optimizer, engine, teacher, scheduler=scheduler, loader=loader)
-else:
-    engines, sampler = [initialize(name)[0] for name in names], DistributedSampler(data)
-    loader = DataLoader(data, 4, sampler=sampler)
-    state = track(engines, teacher, loader)
+if __name__ == "__main__":
+    deepspeed.init_distributed("gloo", auto_mpi_discovery=False)
+    torch.manual_seed(0)
+    data = samples(28 * torch.distributed.get_world_size())  # seven batches, so an accumulation spans two epochs
+    names = os.environ["ENGINES"].split()
+    teacher = deepspeed.initialize(model=network(), config=config_of("3-fp32"))[0]
+    if len(names) == 1:
+        engine, optimizer, loader, scheduler = initialize(names[0], training_data=data)
+        engines, sampler = [engine], loader.data_sampler
+        state = track(optimizer, engine, teacher, scheduler=scheduler, loader=loader)
+    else:
+        engines, sampler = [initialize(name)[0] for name in names], DistributedSampler(data)
+        loader = DataLoader(data, 4, sampler=sampler)
+        state = track(engines, teacher, loader)
 
-log = []
-for epoch in state.range(4):
-    sampler.set_epoch(epoch)
-    for batch in loader:
-        with torch.no_grad():
-            labels = batch["labels"] + teacher(batch["x"])
-        for engine in engines:
-            loss = loss_of(engine, batch["x"], labels)
-            engine.backward(loss)
-            engine.step()
-            log.append((loss.item(), engine.get_lr(), float(engine.get_global_grad_norm() or 0)))
-        strike(engines[0].micro_steps)
+    log = []
+    for epoch in state.range(4):
+        sampler.set_epoch(epoch)
+        for batch in loader:
+            with torch.no_grad():
+                labels = batch["labels"] + teacher(batch["x"])
+            for engine in engines:
+                loss = loss_of(engine, batch["x"], labels)
+                engine.backward(loss)
+                engine.step()
+                log.append((loss.item(), engine.get_lr(), float(engine.get_global_grad_norm() or 0)))
+            strike(engines[0].micro_steps)
 
-weights = weights_of(engines[0])
-if "FOLDER" in os.environ and not RANK:
-    torch.save(weights, os.path.join(os.environ["FOLDER"], "gathered.pt"))
-print("result", dict(zip(names, map(outcome, engines), strict=True)), digest(log))
-torch.distributed.destroy_process_group()
+    weights = weights_of(engines[0])
+    if "FOLDER" in os.environ and not RANK:
+        torch.save(weights, os.path.join(os.environ["FOLDER"], "gathered.pt"))
+    print("result", dict(zip(names, map(outcome, engines), strict=True)), digest(log))
+    torch.distributed.destroy_process_group()

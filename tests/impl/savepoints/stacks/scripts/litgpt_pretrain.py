@@ -41,15 +41,16 @@ def tracked_fit(state, **others):
     finish(state["model"], step_count=state["step_count"], epoch=int(log[-3]["epoch"]), log=log)
 
 
-run_on_cpus()
-log, fit, pretrain.fit, pretrain.L.Fabric.log_dict = [], pretrain.fit, tracked_fit, logged
-model = {"block_size": 16, "n_layer": 2, "n_embd": 16, "n_head": 2, "padded_vocab_size": 64}
-sys.argv[1:] = [
-    *("tiny", f"--model_config={json.dumps(model)}", f"--out_dir={os.environ['OUTPUT']}", "--logger_name=csv"),
-    *("--data=LitData", f"--data.data_path={os.environ['DATA']}", "--data.num_workers=1"),
-    *("--devices=2", "--precision=32-true", "--eval.interval=4", "--eval.max_iters=2"),
-    *("--train.micro_batch_size=2", "--train.global_batch_size=8", f"--train.max_tokens={12 * 8 * 16}"),
-    *("--train.lr_warmup_steps=2", "--train.save_interval=7"),
-]
-CLI(pretrain.setup)
-torch.distributed.destroy_process_group()
+if __name__ == "__main__":
+    run_on_cpus()
+    log, fit, pretrain.fit, pretrain.L.Fabric.log_dict = [], pretrain.fit, tracked_fit, logged
+    model = {"block_size": 16, "n_layer": 2, "n_embd": 16, "n_head": 2, "padded_vocab_size": 64}
+    sys.argv[1:] = [
+        *("tiny", f"--model_config={json.dumps(model)}", f"--out_dir={os.environ['OUTPUT']}", "--logger_name=csv"),
+        *("--data=LitData", f"--data.data_path={os.environ['DATA']}", "--data.num_workers=1"),
+        *("--devices=2", "--precision=32-true", "--eval.interval=4", "--eval.max_iters=2"),
+        *("--train.micro_batch_size=2", "--train.global_batch_size=8", f"--train.max_tokens={12 * 8 * 16}"),
+        *("--train.lr_warmup_steps=2", "--train.save_interval=7"),
+    ]
+    CLI(pretrain.setup)
+    torch.distributed.destroy_process_group()

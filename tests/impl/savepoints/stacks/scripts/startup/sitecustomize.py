@@ -34,6 +34,8 @@ class _BeforeTheTrainer:
     is_done = False
 
     def find_spec(self, name, path=None, target=None):
+        if name == "swift.sequence_parallel":  # it decorates with a function that torch 2.16 lacks
+            vars(sys.modules["torch.jit"]).setdefault("script", lambda function: function)
         if name == "transformers.trainer" and not self.is_done:
             self.is_done = True
             _add_faults() if "FAULTS" in os.environ else _keep_the_group()
