@@ -25,13 +25,15 @@ SETTINGS = {
 }
 """An epoch has five steps. The kill comes in the second, after the checkpoint and the savepoint of step 7."""
 ON_CPUS = {"output_dir": "output", "use_cpu": True, "ddp_backend": "gloo", "bf16": False, "fp16": False}
-OLDER_HUB = ("huggingface_hub==1.33.0", "httpx==0.29.0", "httpcore==1.0.9", "fsspec==2025.3.0")
+HTTPX = ("httpx==0.29.0", "httpcore==1.0.9")
+OLDER_HUB = ("huggingface_hub==1.33.0", *HTTPX, "fsspec==2025.3.0")
 LLAMA_FACTORY = (
     *("llamafactory==0.9.5", "transformers==5.6.0", "tokenizers==0.22.2", "accelerate==1.11.0", "peft==0.18.1"),
     *("trl==0.24.0", "datasets==4.8.4"),
 )
 """It asks for datasets 4.0.0 at most, which cannot hash a dataset on Python 3.15."""
-SWIFT = ("ms-swift==4.6.0", "transformers==5.19.0", "peft==0.20.0", "trl==0.29.1", "datasets==4.8.4")
+SWIFT = ("ms-swift==4.6.0", "peft==0.20.0", "trl==0.29.1", "datasets==4.8.4")
+"""It asks for transformers below 5.20, whose parser of arguments fails on Python 3.15."""
 FOR_SWIFT = (
     *("modelscope==1.33.0", "addict==2.4.0", "binpacking==2.0.1", "dacite==1.9.3"),
     *("json_repair==0.64.11", "msgspec==0.23.0", "importlib_metadata==10.2.0", "zipp==4.1.2", "einops==0.8.2"),
@@ -153,4 +155,4 @@ def test_the_line_for_ms_swift_ends_as_without_coxless(folder, installed):
     settings = {"model": "../model", "model_type": "llama", "template": "default", "check_model": False}
     settings |= {"dataset": "../data/train.jsonl", "torch_dtype": "float32", "dataloader_num_workers": 0}
     line = documented("swift sft").replace("ARGS", options(settings | SETTINGS | ON_CPUS))
-    check(line, torchrun(line), folder, path=[installed(*SWIFT), installed(*FOR_SWIFT), installed(*OLDER_HUB)])
+    check(line, torchrun(line), folder, path=[installed(*SWIFT), installed(*FOR_SWIFT), installed(*HTTPX)])
