@@ -48,5 +48,5 @@ def test_a_result_lies_on_the_mesh_of_its_own_entry_and_the_old_one_is_freed():
 
 def test_a_torch_without_the_private_functions_is_named(monkeypatch):
     monkeypatch.delattr(_redistribute, "clear_redistribute_planner_cache")
-    with pytest.raises(CoxlessError, match=r"has no .*clear_redistribute_planner_cache.* tested with torch 2\.13"):
+    with pytest.raises(CoxlessError, match=r"has no .*clear_redistribute_planner_cache.* tested with torch 2\.16"):
         clear_dtensor_caches()

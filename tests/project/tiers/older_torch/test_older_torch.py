@@ -102,7 +102,7 @@ def test_what_cannot_be_cloned_is_refused(open_server: TCPStore) -> None:
 def test_an_elastic_function_is_refused_before_it_joins(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(torch.distributed.distributed_c10d, "_register_pg_in_world", raising=False)
     monkeypatch.setattr("coxless.savepoints.decorator.elastic._call", lambda *_: pytest.fail("it is about to join"))
-    with pytest.raises(RuntimeError, match=r"install torch 2\.13.*or leave out the decorator") as refusal:
+    with pytest.raises(RuntimeError, match=r"install torch 2\.16.*or leave out the decorator") as refusal:
         coxless.elastic(print)()
     assert f"torch {torch.__version__} does not have" in str(refusal.value)
 

@@ -152,7 +152,7 @@ def test_a_wait_for_a_key_ends_for_the_reason_that_the_watch_gives():
 def test_a_torch_without_what_the_guard_needs_is_refused_at_the_start(monkeypatch):
     monkeypatch.delattr(c10d, "_register_pg_in_world")
     groups = Groups(torch.distributed.HashStore(), "entry", 0, 1, watch=lambda: None)
-    with pytest.raises(RuntimeError, match=r"needs _register_pg_in_world.*install torch 2\.13"), groups:
+    with pytest.raises(RuntimeError, match=r"needs _register_pg_in_world.*install torch 2\.16"), groups:
         pass
 
 

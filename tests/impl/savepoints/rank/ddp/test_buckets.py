@@ -34,7 +34,7 @@ def test_a_reentry_gives_the_weights_of_torchs_constructor_and_sends_no_large_te
 
 def test_a_torch_without_the_private_names_is_refused_with_the_tested_version(monkeypatch):
     monkeypatch.delattr(DistributedDataParallel, "_ddp_init_helper")
-    with pytest.raises(RuntimeError, match=r"no _ddp_init_helper.*install torch 2\.13"):
+    with pytest.raises(RuntimeError, match=r"no _ddp_init_helper.*install torch 2\.16"):
         ddp_buckets.Buckets(None).follow([])
 
 
