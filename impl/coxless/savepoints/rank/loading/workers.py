@@ -104,6 +104,8 @@ class _Worker:
     ) -> None:
         self._key, self._first, self._begin, self._collate = key, first, begin, collate
         self._lasting, self._placed = flags
+        # Chosen here, since a worker has the variables with which its fork server began.
+        self._contents = extended(WorkerContents) if self._lasting else WorkerContents
 
     def begin(self, number: int) -> None:
         if self._begin is not None:
@@ -135,7 +137,7 @@ class _Worker:
 
     def _stamp_ends(self, owners: dict[str, object], first: State | None) -> None:
         """It changes classes of torch, which serve only this loader in this process."""
-        contents = extended(WorkerContents)(owners)
+        contents = self._contents(owners)
         if first is not None:
             contents.load_state_dict(first)
         fetcher, end, stamp = StreamFetcher, EndOfStream, State()
