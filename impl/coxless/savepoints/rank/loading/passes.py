@@ -13,6 +13,7 @@ import os
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from typing import Any
@@ -347,6 +348,8 @@ class Pass:
         self.after_first_batch: Callable[[], None] | None = None
         self.gate: Gate | None = None
         """It is shut from a resume until the next batch."""
+        self._living = weakref.ref(progress, lambda _: None)
+        """The collector clears a reference with a callback before it calls any finalizer."""
 
     @property
     def is_open(self) -> bool:
@@ -402,5 +405,9 @@ class Pass:
     close = abandon
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
-        if not is_finalizing():  # By then the workers are gone, and the globals of modules may be.
+        if is_finalizing():  # By then the workers are gone, and the globals of modules may be.
+            return
+        if self._living() is None:  # The loader may be garbage too. Then its queues are closed, and a wait would hang.
+            self.detach()
+        else:
             self.abandon()

@@ -1,5 +1,6 @@
 """A cursor gives what the unmodified loader gives, wherever it is resumed."""
 
+import gc
 import itertools
 import multiprocessing
 from functools import partial
@@ -103,6 +104,24 @@ def test_workers_augment_alike_after_a_resume(kind):
 @pytest.mark.processes
 def test_persistent_workers_augment_alike_after_a_pass_that_was_broken_off():
     check(partial(ALONE["shuffle"], num_workers=2, persistent_workers=True, prefetch_factor=1), stop=2, every=2)
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_an_open_pass_that_is_collected_with_its_loader_does_not_wait_for_the_workers():
+    def leave_in_a_cycle():
+        batches = s.cursor_of(DataLoader(s.Remembering(), 2, num_workers=2, persistent_workers=True)).begin()
+        next(batches)
+        gc.collect()  # so that the pass is finalized before the iterator which it holds
+        cycle = [batches]
+        cycle.append(cycle)
+        return list(batches.source._workers)
+
+    workers = leave_in_a_cycle()
+    gc.collect()
+    for each in workers:
+        each.join(30)
+    assert not any(each.is_alive() for each in workers)
 
 
 @pytest.mark.long
