@@ -86,7 +86,7 @@ FAULTS: tuple[Fault, ...] = (
         (f"{OUTPUT}test_a_reader_that_has_gone_is_no_error_and_one_that_fails_ends_nothing",)),
     # --- launcher.terminal
     Fault("launcher.terminal.rows:Rows.settle",
-        "not self._draws_frames", "True",
+        "self._draws_frames", "False",
         "the bars of rich leave stale lines after a slow step",
         (f"{RENDERING}test_after_each_slow_step_the_screen_is_that_of_the_program_alone",)),
     Fault("launcher.terminal.pane:Output._bars_to_log",
