@@ -421,7 +421,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("stores.watchdog:Watchdog.after_fork",
         "self._signals.after_fork()", "pass",
         "a signal to a forked child costs its parent a connection",
-        (f"{CHILDREN}test_a_child_that_gets_a_signal_and_exits_does_its_parent_no_harm",)),
+        (f"{CHILDREN}test_a_child_stops_writing_its_signals_to_its_parent",)),
     Fault("stores.blocking_calls:_after_fork",
         "ctypes.pythonapi.Py_IncRef(ctypes.py_object(thing))", "pass",
         "a forked child that exits hangs in the destructor of a process group",

@@ -15,6 +15,7 @@ import torch.distributed as dist
 import coxless
 from coxless.protocol.operations import ConnectionBroken
 from coxless.stores.connection import Connection
+from coxless.stores.watchdog import Watchdog
 from coxless.training import Background, open_group
 
 pytestmark = pytest.mark.usefixtures("loopback")
@@ -83,6 +84,19 @@ print(connection.wait("late", timedelta(seconds=30)), os.wait()[1])
 @pytest.mark.usefixtures("quick_processes")
 def test_a_child_that_gets_a_signal_and_exits_does_its_parent_no_harm(tmp_path):
     assert run(tmp_path, SIGNALLED_CHILD) == "True 0\n"
+
+
+def test_a_child_stops_writing_its_signals_to_its_parent():
+    """In a real fork asyncio does that too, if it is imported."""
+    watchdog, before = Watchdog(), signal.set_wakeup_fd(-1)
+    try:
+        watchdog._signals.install()
+        assert (installed := signal.set_wakeup_fd(-1)) != -1
+        signal.set_wakeup_fd(installed)
+        watchdog.after_fork()
+        assert signal.set_wakeup_fd(-1) == -1
+    finally:
+        signal.set_wakeup_fd(before)
 
 
 FORKING_RANK = """
