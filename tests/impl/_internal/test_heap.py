@@ -1,5 +1,6 @@
 """A search of the heap finds objects by their class, and holds no other object while another thread can run."""
 
+import ctypes
 import gc
 import sys
 import threading
@@ -100,6 +101,15 @@ def test_a_thread_finishes_its_tuple_at_any_moment_of_a_search(search):
 def test_a_thread_finishes_a_tuple_of_frames_while_a_loop_looks_for_an_exception():
     with tuple_builder(sys._getframe()) as switch, at_each_chance(switch):
         assert not is_unwinding()
+
+
+def test_no_other_code_runs_while_a_search_holds_objects_that_it_does_not_want():
+    """Python 3.15 builds `tuple(generator)` without a resize, so the tests above cannot show this there."""
+    unwanted, counts = [], set()
+    references = ctypes.c_uint32.from_address(id(unwanted))  # a traced `getrefcount` would add one itself
+    with at_each_chance(lambda *_: counts.add(references.value)):
+        instances(Base)
+    assert counts == {1}
 
 
 def test_no_collection_begins_during_a_search(monkeypatch):

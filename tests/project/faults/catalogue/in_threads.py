@@ -12,7 +12,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("_internal.introspection.heap:_select",
         "deque(map(operator.call, steps), 0)", "[step() for step in steps]",
         "a search of the heap kills a thread that builds a tuple",
-        (f"{HEAP}test_a_thread_finishes_its_tuple_at_any_moment_of_a_search",)),
+        (f"{HEAP}test_no_other_code_runs_while_a_search_holds_objects_that_it_does_not_want",)),
     Fault("_internal.introspection.heap:_select",
         "no_garbage_collection()", "memoryview(b'')",
         "a finalizer lets other threads run during a search of the heap",

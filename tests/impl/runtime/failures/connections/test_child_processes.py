@@ -91,7 +91,8 @@ def test_a_child_stops_writing_its_signals_to_its_parent():
     watchdog, before = Watchdog(), signal.set_wakeup_fd(-1)
     try:
         watchdog._signals.install()
-        assert (installed := signal.set_wakeup_fd(-1)) != -1
+        installed = signal.set_wakeup_fd(-1)
+        assert installed != -1
         signal.set_wakeup_fd(installed)
         watchdog.after_fork()
         assert signal.set_wakeup_fd(-1) == -1
