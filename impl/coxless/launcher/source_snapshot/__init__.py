@@ -14,3 +14,5 @@ keeper.py    the launcher's side
 
 SOURCE_SNAPSHOT = "COXLESS_PINNING"
 """The environment variable with a rank's `Launch`. The script does not see it."""
+WORKER_MODULES: list[str] = []
+"""The modules that a rank's fork server preloads besides. One that each loader worker would import adds itself."""

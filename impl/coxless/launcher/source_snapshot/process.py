@@ -16,7 +16,7 @@ from typing import Any
 
 from coxless._internal.import_hook import ImportHook
 from coxless._internal.patching import replaced
-from coxless.launcher.source_snapshot import SOURCE_SNAPSHOT
+from coxless.launcher.source_snapshot import SOURCE_SNAPSHOT, WORKER_MODULES
 from coxless.launcher.source_snapshot.inputs import Inputs, Stage
 from coxless.launcher.source_snapshot.ledger import Fact, Launch, Ledger
 from coxless.launcher.source_snapshot.script import SavedScript, save_script
@@ -26,8 +26,6 @@ from coxless.launcher.standby.files import OURS, installed_in
 _MAIN = "init_main_from_path"
 """The key of the script's path in what `multiprocessing` sends to a new process."""
 _FORK_SERVER = f"{__package__}.fork_server"
-_FOR_WORKERS = ("coxless.savepoints.rank.loading.workers", "coxless.savepoints.inferred_state.plugin")
-"""What each worker of a tracked loader imports. That would take longer than its start."""
 
 
 class SourceSnapshot:
@@ -151,7 +149,7 @@ def _for_fork_server(launch: Launch, preparation: dict[str, Any]) -> dict[str, A
     if (file := preparation.pop(_MAIN, None)) and "__main__" in modules:
         modules.insert(0, _FORK_SERVER)
         preparation["sys_argv"] = [json.dumps([launch, file]), *preparation["sys_argv"]]
-    server._preload_modules = modules + [each for each in _FOR_WORKERS if each in sys.modules and each not in modules]
+    server._preload_modules = modules + [each for each in WORKER_MODULES if each not in modules]
     return preparation
 
 

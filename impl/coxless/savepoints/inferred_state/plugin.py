@@ -1,6 +1,7 @@
 """The classes that the inference plugs into the engine, by extension point."""
 
 from coxless._internal.trees.generators import StateReader
+from coxless.launcher.source_snapshot import WORKER_MODULES
 from coxless.savepoints.inferred_state.data import InferredContents, InferredStreamFunctions, InferredWorkerContents
 from coxless.savepoints.inferred_state.generators import CachedStateReader
 from coxless.savepoints.inferred_state.handlers import InferredHandlerWrites
@@ -16,6 +17,8 @@ from coxless.savepoints.rank.extensions.data import Contents, StreamFunctions, W
 from coxless.savepoints.rank.extensions.layer import Files, Layer
 from coxless.savepoints.rank.extensions.sites import Site
 from coxless.savepoints.rank.extensions.variables import HandlerWrites, Lengths, Variables
+
+WORKER_MODULES.append(__name__)
 
 INFERENCE: dict[type, type] = {
     Layer: Inference,

@@ -21,6 +21,7 @@ from torch.utils.data import IterableDataset, get_worker_info
 
 from coxless._internal.pytorch.loaders import EndOfStream, StreamFetcher
 from coxless._internal.trees.packing import pack, unpack
+from coxless.launcher.source_snapshot import WORKER_MODULES
 from coxless.savepoints.adapters.datasets import Starts
 from coxless.savepoints.rank.extensions import extended
 from coxless.savepoints.rank.extensions.data import WorkerContents
@@ -33,6 +34,8 @@ from coxless.savepoints.rank.loading.sources import (
     reached,
     set_numbers,
 )
+
+WORKER_MODULES.append(__name__)
 
 MOVED = "(moved)"
 """In a stamp: the path of a number that the worker has changed in its copy of the dataset. It is not restored."""
