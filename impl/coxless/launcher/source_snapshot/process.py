@@ -132,12 +132,16 @@ def _take_launch() -> Launch | None:
 
 
 def _import_main(file: str, text: bytes) -> None:
+    earlier = sys.modules["__main__"]
     # `multiprocessing` leaves a main module alone that has the script's path.
     sys.modules["__main__"] = sys.modules["__mp_main__"] = main = ModuleType("__mp_main__")
     main.__file__ = file
     first, sys.argv[0] = sys.argv[0], file  # as `runpy` does
     try:
         exec(compile(text, file, "exec", dont_inherit=True), vars(main))
+    except BaseException:
+        sys.modules["__main__"] = sys.modules["__mp_main__"] = earlier
+        raise
     finally:
         sys.argv[:1] = [first]
 

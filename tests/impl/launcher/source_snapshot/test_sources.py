@@ -113,6 +113,26 @@ def test_the_fork_server_imports_the_script_once_for_all_workers_as_without_a_la
 
 
 @pytest.mark.long
+def test_a_worker_imports_the_saved_script_itself_if_it_has_failed_in_the_fork_server(starts):
+    script = """
+        import multiprocessing, os
+        if __name__ != "__main__" and not os.path.exists("failed"):
+            open("failed", "w").close()
+            raise ImportError
+        def work():
+            print("old")
+        if __name__ == "__main__":
+            (worker := multiprocessing.get_context("forkserver").Process(target=work)).start()
+            worker.join()
+            os.remove("failed")
+        """
+    starts.write({"work/train.py": script})
+    assert starts.start("work/train.py") == starts.plain("work/train.py") == (0, "old\n", "")
+    edit()
+    assert starts.start("work/train.py") == (0, "old\n", "")
+
+
+@pytest.mark.long
 def test_a_new_launch_takes_an_edit_that_pythons_cache_misses_and_a_restart_does_not(starts):
     starts.write({"train.py": "import model; print(model.value)", "model.py": "value = 1"})
     os.utime("model.py", (1000.1, 1000.1))
