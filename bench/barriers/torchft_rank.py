@@ -6,6 +6,8 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+from bench.barriers.methods import LONG
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -24,6 +26,7 @@ class TorchftRank:
         if rank == 0:
             store.set(f"{tag}:lighthouse", self._read())
         else:
+            store.wait([f"{tag}:lighthouse"], LONG)  # all ranks import torch at once, which can take a minute
             print(store.get(f"{tag}:lighthouse").decode(), file=self._process.stdin, flush=True)
 
     def timed(self, iterations: range) -> list[float]:
