@@ -120,7 +120,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         metavar="PATH",
         help="run these, below tests/, not those named with the fault",
     )
-    parser.add_argument("--jobs", type=int, default=2, help="faults tried at once (2)")
+    parser.add_argument("--jobs", type=int, default=3, help="faults tried at once (3)")
     parser.add_argument("--output", action="store_true", help="print what the tests of each fault printed")
     parser.add_argument("--out", type=Path, metavar="FOLDER", help="write the table to faults.md in this folder")
     given = parser.parse_args(arguments)
