@@ -69,6 +69,19 @@ def test_a_download_that_ends_early_is_an_outage_and_wrong_bytes_are_damage(s3, 
         download(bucket / "file", files.Checksum(3500, "0"))
 
 
+def test_no_request_starts_after_a_full_window_has_failed():
+    window, started = transfers.Window(), []
+
+    def refused(body):
+        raise OSError("refused")
+
+    for _ in range(8):
+        window.send(refused, b"part")
+    with pytest.raises(OSError, match="refused"):
+        window.send(started.append, b"part")
+    assert started == []
+
+
 @pytest.mark.parametrize("sizes", [[24 * PART], [PART // 2] * 24, [PART + 1] * 12])
 def test_eight_requests_are_in_flight_and_never_more_however_the_bytes_are_divided(sizes, monkeypatch):
     monkeypatch.setattr(transfers, "PART", PART)

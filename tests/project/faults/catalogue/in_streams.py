@@ -12,7 +12,7 @@ FAULTS = (
     Fault("storage.transfers:Window.send",
         "self._wait(STREAMS - 1)", "pass",
         "an upload holds its whole file in memory, and goes on after an error",
-        (f"{STORAGE}test_an_upload_that_breaks_off_sends_no_more_and_leaves_nothing",)),
+        (f"{STORAGE}test_no_request_starts_after_a_full_window_has_failed",)),
     Fault("storage.objects:Url.pieces",
         "len(piece) != last - first", "False",
         "a short answer shifts the rest of a download",
