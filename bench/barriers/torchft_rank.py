@@ -26,7 +26,7 @@ class TorchftRank:
         if rank == 0:
             store.set(f"{tag}:lighthouse", self._read())
         else:
-            store.wait([f"{tag}:lighthouse"], LONG)  # all ranks import torch at once, which can take a minute
+            store.wait([f"{tag}:lighthouse"], LONG)  # all ranks import torch at once, which can take over 10 s
             print(store.get(f"{tag}:lighthouse").decode(), file=self._process.stdin, flush=True)
 
     def timed(self, iterations: range) -> list[float]:
