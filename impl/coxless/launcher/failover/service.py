@@ -321,17 +321,24 @@ class Failover:
         present.close()
 
     def _stand_in_for_the_ranks(self, store: Board, term: Term) -> None:
+        """In a job on the protocol, tell the store what a crew of launchers would."""
+        me = self.voter.me
+        if self.has_ranks_on_the_protocol or (self._may_stand_in() and self.fencing.is_wanted(store, term, me)):
+            self._become_member(term)
+            self.fencing.mark_the_dead(store, term)
+            if self._is_leaving and self._options.token in term.members:
+                store.put(board.LEAVER, self.voter.me)
+
+    def _may_stand_in(self) -> bool:
+        """Whether this launcher is a member for its ranks, or may become one: it is in no crew, and is not leaving."""
+        return self.has_ranks_on_the_protocol or (self.job_view is None and not self._is_leaving)
+
+    def _become_member(self, term: Term) -> None:
         """In a job on the protocol, be a member without a crew of launchers."""
-        if not self.has_ranks_on_the_protocol:
-            if self.job_view is not None or self._is_leaving or not self.fencing.is_wanted(store, term, self.voter.me):
-                return
-            self.has_ranks_on_the_protocol = True
-        self.fencing.mark_the_dead(store, term)
-        if self._is_leaving and self._options.token in term.members:
-            store.put(board.LEAVER, self.voter.me)
         has_begun = bool(term.roster.fence and term.roster.fence.lists)
-        self.has_trained |= has_begun and self._options.token in term.members
         with self.voter.changed:
+            self.has_ranks_on_the_protocol = True
+            self.has_trained |= has_begun and self._options.token in term.members
             self.voter.me = self.fencing.seated(self.voter.me)
             if not self._is_leaving:
                 self.job_view = JobView(identity=identity_of([self._options.line]), has_state=has_begun)
@@ -448,6 +455,8 @@ class Failover:
             known = term
             self._candidate.stop_unused_stores(term)
             if term is not None:
+                if term.roster.fence is not None and self._options.token in term.members and self._may_stand_in():
+                    self._become_member(term)  # the store may have died before `_watch_store` could see this there
                 self._campaign(term)
             before = time.monotonic()
         self._candidate.stop_unused_stores(None)

@@ -11,6 +11,7 @@ from coxless.errors import (
 from coxless.launcher.auth_token import AuthToken, Mismatch, NotAdmittedError, TokenMismatchError
 from coxless.launcher.failover import board, candidate, discovery, slowness
 from coxless.launcher.failover.election import Role, Wait
+from coxless.launcher.failover.fences import Fence
 from coxless.launcher.failover.paxos import Request
 from coxless.launcher.failover.terms import Peer, Replacement, Roster
 from coxless.launcher.failover.witness import Witness
@@ -38,6 +39,15 @@ def test_the_store_moves_one_timeout_after_the_last_new_heartbeat(site, clock):
     assert clock.seconds_until(lambda: me.is_host) == pytest.approx(4.5, abs=0.3)
     clock.sleep(1)
     assert site.stores[me.store][board.TERM] == other.term and me.store != FIRST_STORE and len(site.said) == 1
+
+
+def test_voters_that_learn_of_their_ranks_only_from_the_term_move_the_store_together(site, clock):
+    term = term_of(roster=Roster("the ranks", fence=Fence(("m0", 0), lists=(("a", "b", "c"),))))
+    site.down |= dict.fromkeys((FIRST_STORE, "127.0.0.2:5000"), StoreUnreachableError)  # the old store, and the new
+    first, second = site.member(1, term), site.member(2, term)
+    first.job_view = second.job_view = None
+    assert clock.seconds_until(lambda: second.voter.term.generation) == pytest.approx(10.25, abs=0.3)
+    assert second.voter.term.members == ("m1", "m2")
 
 
 def test_a_freeze_of_its_own_is_no_silence_of_the_host_and_is_remembered(site, clock, surveys):
