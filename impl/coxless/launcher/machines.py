@@ -50,8 +50,10 @@ class Machines:
     def whereabouts(self) -> Whereabouts:
         """Return where the store is, and which machines are lost."""
         failover, lost = self._failover, self.census.lost
-        if failover is None or (term := failover.voter.term) is None:
+        if failover is None:
             return Whereabouts(lost=lost, ranks=self._ranks)
+        if (term := failover.voter.term) is None:  # a rank may join now, and has to follow a later move
+            return Whereabouts((failover.store_of(None),), lost=lost, ranks=self._ranks)
         store = failover.store_of(term)
         self._addresses |= dict.fromkeys((term.endpoint, failover.store_of(None), store))
         if term.generation:  # the census would need another timeout in the new store

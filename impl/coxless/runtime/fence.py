@@ -17,6 +17,7 @@ from coxless._internal.codec import parsed
 from coxless.protocol import RankState
 from coxless.protocol.operations import CompareSet, ConnectionBroken
 from coxless.protocol.values import Listed, Record, parse_record
+from coxless.runtime.moving import has_no_known_host
 from coxless.stores.connection import Connection
 
 APPLICATION, PERMIT = "coxless_failover:application", "coxless_failover:permit"
@@ -85,7 +86,7 @@ class Gate:
         if client() is self._connection.store and digest in permit.digests:
             return True
         with suppress(ConnectionBroken):
-            return digest in self._permit().digests
+            return digest in self._permit().digests or self._needs_no_permit()
         return False
 
     def hold_back(self, proposal: CompareSet) -> str | None:
@@ -96,7 +97,7 @@ class Gate:
         """
         state, epoch = self._state, parse_record(proposal.desired).epoch
         at, listed, proposed = barrier_of(state.record), names_in(state.listed), names_in(state.written[epoch])
-        if proposed == listed and self.is_open():
+        if (proposed == listed and self.is_open()) or self._needs_no_permit():
             return None
         spread, pause = _PER_RANK * len(proposed), _FIRST_PAUSE
         deadline = time.monotonic() + PATIENCE + 10 * spread
@@ -111,6 +112,10 @@ class Gate:
                 return proposal.expected if found is None else found  # as the compare-and-swap would answer
         self.is_refused = True
         raise ConnectionBroken
+
+    def _needs_no_permit(self) -> bool:
+        """Whether nothing shows yet that a launcher runs the store. A user's own server would never grant a permit."""
+        return has_no_known_host() and not has_permits(self._connection)
 
     def _permit(self) -> Permit:
         with self._connection.within(""):

@@ -37,7 +37,7 @@ class Whereabouts(NamedTuple):
     addresses: tuple[str, ...] = ()
     """All that the job's store has had, from the endpoint to the present one. Empty if it cannot move."""
     host: tuple[str, ...] = ()
-    """The launcher that runs the store now, and its job."""
+    """The launcher that runs the store now, and its job. Empty while none is known: see `has_no_known_host`."""
     lost: tuple[int, ...] = ()
     """The node ranks whose launchers are gone or out of reach."""
     ranks: int = 1
@@ -52,6 +52,15 @@ def whereabouts() -> Whereabouts:
         with suppress(OSError), open(path, "rb") as file:
             return parsed(Whereabouts, file.read()) or Whereabouts()
     return Whereabouts()
+
+
+def has_no_known_host() -> bool:
+    """Whether this rank's launcher could follow the job's store, but knows of no launcher that runs it.
+
+    Either it has not read that launcher's first heartbeat yet, or the server is a user's own, which never moves.
+    """
+    now = whereabouts()
+    return bool(now.addresses) and not now.host
 
 
 def is_on_a_lost_machine(member: Member, *, of_hosts: bool) -> bool:
@@ -99,11 +108,11 @@ def present_address(where: str) -> str:
 
 def lasting_address(store: Store) -> str:
     """Return an address that names this store on all machines, also after it has moved."""
-    return whereabouts().addresses[0] if is_followed(store) else address(store)
+    return whereabouts().addresses[0] if is_followed(store) and not has_no_known_host() else address(store)
 
 
 def is_followed(store: Store) -> bool:
-    """Whether this is a client of the job's store, and the launchers can move that."""
+    """Whether this is a client of the job's store, and this rank's launcher would report a move of that."""
     if not (isinstance(store, TCPStore) and path_variable(STORE_FILE, os.environ)):
         return False
     return bool(_of_the_job(address(store)))
@@ -125,7 +134,7 @@ class _Follower:
 
     def _now(self) -> Whereabouts:
         # The launcher deletes the file when it ends, and a process that a rank has started may live on.
-        if not (found := whereabouts()).addresses:
+        if not (found := whereabouts()).host:
             return self._known
         self._known = found
         return found
@@ -136,7 +145,7 @@ class _Follower:
     def check(self, client: Store) -> None:
         """Raise ConnectionError unless the client has reached the job's store: a new machine may have its address."""
         beat, now = client.compare_set(HOST_KEY, keys.PROBE, keys.PROBE), self._now()
-        if not beat.startswith(json.dumps(now.host).removesuffix("]").encode()):
+        if now.host and not beat.startswith(json.dumps(now.host).removesuffix("]").encode()):
             raise ConnectionError("another launcher than this job's runs the store there")
         self._reached[client] = now
 

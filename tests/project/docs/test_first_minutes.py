@@ -59,8 +59,9 @@ def test_the_scenario_of_a_lost_store_prints_what_the_tutorial_shows():
 
     command = [sys.executable, str(EXAMPLES / "lost_store.py")]
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=240, check=False)
-    assert "exit codes: [-9, 0, 0]" in done.stdout, done.stdout + done.stderr
-    assert comparable(done.stdout + done.stderr) == comparable(code_in(TUTORIAL, "text")[3])
+    printed = done.stdout + done.stderr
+    assert "exit codes: [-9, 0, 0]" in done.stdout, printed
+    assert comparable(printed) == comparable(code_in(TUTORIAL, "text")[3]), printed
 
 
 def without_moments(line):

@@ -4,6 +4,7 @@ import json
 import threading
 from contextlib import ExitStack, closing
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 from torch.distributed import HashStore
@@ -13,6 +14,7 @@ from coxless._internal.codec import parsed
 from coxless.launcher.failover import board, fencing
 from coxless.launcher.failover.fences import Fence, granted, settled
 from coxless.launcher.failover.terms import Peer, Roster, Term
+from coxless.launcher.machines import Machines
 from coxless.launcher.placement import nodes
 from coxless.launcher.run_folder import WHEREABOUTS_FILE, write_whereabouts
 from coxless.runtime import fence, moving
@@ -74,10 +76,13 @@ class Site:
         self.term = Term("job", "", "", "m0", PEERS, generation=-1)
         self.move("m0")
         self.look()
-        thread = threading.Thread(target=self._run)
-        thread.start()
-        opened.callback(thread.join)
-        opened.callback(self._closed.set)
+        self._thread = threading.Thread(target=self._run)
+        self._thread.start()
+
+    def close(self):
+        """End the launcher's thread, before its connections are closed."""
+        self._closed.set()
+        self._thread.join()
 
     def move(self, host, lost=()):
         with self._lock:
@@ -110,8 +115,8 @@ class Site:
 @pytest.fixture
 def site(tmp_path, monkeypatch):
     monkeypatch.setattr(fence, "PATIENCE", 0.05)
-    with ExitStack() as opened:
-        yield Site(opened, tmp_path, monkeypatch)
+    with ExitStack() as opened, closing(Site(opened, tmp_path, monkeypatch)) as made:
+        yield made
 
 
 def advanced(*crews):
@@ -174,6 +179,35 @@ def test_a_rank_without_such_a_launcher_needs_a_permit_although_it_has_joined_be
         early.advance(timeout=SOON)
     site.has_quorum = True
     assert advanced(early) == (1, [0])
+
+
+def before_the_first_term(address):
+    """What a launcher tells its ranks while it has not heard from a host of the store."""
+    failover = Mock(voter=Mock(term=None), store_of=lambda term: address)
+    return Machines(2, 1, 10.0, failover).whereabouts()
+
+
+@pytest.mark.slow
+def test_a_rank_that_joins_before_its_launcher_knows_the_host_needs_permits_and_follows_the_store(site, tmp_path):
+    write_whereabouts(tmp_path, before_the_first_term(site.term.store))
+    early, site.has_quorum = site.join(0, 1), False
+    assert moving.is_followed(early.store)
+    with pytest.raises(coxless.IterationTimeoutError, match="has to permit"):
+        early.advance(timeout=SOON)
+    site.has_quorum = True
+    assert advanced(early) == (1, [0])
+    site.move("m1")
+    until(lambda: driver_of(early).connection.broken)
+    assert advanced(early) == (2, [0]) and driver_of(early).connection.store.port == site._servers[-1].port
+
+
+def test_a_server_that_no_launcher_runs_asks_for_no_permit(tmp_path, monkeypatch):
+    server = listen(bind("127.0.0.1", 0), "127.0.0.1")
+    write_whereabouts(tmp_path, before_the_first_term(address := f"127.0.0.1:{server.port}"))
+    monkeypatch.setenv(moving.STORE_FILE, str(tmp_path / WHEREABOUTS_FILE))
+    with coxless.join(address, rank=0, world_size=1, timeout=timedelta(seconds=5)) as crew:
+        first, second = crew.advance(), crew.advance()
+        assert (second.number, second.epoch) == (2, first.epoch)  # on the fast path
 
 
 def test_a_rank_whose_file_is_gone_does_not_return_to_an_earlier_store(site, tmp_path):
