@@ -41,7 +41,7 @@ class Copies:
             copy_each(self.each, list(tensors))
 
     def differs_from(self, others: Copies) -> list[bool]:
-        """Returns for each tensor whether it differs in any bit from its counterpart in `others`."""
+        """Returns for each tensor whether it differs in any bit in `others`, which has the same dtypes and shapes."""
         words = self.memory.numel() // _WORD.itemsize
         if not words:
             return [False] * len(self.each)

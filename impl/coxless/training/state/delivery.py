@@ -30,10 +30,10 @@ class Delivery:
         self._sent = memory if memory.device == device else torch.zeros_like(memory, device=device)
 
     def start(self, group: EpochGroup, source: int, *, fits: bool = True) -> None:
-        """Starts the asynchronous broadcast of the chosen model buffers from the rank with group index `source`.
+        """Starts the asynchronous broadcast of the buffers given to the constructor, from group index `source`.
 
-        Pass `fits=False` if this rank's buffers have changed their dtypes or shapes since construction. A source then
-        sends stale bytes of the original length, so that the collective still matches. Discard that result.
+        All ranks call it. Pass `fits=False` if this rank's buffers have changed dtype or shape since construction. A
+        source then sends stale bytes, which no rank may use, so that the collective's size still matches.
         """
         if fits and group.index == source:
             self._copies.fill(self._buffers())
@@ -42,13 +42,13 @@ class Delivery:
         group.start_broadcast(self._sent, source)
 
     def values(self) -> dict[str, Tensor]:
-        """Returns the model buffers that the broadcast has delivered, by name. The next broadcast overwrites them."""
+        """Returns the model buffers from the finished broadcast, by name. The next broadcast overwrites them."""
         if self._sent is not self._copies.memory:
             self._copies.memory.copy_(self._sent)
         return dict(zip(self._names, self._copies.each, strict=True))
 
     def take(self) -> None:
-        """Copies the received buffers into this rank's model."""
+        """Overwrites this rank's model buffers with those from the broadcast, which must have finished."""
         values = self.values()
         try:
             with torch.no_grad():

@@ -75,7 +75,8 @@ def refuse_other_samples(
         group: The participants' process group.
         iteration: The current iteration, which maps group indices to ranks.
         mine: A description of this rank's data, for the error message.
-        said: The number to compare for each group index, such as a hash or the length of its dataset; 0 if unknown.
+        said: For each group index the number to compare, such as its dataset's hash or length; 0 leaves that rank out.
+            All ranks pass the same list.
         advice: The remedy, for the end of the error message.
         device: The device on which the backend takes tensors.
 

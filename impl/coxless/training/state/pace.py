@@ -42,7 +42,8 @@ class Pace:
             device: The device on which the backend takes tensors.
             progress: Has the transfer's total size, and logs its progress.
             quantum: The most bytes in each of the first collectives.
-            wants: Returns whether this rank still needs data. If no rank does, `is_wanted` becomes False.
+            wants: Returns whether this rank still needs data. The ranks exchange this from time to time. If none does,
+                `is_wanted` becomes False, so that the caller can stop early.
         """
         self.quantum = quantum
         """The most bytes in the next collective."""
@@ -57,7 +58,7 @@ class Pace:
         """Transfers `nbytes` bytes, in collectives of at most `self.quantum` bytes. The last may still be pending.
 
         Args:
-            nbytes: The number of bytes.
+            nbytes: The number of bytes: above 0, and the same on all ranks, which must all call this.
             start: Starts the asynchronous collective for a slice of these bytes.
             arrived: Called after all these bytes have arrived, during the next `carry` or `finish`.
         """
@@ -103,17 +104,20 @@ class Pace:
 
 
 def first_quantum(timeout: float) -> int:
-    """Returns the bytes in a transfer's first collective: few enough for a very slow link in `timeout` seconds."""
+    """Returns the most bytes in a transfer's first collective: what `SLOWEST_LINK` carries in `timeout` seconds.
+
+    The result is clamped to between `SMALLEST_QUANTUM` and `FIRST_QUANTUM`.
+    """
     return min(max(int(timeout * SLOWEST_LINK), SMALLEST_QUANTUM), FIRST_QUANTUM)
 
 
 def next_quantum(quantum: int, carried: int, share: float) -> int:
-    """Returns the size of the next collectives in bytes, so that each takes about an eighth of its time limit.
+    """Returns the most bytes in each of the next collectives, aiming at an eighth of the time limit for each.
 
     Args:
         quantum: The size limit of the last collectives, in bytes.
         carried: The bytes in the largest of them.
-        share: The duration of the slowest, as a fraction of the time limit.
+        share: The slowest one's duration over the time limit: the timeout, or `LONGEST_COLLECTIVE` if that is less.
     """
     fitting = int(carried / max(8 * share, 1 / 16))
     return min(max(fitting, quantum if 8 * share <= 1 else SMALLEST_QUANTUM), LARGEST_QUANTUM)

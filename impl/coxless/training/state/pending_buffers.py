@@ -47,9 +47,9 @@ class PendingBuffers:
         return own is not None and same_bits(own, self._own[name])
 
     def show(self) -> None:
-        """Installs hooks, so that `state_dict` returns the buffers that another rank has broadcast, not this rank's.
+        """Installs hooks, so that `state_dict` of the model and its submodules returns the broadcast buffers.
 
-        This holds for the model and its submodules. The model's buffers themselves stay as they are.
+        A buffer that this rank has changed since the broadcast keeps its own value there. The model is not written to.
         """
         for name, module, own in all_buffer_slots(self._contents.model) if self.values and not self._hooks else ():
             if name in self.values:

@@ -43,12 +43,12 @@ class Progress:
     """Logs the progress of one phase of a transfer. It uses warnings, since a script may not configure logging."""
 
     def __init__(self, what: str, total: int, parties: Parties, index: int) -> None:
-        """Starts timing one phase of a state transfer, and logs at once if `total` is large.
+        """Starts timing one phase of a state transfer, and logs at once if `total` is at least `LARGE`.
 
         Args:
             what: The phase, as the template of its log message: SENDING or COMPARING.
             total: The bytes to send or compare.
-            parties: The senders and the receivers.
+            parties: The senders and the receivers. Only the first of each logs.
             index: This rank's index in the process group.
         """
         self.total = total
@@ -57,9 +57,9 @@ class Progress:
         self.note(0)
 
     def note(self, done: int) -> None:
-        """Logs that `done` bytes are finished so far, if a log line is due.
+        """Logs that `done` bytes are finished so far, if this rank logs and the pause before its next line is over.
 
-        The end is always logged if an earlier line was.
+        The end of the phase is logged without a pause if there was an earlier line.
         """
         seconds = time.monotonic() - self._began
         if self._logs and (seconds >= self._due or (self._has_spoken and done == self.total)):

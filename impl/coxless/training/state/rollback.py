@@ -63,8 +63,9 @@ class StepSnapshot:
     def __init__(self, state: TrainingState, *, copies_averages: bool = False) -> None:
         """Prepare to snapshot and roll back `state`, without taking a snapshot yet.
 
-        A large registered object, such as an EMA, is normally copied only after a write to it was seen. With
-        `copies_averages`, each one of up to twice the model's size is copied in every step.
+        A registered object of more than `SMALL` bytes, such as an EMA, normally gets only checksums and, on the CPU,
+        copy-on-write clones, until a write to it is seen. With `copies_averages`, each one of up to twice the model's
+        size is copied in every snapshot.
         """
         self._state, self._copies_averages = state, copies_averages
         self.buffers = _Buffers(state)
@@ -80,7 +81,11 @@ class StepSnapshot:
         """The number of rollbacks so far."""
 
     def snapshot(self) -> None:
-        """Take a snapshot of the training state, replacing the previous one."""
+        """Snapshot what a loop body may change, replacing the previous snapshot.
+
+        That is the weights, buffers, parameter group options, train/eval modes, `DataParallel.keep` values, and each
+        registered object whose `state_dict` does not raise. It omits gradients, optimizer state and the scheduler.
+        """
         for name in self._state.registered.keys() - self._registered.keys():
             told = f"what is registered as {name!r}"
             self._registered[name] = _Object(told, self._state.registered[name], "registered", name)
@@ -93,9 +98,9 @@ class StepSnapshot:
             part.snapshot()
 
     def release(self) -> None:
-        """Drop the snapshot's copy-on-write clones, so that the optimizer's writes trigger no copies.
+        """Drop the parameters' backup and all copy-on-write clones, so that the optimizer's writes trigger no copies.
 
-        Call it once the step is decided, and no rollback can follow.
+        Call it once no rollback to this snapshot can follow.
         """
         self.weights.release()
         for part in self._objects:
@@ -119,9 +124,9 @@ class StepSnapshot:
     def changes(self, *, lasting: bool) -> set[str]:
         """Return which of hyperparameters, weights and train/eval modes differ from the snapshot, in words for a log.
 
-        A script often changes these only once, so a rollback may lose the change. Weights (those with a backup copy)
-        and modes are checked only with `lasting`. Pass it if the loop body ran to its end: a body that was cut short
-        may have been about to restore them.
+        It serves to warn of a change that a rollback undoes and the retry does not repeat. Weights (those with a backup
+        copy) and modes are checked only with `lasting`. Pass True if the loop body ran to its end: a body that was cut
+        short may have been about to restore them.
         """
         found = {"a hyperparameter, such as the learning rate": self.hyperparameters.changed()}
         if lasting:
@@ -132,27 +137,34 @@ class StepSnapshot:
         """Restore the training state from the snapshot, as far as it has copies.
 
         A changed tensor that was too large to copy stays changed, with a warning. If it belongs to a registered object,
-        none of that object is restored.
+        none of that object is restored. The frozen parameters count as one such object up to `FROZEN_BODY` bytes.
         """
         for part in self._parts:
             part.roll_back()
         self.restores += 1
 
     def put_into(self, state: dict[str, Any]) -> None:
-        """Overwrite the entries of a state dict with their values from before the loop body."""
+        """Overwrite the entries of `state`, from `TrainingState.state_dict`, with their values in the snapshot.
+
+        The live training state stays as it is. A tensor of which the snapshot has no copy keeps its present value.
+        """
         for part in self._parts:
             part.put_into(state)
 
     def note_writes(self) -> None:
-        """Find the large, uncopied tensors that the loop body has written to, so that later snapshots copy them."""
+        """Look for writes by the loop body to tensors that were too large to copy, so that later snapshots copy them.
+
+        It goes by version counters, and in the first `_FIRST_STEPS` steps also by the trained parameters' checksums.
+        """
         self.weights.note_writes()
         for part in self._objects:
             part.note_writes()
 
     def forget_digests(self) -> None:
-        """Forget the checksums by which writes to large, uncopied tensors are detected.
+        """Drop the checksums and copy-on-write clones of large frozen parameters, kept values and registered objects.
 
-        Call it after loading a state dict, so that the load does not count as a write by the script.
+        Call it after loading a state dict. The load would otherwise count as a write by the script, after which later
+        snapshots copy those tensors. Take a new snapshot before the next rollback.
         """
         for part in self._objects:
             part.forget_digests()
@@ -172,9 +184,9 @@ class StepSnapshot:
         return {"hyperparameters": self.hyperparameters.now(), "values": self._state.values.state_dict()}
 
     def settings_digest(self) -> int:
-        """Return a 32-bit checksum of the optimizer hyperparameters and the `DataParallel.keep` values.
+        """Return a 32-bit checksum of the optimizer's `HYPERPARAMETERS` and the `DataParallel.keep` values.
 
-        It omits the contents of tensors, which would need a device sync.
+        To avoid a device sync, it skips a hyperparameter that is a tensor, and the contents of kept tensors.
         """
         groups, values = self._state.optimizer.param_groups, self._state.values.state_dict()
         plain = [
@@ -327,7 +339,7 @@ class _Frozen:
         self._contents, self._weights = state.contents, weights
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the frozen parameters by name. Call it just after `_Weights.snapshot`, whose lookup it reuses."""
+        """Return the frozen parameters by name, out of the parameters that the last `_Weights.snapshot` has listed."""
         return {name: each.detach() for name, each in self._weights.named.items() if not each.requires_grad}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -412,8 +424,8 @@ class _Object:
     def _written_between_steps(self, earlier: dict[object, WatchedTensor]) -> list[WatchedTensor]:
         """Return those of `earlier`, the last snapshot's uncopied tensors, that must be copied from now on.
 
-        These had a write that the version counter missed, or writes in two steps in a row. For the latter, a copy costs
-        less than a new checksum.
+        These had a write that the version counter missed, which only some steps check by hashing. Or they were written
+        in two steps in a row: a copy then costs less than a new checksum in each step.
         """
         tensors = [each.tensor for each in earlier.values()]
         period = sum(each.nbytes for each in tensors) // _READ_PER_STEP if tensors[0].is_cpu else _LONGEST_PERIOD
@@ -519,9 +531,10 @@ class _Values(_Object):
 
 
 def _needing_no_copy(tensors: list[Tensor]) -> list[Tensor]:
-    """Return `tensors` without the dense CPU ones whose storage is not resizable, such as those read from a checkpoint.
+    """Return those of the large `tensors` that a snapshot need not copy at once.
 
-    The omitted ones cannot get a copy-on-write clone, so a snapshot copies them at once, however large they are.
+    That is all but the dense CPU tensors whose storage is not resizable, such as those read from a checkpoint. These
+    cannot get a copy-on-write clone, so a snapshot copies them however large they are.
     """
     return [
         each for each in tensors if not each.is_cpu or not can_be_watched(each) or each.untyped_storage().resizable()

@@ -39,7 +39,7 @@ class Structure(NamedTuple):
 
     @property
     def agreed(self) -> Words:
-        """What must match on all ranks before they exchange anything else, as a description for each name.
+        """What must match on all ranks before they exchange anything else, as {"parameter 'w'": "float32 (3,)", ...}.
 
         That is the parameters' dtypes and shapes, the classes of optimizer, scheduler and registered objects, and the
         communication options.
@@ -49,8 +49,8 @@ class Structure(NamedTuple):
     def digests(self) -> tuple[int, int]:
         """Returns the 64-bit hashes of `agreed` and of `carried`. The order of their entries counts.
 
-        The first must match before a state is loaded. The second covers what a load can change: which parameters are
-        frozen, the parameter groups, and the buffers' dtypes and shapes.
+        The first must match before a rank loads another's state dict. The second covers what that load can change:
+        which parameters are frozen, the parameter groups, and the buffers' dtypes and shapes.
         """
         return _digest(self.agreed), _digest(self.carried)
 
@@ -89,7 +89,7 @@ def cheap_key(
 ) -> tuple[object, ...]:
     """Returns a cheap cache key for `structure_of`, which describes the names, dtypes and shapes of a training state.
 
-    The key covers only the parameters that the optimizer has. `buffers` has the model's buffers, each under all its
+    The key misses changes of parameters that the optimizer lacks. `buffers` has the model's buffers, each under all its
     names, and `registered` the objects from `DataParallel.register`.
     """
     groups = [group["params"] for group in optimizer.param_groups]
@@ -109,7 +109,7 @@ def parameter_names(model: nn.Module, optimizer: Optimizer) -> dict[int, str]:
 
 
 def _named_parameters(model: nn.Module, optimizer: Optimizer) -> dict[str, nn.Parameter]:
-    """Returns the parameters of the model and of the optimizer by name.
+    """Returns all parameters by name. One that only the optimizer has is named "optimizer.<group>.<index>".
 
     It walks through the modules only once, since all ranks wait meanwhile.
     """
@@ -118,7 +118,7 @@ def _named_parameters(model: nn.Module, optimizer: Optimizer) -> dict[str, nn.Pa
 
 
 def loose_parameters(model: nn.Module, optimizer: Optimizer) -> dict[str, nn.Parameter]:
-    """Returns the optimizer's parameters that are not in the model, such as those of a loss, by a made-up name."""
+    """Returns the optimizer's parameters that the model lacks, such as a loss's, by "optimizer.<group>.<index>"."""
     return _beyond(model.parameters(), optimizer)
 
 

@@ -69,7 +69,7 @@ class TrainingState:
         self._settings = settings
         self.registered: dict[str, Stateful] = {} if scaler is None else {SCALER: scaler}
         self.position = 0
-        """The global step: the number of updates applied so far."""
+        """The global step. Each update advances it, by default by 1."""
         self.stamp = ""
         """The ID of the last update. A global step that is repeated from an earlier state gets another ID."""
         self.siblings = Alone()
@@ -101,7 +101,10 @@ class TrainingState:
         """Frees the full parameters that FSDP has all-gathered. Does nothing if the model is not sharded."""
 
     def align_buffers(self) -> None:
-        """Gives the data-parallel ranks of this replica the same buffers. Does nothing if the model is not sharded."""
+        """Gives the ranks that share one sharded copy of the model the buffers of their first data-parallel rank.
+
+        It is a collective of those ranks. Does nothing if the model is not sharded.
+        """
 
     def register(self, name: str, thing: Stateful) -> None:
         """Adds `thing` to the training state under `name`, so that it is rolled back, transferred and checkpointed."""
@@ -113,7 +116,7 @@ class TrainingState:
         return next((each.device for each in self.model.parameters() if not each.is_cpu), torch.device("cpu"))
 
     def buffers_now(self) -> Snapshot:
-        """Returns a snapshot of the model's buffers. The next call overwrites it."""
+        """Returns a snapshot of the model's buffers. The next call overwrites it, unless a state was loaded since."""
         if self._buffers is None:
             self._buffers = Snapshot(self.contents)
         else:
@@ -141,7 +144,7 @@ class TrainingState:
         """Steps the optimizer and the scheduler with the present gradients, and advances the global step.
 
         Args:
-            total: The sum of the ranks' weights in the gradient average. With 0, optimizer and scheduler do not step.
+            total: The denominator of the gradients' weighted mean. With 0, optimizer and scheduler do not step.
             metric: The argument for `ReduceLROnPlateau.step`. With None, such a scheduler does not step.
             positions: How much the global step advances.
         """
@@ -203,9 +206,10 @@ class TrainingState:
         return {"buffers": buffers, "registered": state.get("registered", {}), "values": state.get("values", {})}
 
     def _placed(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Returns the buffers, registered objects' states and `keep` values of a state dict, on their right devices.
+        """Returns the buffers, registered objects' states and `DataParallel.keep` values of a state dict, for loading.
 
-        A tensor that was saved from a GPU moves to the model's device.
+        If this rank's model is on a GPU, the tensors that were saved from a GPU move there. If the state dict does not
+        say which those are, all buffers move.
         """
         parts, device = self._placeless(state), self.device
         if device.type == "cpu":
@@ -216,7 +220,11 @@ class TrainingState:
         return placed
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Loads a result of `state_dict`. Buffers and parameter groups that this rank lacks are added."""
+        """Loads a result of `state_dict`, first adding the buffers and parameter groups that this rank lacks.
+
+        Raises StateMismatchError if the parameter groups still differ, and KeyError if `state` has an object that is
+        not registered here. After an error, the state may be partly loaded.
+        """
         # First the buffers that have grown and the added parameter groups, since the loads below would refuse them.
         held = {**state["model"], **state.get("buffers", {})}
         self._add_buffers(state, held)
@@ -258,10 +266,10 @@ class TrainingState:
         self.invalidate_structure()
 
     def _add_buffers(self, state: Mapping[str, Any], held: Mapping[str, Any]) -> None:
-        """Registers in the model, as None, the buffers that only the state dict `state` has.
+        """Registers in the model, as None, the buffers that only the state dict `state` has, so that they can load.
 
-        An example is a table that a forward pass creates on demand. `held` has the model's entries of `state` by name,
-        including non-persistent buffers.
+        An example is a table that a forward pass creates on demand. `held` is `state["model"]` merged with
+        `state["buffers"]`, the non-persistent buffers.
         """
         known = {
             *self.model.state_dict(),
@@ -312,15 +320,16 @@ class TrainingState:
     def fingerprints(self) -> tuple[int, int]:
         """Returns two 64-bit hashes of the set-up of model and optimizer, for the ranks to compare. They are cached.
 
-        The first covers what must match before a load: parameter dtypes and shapes, classes, communication options.
-        The second covers what a load can change: which parameters are frozen, parameter groups, buffer shapes.
+        The first covers what must match before a rank loads another's state dict: the parameters' dtypes and shapes,
+        the classes of optimizer, scheduler and registered objects, and the communication options. The second covers
+        what that load can change: which parameters are frozen, the parameter groups, the buffers' dtypes and shapes.
         """
         return self._described()[2]
 
     def invalidate_structure(self) -> None:
         """Drops the cached description of model and optimizer, so that `structure` and `fingerprints` compute it anew.
 
-        The cache's key, `cheap_key`, misses changes of parameters that the optimizer does not have.
+        Call it if a parameter that the optimizer does not have may have changed: the cache's key misses that.
         """
         self._structure = None
 
@@ -345,14 +354,15 @@ class TrainingState:
         return weights_digest(self.weights(), by_torch=self.schedule.by_torch)
 
     def sampled_digest(self) -> int:
-        """Returns a 64-bit checksum of the parameters and buffers. In a large model it reads only each one's start."""
+        """Returns a 64-bit checksum of the parameters and buffers. Above 16 MiB in all, it reads only their starts."""
         return sampled_digest(self.weights(), by_torch=self.schedule.by_torch)
 
     def due_digest(self, every: int, *, whole: bool = False) -> int:
-        """Returns a checksum of the weights that the ranks compare in this step, or 0 if they compare none.
+        """Returns the checksum of parameters and buffers that the ranks compare in this step, or 0 if none is due.
 
-        Each weight is compared at least once in `every` global steps. For a large model that work is spread over those
-        steps, in slices of each tensor. `whole` makes all of a large model due now, but not a small one.
+        Up to 16 MiB in all, everything is due once in `every` global steps, and `whole` is ignored. In a larger model,
+        each eighth of each tensor is due once in `every` steps, at staggered steps, and `whole` makes all due now.
+        First move `self.schedule` on to the present global step. It too can ask for a full comparison.
         """
         if not (whole or self.schedule.slices(every)):
             return 0
@@ -373,10 +383,10 @@ class TrainingState:
         return None if found is None else parameter_names(self.model, self.optimizer)[id(found)]
 
     def check(self) -> None:
-        """Raises TypeError if the training state cannot be serialized.
+        """Raises TypeError if the training state cannot be serialized, as a transfer or a checkpoint requires.
 
-        Skipped unless the cached description of the model (names, dtypes, shapes) or the number of the optimizer's
-        state entries has changed since the last call.
+        To be cheap in each step, it checks only in the first call, and when the cached `fingerprints` or the number of
+        the optimizer's state entries differ from those in the last call.
         """
         entries = self.optimizer.state.values()
         known = self.fingerprints() if self._structure is None else self._structure[2]

@@ -45,7 +45,7 @@ def broadcast_state(
     keep: bool = True,
     home: torch.device | None = None,
 ) -> Any:
-    """Broadcasts `tree`, a nested state dict, from participant `source` and returns it.
+    """Broadcasts `tree`, a nested state dict, from group index `source` and returns it. All ranks must call it.
 
     The received tensors are new, so a failed transfer leaves the receiver as it was. What has arrived is compared with
     a digest of what was sent. A transfer that is long or large logs its progress.
@@ -61,9 +61,9 @@ def broadcast_state(
 
     Raises:
         CollectiveError: The broadcast cannot complete.
-        CorruptStateError: What has arrived is not a state.
+        CorruptStateError: The received description of the state is malformed.
         DamagedStateError: The state did not arrive as it was sent.
-        TypeError: At the source, if `tree` holds something that `pack` cannot take.
+        TypeError: At the source, if `tree` holds anything but None, numbers, strings, dense tensors, and containers.
         StateTransferError: At all other ranks in that case. It names the reason.
     """
     if group.index == source:
@@ -121,8 +121,8 @@ def _broadcast_text(
 ) -> tuple[int, str]:
     """Broadcasts `kind` and `text` from group index `source`, and returns both, with the text decoded.
 
-    `kind` is `_STATE` for a state dict's header, or `_REFUSED` for the reason why none is sent. A short text fits into
-    the first collective, which carries its length.
+    `kind` is `_STATE` for a state dict's header, or `_REFUSED` for the reason why none is sent. The other ranks'
+    `kind` and `text` are ignored. A text that does not fit into `_FIRST_BYTES` takes a second collective.
     """
     whole = _PREFIX.pack(kind, len(text)) + text
     first = _broadcast_block(group, whole[:_FIRST_BYTES], _FIRST_BYTES, source, device)
@@ -148,9 +148,9 @@ def _broadcast_block(group: EpochGroup, data: bytes, size: int, source: int, dev
 def _broadcast_bytes(
     group: EpochGroup, tensors: Sequence[Tensor] | None, source: int, device: torch.device | str, total: int
 ) -> None:
-    """Broadcasts the contents of `tensors`, `total` bytes in all, from group index `source` into the receivers' ones.
+    """Broadcasts the data of `tensors`, `total` bytes in all, from group index `source` into the others' `tensors`.
 
-    The chunks ignore the tensors' boundaries. A receiver whose `tensors` is None discards the data.
+    The bytes travel concatenated, so a collective may span several tensors. A receiver that passes None discards them.
     """
     sending = group.index == source
     views = [] if tensors is None else [view for view in map(bytes_of, tensors) if view.numel()]

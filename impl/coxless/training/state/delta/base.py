@@ -34,7 +34,8 @@ class Base:
             tree: The receiver's state dict. Each tensor is compared with the one at the same path in the sender's.
             writable: Says by its path whether a tensor may be overwritten, and itself become part of the received
                 state. The others are only read.
-            before_write: Called once, before the first in-place write. With None, nothing is written in place.
+            before_write: Called once, before the first in-place write, after which a failed transfer leaves a mix of
+                two states. With None, or for a state of up to `STAGED_BYTES`, nothing is written in place.
         """
         self.tensors = tensors_by_path(tree)
         self.writable, self.before_write = writable, before_write
@@ -87,7 +88,8 @@ class Assembly:
     def own_checksum(self, piece: Piece) -> int | None:
         """Return the checksum of the receiver's own data for `piece`, a chunk of one of the sender's tensors.
 
-        Return None if the receiver has no usable tensor with the same path, dtype and shape.
+        Return None if the receiver has no tensor with the same path, dtype and shape, or if that tensor's memory
+        overlaps that of another such tensor.
         """
         path = self._manifest.entries[piece.tensor].path
         return self._base.checksum(path, piece) if piece.tensor in self._own else None

@@ -30,7 +30,8 @@ class Received:
     def equals(self, tree: object) -> bool:
         """Whether the nested state dict `tree` equals the received one that this object has recorded.
 
-        Devices, strides and the order of dictionary keys do not count.
+        Devices, strides and the order of dictionary keys do not count. A tensor that is the very memory of the received
+        one is compared only by a checksum of its first 4 KiB, taken at construction.
         """
         nodes, tensors = _taken_apart(tree)
         return nodes == self._nodes and all(

@@ -33,10 +33,10 @@ class Reserve:
             self._rooms[size].append(_touched(size))
 
     def take(self, shape: Sequence[int], dtype: torch.dtype, device: torch.device | str) -> Tensor:
-        """Return an uninitialized tensor like `torch.empty`, on the CPU in a preallocated block of exactly its size.
+        """Return an uninitialized tensor like `torch.empty`. On the CPU, use up a preallocated block of its exact size.
 
-        Each block is handed out once. Without one the tensor is newly allocated, and a large CPU tensor first frees the
-        memory that is held for the gradients.
+        Without such a block the tensor is newly allocated. For a CPU tensor of `RESERVE_FROM_BYTES` or more, the memory
+        that the constructor has set aside for gradients is then freed first, to keep the peak down.
         """
         nbytes, on_cpu = math.prod(shape) * dtype.itemsize, torch.device(device).type == "cpu"
         if on_cpu and (rooms := self._rooms.get(nbytes)):

@@ -30,10 +30,10 @@ _SIZE = re.compile(r"(\d{1,15})x(\d{1,6})")
 
 
 def base_of(state: TrainingState) -> Base:
-    """Return this rank's present tensors, which a delta transfer compares with the sender's and reuses.
+    """Return this rank's present tensors, so that a state transfer can skip the chunks that equal the sender's.
 
-    Only those that a load would overwrite or drop anyway are marked as writable. If the state dict cannot be made or
-    serialized, the `Base` has no tensors, so the whole state is sent.
+    The transfer may overwrite only those that loading the state would overwrite or drop anyway. If the state dict
+    cannot be made or serialized, the `Base` has no tensors, so the whole state is sent.
     """
     modules = {name for name, thing in state.registered.items() if isinstance(thing, nn.Module)}
 
@@ -112,10 +112,10 @@ class SizeHints:
 
 
 def prepared(state: TrainingState, hints: SizeHints) -> Base | None:
-    """Prepare a joining rank for a delta transfer: hash its tensors, and preallocate memory for those that it lacks.
+    """Prepare a joining rank to receive the state: hash its tensors, and preallocate memory for those that it lacks.
 
-    `hints` gives the sizes of the optimizer's tensors on the other ranks. Return the `base` for `synchronize`, or None
-    if the state is so small that nothing needs preparing.
+    `hints` gives the sizes of the optimizer's large tensors on the other ranks. Return the `base` for `synchronize`, or
+    None without preparing if there are no such sizes and this rank's tensors have at most `STAGED_BYTES`.
     """
     base, expected = base_of(state), hints.read()
     if not expected and sum(tensor.nbytes for tensor in base.tensors.values()) <= bases.STAGED_BYTES:

@@ -47,8 +47,8 @@ def batches(sizes: Iterable[int], most: int) -> Iterator[slice]:
 def deal(window: Sequence[Piece], sources: Sequence[int], replicated: Sequence[bool]) -> list[int]:
     """Returns the group index of the rank that hashes and sends each tensor chunk in `window`.
 
-    `replicated` says for each tensor number whether all `sources` have the same values. If so, the chunk goes to the
-    source with the fewest bytes so far, and otherwise to the first source.
+    `replicated[piece.tensor]` says whether all `sources` have the same values in that tensor. If so, the chunk goes to
+    the source that was assigned the fewest bytes of `window` so far, and otherwise to the first source.
     """
     load = dict.fromkeys(sources, 0)
     dealt = []
@@ -69,7 +69,7 @@ def messages(
     """Groups the tensor chunks in `window` into messages of at most `most` bytes, ordered so that senders take turns.
 
     For each chunk, `dealt` has its sender, `checksums` its checksum, and `wanted` the receivers that lack it. Senders
-    and receivers are group indices.
+    and receivers are group indices, or `EVERYBODY` for a broadcast. A chunk above `most` bytes gets its own message.
     """
     routes: dict[tuple[int, int], list[int]] = {}
     for at, (source, receivers) in enumerate(zip(dealt, wanted, strict=True)):

@@ -128,8 +128,8 @@ def _recruit(
     replicated, with the same dtype and shape.
 
     Returns:
-        The group indices of those sources, and this rank's replicated tensors by their index in the manifest. The
-        tensors are empty unless this rank is one of `sources[1:]`.
+        The group indices of those sources, and this rank's replicated tensors by their index in the manifest. That
+        mapping is empty unless this rank is one of `sources[1:]`.
     """
     tensors: dict[int, Tensor] = {}
     able = group.index == sources[0]
@@ -208,7 +208,7 @@ def _compare(
 def _sum(group: EpochGroup, rows: Sequence[Sequence[int]], device: torch.device | str) -> list[list[int]]:
     """Returns the elementwise sum of the table `rows` over all ranks, by an all-reduce.
 
-    A small process group uses `DirectSum`, which takes fewer rounds than Gloo's ring.
+    A small table in a small Gloo group goes by `DirectSum`, which takes fewer rounds than Gloo's ring.
     """
     total = torch.tensor(rows, dtype=torch.int64).to(device)
     if (direct := group.direct_sum(total.view(-1))) is None:

@@ -41,12 +41,13 @@ class Wire:
         self._nothing = torch.empty(0, dtype=torch.uint8, device=device)
 
     def carry(self, messages: Iterable[Message], tensors: Mapping[int, Tensor], deliver: Deliver, pace: Pace) -> None:
-        """Send and receive the `messages` of a delta transfer. All ranks call it with the same messages.
+        """Send and receive the tensor chunks that the receivers lack. All ranks call it with the same `messages`.
 
         Args:
             messages: Which tensor chunks go from which rank to which.
             tensors: The tensors that this rank sends from, by their index in the manifest.
-            deliver: Gets the messages that this rank has received, and their concatenated bytes.
+            deliver: Called with each batch of messages that this rank has received, which may be empty, and their
+                concatenated bytes. These are in a staging buffer that is reused after the call.
             pace: Sizes and runs the collectives. The transfer stops early once no rank needs more data.
         """
         queue = deque(messages)
