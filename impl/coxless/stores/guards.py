@@ -28,7 +28,7 @@ _guards: WeakKeyDictionary[Store, Guard] = WeakKeyDictionary()
 def guarded(client: Store, guard: Guard) -> Store:
     """Verify a new client's server with `guard.check`, attach `guard` to the client, and return the client.
 
-    Its clones inherit the guard (connection hooks). Raises what `guard.check` raises for a wrong server.
+    Clones from `fresh_clone` inherit the guard (connection hooks). Raises what `guard.check` does for a wrong server.
     """
     if guard is not NO_GUARD:
         guard.check(client)
@@ -37,7 +37,7 @@ def guarded(client: Store, guard: Guard) -> Store:
 
 
 def attach(client: Store, guard: Guard) -> None:
-    """Attach `guard` (connection hooks) to a store client and its future clones, without calling `guard.check`."""
+    """Attach `guard` (connection hooks) to a store client, without calling `guard.check`. `fresh_clone` copies it."""
     _guards[client] = guard
 
 

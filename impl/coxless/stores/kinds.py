@@ -73,7 +73,7 @@ class Address(Protocol):
 
     @property
     def is_local(self) -> bool:
-        """Whether the store is on this machine only, judged by the text of the address."""
+        """Whether the store is reached over loopback, judged by the text of the address: no name is resolved."""
 
 
 class Readable(Protocol):
@@ -108,7 +108,7 @@ class StoreKind:
     If so, the conformance tests check all of it, and otherwise only what the protocol needs."""
 
     def owns(self, store_class: type) -> bool:
-        """Whether this adapter handles stores of `store_class`, which must keep the module docstring's contract."""
+        """Whether this adapter handles `store_class`, whose stores must keep the contract in `coxless.stores.kinds`."""
         return False
 
     def parse(self, address: str) -> Address:
@@ -161,12 +161,12 @@ class StoreKind:
     def lack_of_space(self, store: Store, timeout: timedelta) -> str | None:
         """Return a warning with advice if the store is full or nearly so; None if not, or if unknown.
 
-        `store` may be what `connect_to_read` returns. It raises nothing, and ends within `timeout`.
+        `store` may be what `connect_to_read` returns. The method must not raise, and must end within `timeout`.
         """
         return None
 
     def runs_server(self, store: Store) -> bool:
-        """Whether the store's server runs in this process and ends with it. If so, this rank leaves the crew last."""
+        """Whether the server runs in this process and ends with it, so that this rank should exit after the others."""
         return False
 
     def socket_of(self, store: Store) -> socket.socket | None:

@@ -49,7 +49,7 @@ def wildcard(address: str) -> bool:
 
 
 def reachable(address: str) -> str:
-    """Return the address by which this machine reaches a server that is bound to `address`."""
+    """Return the IP address at which this machine reaches a server bound to `address`: loopback for 0.0.0.0 and ::."""
     if not wildcard(address):
         return address
     return "::1" if ":" in address else "127.0.0.1"
@@ -83,7 +83,7 @@ def listen(bound: socket.socket, host: str, **options: Any) -> TCPStore:
     Args:
         bound: The socket that `bind` returned for `host`. It cannot be used afterwards.
         host: The host that was given to `bind`.
-        options: Further arguments of TCPStore.
+        options: Further arguments of TCPStore. `is_master`, `wait_for_workers` and `use_libuv` are overridden.
     """
     from torch.distributed import TCPStore
 
@@ -98,7 +98,7 @@ def listen(bound: socket.socket, host: str, **options: Any) -> TCPStore:
 
 
 def warn_if_open(address: str) -> None:
-    """Log a warning if a store that listens at this IP address may be reachable from a public network."""
+    """Log a warning if a store at this IP address may be publicly reachable. Before torch 2.8, every store may be."""
     if not takes_a_socket():
         logger.warning(
             "the store listens on every address of this machine, although %s was asked for, since torch %s cannot do "

@@ -50,7 +50,7 @@ class FileStoreKind(StoreKind):
         return FileAddress(Path(path))
 
     def connect(self, address: str, timeout: timedelta) -> FileStore:
-        """Open the file, or create it. Raises StoreUnreachableError if its folder does not exist."""
+        """Open or create the file, with `timeout` for waits. Raises StoreUnreachableError if its folder is missing."""
         parsed = self.parse(address)
         if not parsed.path.parent.is_dir():
             raise StoreUnreachableError(

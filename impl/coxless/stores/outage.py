@@ -38,13 +38,13 @@ class Outage:
     def noticed(self, where: str, since: float, reason: str) -> None:
         """Log that the store does not answer, once for each outage.
 
-        If `first` is False, that is at INFO, and again at the full level when the outage has lasted `WARN_AFTER`. A
-        request from before the end of the last outage is ignored: an idle connection may notice an outage long after
-        the others have reconnected.
+        If another rank warns for the job (`self.first` is False), this one logs at INFO. It logs again, at the level
+        given to `__init__`, when it is called `WARN_AFTER` seconds or more into the outage. A call whose `since` is
+        before the end of the last outage is ignored: an idle connection may notice an outage long after the others.
 
         Args:
             where: The address of the store.
-            since: When the store was asked, on time.monotonic().
+            since: When the unanswered request was sent, on time.monotonic().
             reason: Why the store counts as unreachable.
         """
         with self._lock:
@@ -77,7 +77,7 @@ class Outage:
         )
 
     def moved(self, where: str) -> None:
-        """Stop logging outages, since the store has moved to address `where`. A current outage is logged as over."""
+        """Log a current outage as over, and never log another: the store has moved to a new server, at `where`."""
         self.over(where)
         self._ended = math.inf
 

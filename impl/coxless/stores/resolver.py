@@ -56,7 +56,7 @@ def needs_dns(host: str) -> bool:
 def look_up_as_the_store(address: str) -> None:
     """Do a reverse lookup of the IP `address` as a TCPStore does, so that the caller can time it.
 
-    DNS is disabled on this thread, so it blocks only if a daemon such as nscd asks the name server.
+    With glibc, DNS is disabled for the lookup, so it blocks only if a daemon such as nscd asks the name server.
     """
     # torch prefers IPv6 sockets, and /etc/hosts does not answer for an IPv4 address in that form.
     with without_dns(), suppress(OSError):

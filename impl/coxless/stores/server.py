@@ -50,7 +50,7 @@ class RotatingFile:
 
         Args:
             path: The file; it is created if it is missing.
-            limit: Size in bytes at which it is renamed.
+            limit: Size in bytes at which it is rotated: renamed to `path` + ".1", and started anew.
 
         Raises:
             OSError: The file cannot be written.
@@ -66,7 +66,7 @@ class RotatingFile:
         self._regular = stat.S_ISREG(status.st_mode)  # a terminal or a pipe cannot be renamed
 
     def write(self, data: bytes) -> None:
-        """Append the data. Raises OSError."""
+        """Append the data, after rotating a regular file that would outgrow its size limit. Raises OSError."""
         if self._regular and self._size and self._size + len(data) > self._limit:
             with contextlib.suppress(FileNotFoundError):  # somebody has deleted or moved it
                 os.replace(self._path, f"{self._path}.1")
@@ -154,7 +154,7 @@ def _stop_when_stdin_ends() -> None:
 
 @contextlib.contextmanager
 def _stderr_to(log_file: Path | None) -> Iterator[None]:
-    """Redirect file descriptor 2 to the file, or to nowhere, during the block. Afterwards errors are visible again."""
+    """Redirect file descriptor 2 to `log_file` (None: /dev/null) during the block, and restore it afterwards."""
     drain = None
     if log_file is None:
         target = os.open(os.devnull, os.O_WRONLY)
@@ -180,7 +180,7 @@ def _stderr_to(log_file: Path | None) -> Iterator[None]:
 
 
 def allow_many_clients() -> None:
-    """Increase the soft limit of open files to the hard limit, since each client, even an idle one, takes one."""
+    """Raise the soft limit of open files to the hard limit, since each client of a store server takes a descriptor."""
     if sys.platform == "win32":
         return
     import resource
@@ -194,7 +194,7 @@ class StoreServer:
     """A store server in a child process. It stops at the end of the `with` block, or when this process dies."""
 
     def __init__(self, host: str = "127.0.0.1", port: int = 0, *, log_file: Path | None = None) -> None:
-        """Reserve the port (0: any free one), without starting the server. Raises AddressError.
+        """Reserve `port` (0: any free one) on `host`, without starting the server. Raises AddressError if that fails.
 
         `log_file` is where the server's stderr goes; None: nowhere.
         """
@@ -287,7 +287,10 @@ class StoreServer:
         process.stderr.close()  # the server does not write to it any more
 
     def stop(self) -> None:
-        """Stop the server and wait for its end: with SIGTERM, and after `STOP_GRACE` with SIGKILL."""
+        """Stop the server and wait for its end: with SIGTERM, and after `STOP_GRACE` with SIGKILL.
+
+        A server from `spawn_server` on which `start` was never called gets SIGKILL at once.
+        """
         if self.running and self._starting is None:
             assert self._process is not None
             self._process.terminate()
@@ -387,7 +390,7 @@ ADDRESS_ERROR = 3
 
 
 def main() -> None:
-    """Run the process that `StoreServer` starts. It ends with `ADDRESS_ERROR` if it cannot listen at the address."""
+    """Run the server process that `StoreServer` starts. Its exit code is `ADDRESS_ERROR` if it cannot listen."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--host", required=True)
     parser.add_argument("--port", type=int, required=True)

@@ -74,13 +74,16 @@ class TcpStoreKind(StoreKind):
         return _connected(self.parse(address), timeout, _refuse_unfit_server)
 
     def connect_to_read(self, address: str, timeout: timedelta) -> TCPStore:
-        """Connect to a server of any version, without the feature checks of `connect`, one of which writes a key."""
+        """Connect to a server of any version, without the feature checks of `connect`, one of which writes a key.
+
+        `timeout` is for connecting. The client waits only `VANISHED_LIMIT` for a missing key.
+        """
         client = _connected(self.parse(address), timeout, lambda client: client)
         client.set_timeout(VANISHED_LIMIT)
         return client
 
     def clone(self, store: Store) -> Store:
-        """Return a new client of the store's server, or of its successor if the store has moved.
+        """Return a new client of the store's server, or of the one that `Guard.address` names if the store has moved.
 
         It also works before torch 2.8, which added `Store.clone`.
         """
@@ -96,7 +99,7 @@ class TcpStoreKind(StoreKind):
             return _kept_alive(store.clone())
 
     def refuse_unfit(self, store: TCPStore, timeout: timedelta) -> None:
-        """Raise UnfitStoreError if the server lacks libuv, or the queues or the barrier that this torch has.
+        """Raise UnfitStoreError if the server lacks libuv, or a queue or barrier command that this client's torch has.
 
         The check uses a connection of its own. Raises StoreUnreachableError if no store answers within `timeout`.
         """
@@ -112,8 +115,8 @@ class TcpStoreKind(StoreKind):
     def list_keys(self, store: Store) -> list[str]:
         """Return all keys. Raises DistNetworkError if the server falls silent for `GIL_HELD_LIMIT` while it lists them.
 
-        torch holds the GIL until the list has come. So a request that releases the GIL first checks that the server
-        answers. That limit does not apply to this request, which the watchdog can end.
+        torch holds the GIL until the list has come, so no thread could end a hang. A `check` call therefore goes first,
+        to test that the server answers. It releases the GIL and has no such limit, so the watchdog has to end it.
         """
         store.check([keys.REGISTER])
         with reply_within(base_of(store)):
@@ -132,7 +135,8 @@ class TcpStoreKind(StoreKind):
 def connect_guarded(address: str, timeout: timedelta, guard: Guard, *, only_reads: bool) -> TCPStore:
     """Connect to the TCPStore server at `address`, and return a client with `guard` (connection hooks) attached.
 
-    `guard.check` verifies the server first. `only_reads` skips the checks of the server's features, which write a key.
+    `guard.check` verifies the server first. Raises StoreUnreachableError if none answers in time, and UnfitStoreError
+    if it lacks libuv, queues or the barrier. `only_reads` skips the test for those, which writes a key.
     """
     where = TcpStoreKind().parse(address)
     return _connected(where, timeout, (lambda client: client) if only_reads else _refuse_unfit_server, guard)
@@ -252,13 +256,13 @@ def _connected(
 
 
 def _refuse_unfit_server(client: TCPStore) -> TCPStore:
-    """Raise UnfitStoreError if the server lacks libuv, queues or the barrier. Else return `client` or a clone of it.
+    """Raise UnfitStoreError if the server lacks libuv, queues or the barrier. Return `client`, or a clone if it broke.
 
-    `libuvBackend` is only the client's own setting, and a server cannot be asked for its version. But it hangs up on a
-    command that it does not know, which breaks the client. Only the server with libuv knows queues, and only a newer
-    one knows the barrier. Something else may cut a connection, too, so each of the two commands is tried up to
-    `REFUSALS` times, with pauses that outlast a burst of cuts. A client of an older torch can send neither: then the
-    server is trusted.
+    `TCPStore.libuvBackend` is only the client's own setting, and a server cannot be asked for its version. But a server
+    hangs up on a command that it does not know, which breaks the client. Only the server with libuv knows queues, and
+    only a newer one knows the barrier. The network may cut a connection, too, so each of the two commands is retried
+    until `REFUSALS` hang-ups, with pauses that outlast a burst of cuts. Timeouts do not count. A command that the
+    client's torch lacks is not tested.
     """
     for command, question, problem in (
         ("queue_len", _count_nothing, _NO_QUEUES),

@@ -35,8 +35,8 @@ def kind_of(store: Store) -> StoreKind:
 def fresh_clone(origin: Store) -> Store:
     """Clone `origin`, even if its connection is broken, and return the clone once the server has answered on it.
 
-    It blocks for as long as the server is stopped, so call it in a thread of its own (`Attempt`). Raises OSError and
-    RuntimeError.
+    It blocks for as long as the server hangs, so call it in a thread of its own (`Attempt`). The `Guard` of `origin`,
+    if any, verifies the server and is attached to the clone. Raises OSError and RuntimeError.
     """
     clone = kind_of(origin).clone(origin)
     try:
@@ -54,12 +54,12 @@ def is_transient(error: BaseException) -> bool:
 
 
 def close_store(store: Store) -> None:
-    """Close a store that nobody uses any more. A TCPStore closes itself, when nothing refers to it any more."""
+    """Close a store that nobody uses any more. A no-op for a TCPStore, which closes when its last reference goes."""
     kind_of(store).close(base_of(store))
 
 
 def interrupt_waits(store: Store) -> None:
-    """Unblock the threads that wait in this store, if its class allows that. Do not use the store afterwards."""
+    """Make blocked waits for keys raise, where possible (TCPStore, EtcdStore). Do not use the store afterwards."""
     getattr(base_of(store), "interrupt_waits", lambda: None)()
     with suppress(OSError):  # it is cut already
         if (own_socket := socket_of(store)) is not None:

@@ -46,21 +46,21 @@ class Watched(Protocol):
 
     @property
     def deadline(self) -> float:
-        """The caller's deadline, on time.monotonic(). The watchdog aborts a call that is in flight shortly past it."""
+        """The time, on time.monotonic(), shortly after which the watchdog aborts any store call in flight."""
 
     @property
     def reply_limit(self) -> float:
-        """How long (s) a call may be in flight."""
+        """How long (s) a store call may wait for its reply before the watchdog aborts it."""
 
     @property
     def is_stale(self) -> bool:
         """Whether the store has moved to another server since the connection was made."""
 
     def shut_down(self, silent: float = 0.0) -> None:
-        """Break the connection, so that a blocked call returns.
+        """Mark the connection as broken and shut its socket down, if it has one, so that a blocked call raises.
 
         `silent` is how long (s) an overdue call has had no reply; 0 if the connection is broken for another reason.
-        Nothing happens if the server is known to be slow and is allowed that long.
+        Nothing happens if the server is known to be slow and is allowed that long (`Guard.slack`).
         """
 
 
@@ -102,13 +102,13 @@ class Watchdog:
             self._connections.pop(connection, None)
 
     def after_fork(self) -> None:
-        """Forget the parent's connections: a shutdown of their sockets in the child would break them for both."""
+        """In a forked child, forget the parent's connections: shutting their sockets down would break them for both."""
         self._connections = weakref.WeakKeyDictionary()
         self._lock = threading.Lock()
         self._signals.after_fork()
 
     def free_all(self) -> None:
-        """Break all connections, so that every blocked call returns."""
+        """Break all watched connections, which ends their blocked calls if the store exposes a socket (TCPStore)."""
         with self._lock:
             connections = list(self._connections)
         for connection in connections:

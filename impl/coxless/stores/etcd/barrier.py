@@ -42,7 +42,8 @@ class Expectation:
         """Wait at most `seconds` for the etcd watch to report that the barrier was opened after the etcd `revision`.
 
         Returns:
-            Whether it reported that. False at once if the watch has ended or began too late, and so might miss it.
+            Whether it reported that. False at once if the watch might miss the opening: it has ended, or began after
+            `revision`, or etcd had not confirmed it when this object was made.
         """
         until = time.monotonic() + seconds
         with self._changed:
@@ -88,7 +89,7 @@ class Openings:
                     del self._expected[key]
 
     def distrust(self) -> None:
-        """End the shared etcd watch, because it missed the opening of a barrier. The next barrier restarts it."""
+        """End the shared etcd watch, which seems to have missed a barrier's opening. `expected` restarts it."""
         with self._lock:
             self._end()
 

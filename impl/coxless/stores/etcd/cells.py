@@ -54,13 +54,14 @@ class Cell(NamedTuple):
         return rpc.RequestOp(request_range=request)
 
     def count_parts(self) -> Any:
-        """Return the transaction operation that counts the etcd keys of this store key's value; 0: it is missing."""
+        """Return the transaction operation that counts this store key's etcd keys, to test whether it exists."""
         return rpc.RequestOp(request_range=rpc.RangeRequest(key=self.base, range_end=self.end, count_only=True))
 
     def delete(self) -> list[Any]:
-        """Return the transaction operations that delete this store key's value, and the flag that its barrier is open.
+        """Return the transaction operations that delete this store key.
 
-        The response to the first operation tells whether the store key existed.
+        The first deletes the value, and its response tells whether there was one. The second deletes `opened`, the etcd
+        key that exists once a barrier on this store key has opened.
         """
         opened = rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=self.opened))
         return [rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=self.base, range_end=self.end)), opened]
@@ -134,11 +135,11 @@ class Layout:
         return Cell(self._keys + escaped + b"|", self.openings + escaped)
 
     def slot(self, name: str) -> bytes:
-        """Return the etcd key in which the writer `name` records its last write, so that no retry applies twice."""
+        """Return the etcd key in which the writer `name` keeps its last write's number, so no retry applies twice."""
         return self.root + b"slot/" + name.encode()
 
     def delete_nothing(self) -> Any:
-        """Return a write operation without effect, which forces a transaction through etcd's Raft log."""
+        """Return a no-op write. It forces a transaction through etcd's Raft log, so that its reads cannot be stale."""
         return rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=self.root + b"nothing"))
 
     def list_parts(self) -> Any:
@@ -162,7 +163,7 @@ def put(key: bytes, value: bytes, lease: int) -> Any:
 
 
 def read(key: bytes) -> Any:
-    """Return the operation that reads one etcd key."""
+    """Return the transaction operation that reads one etcd key."""
     return rpc.RequestOp(request_range=rpc.RangeRequest(key=key))
 
 
@@ -172,7 +173,7 @@ def revision_is(key: bytes, revision: int) -> Any:
 
 
 def created_at(key: bytes, revision: int) -> Any:
-    """Return the condition that the key was created at this revision."""
+    """Return the transaction condition that the etcd key was created at `revision`."""
     return rpc.Compare(key=key, target=rpc.Compare.CREATE, result=rpc.Compare.EQUAL, create_revision=revision)
 
 

@@ -143,12 +143,15 @@ class Deadline:
         return max(0.0, self._at - time.monotonic())
 
     def left_to_wait(self) -> float:
-        """Return the seconds left to wait for a key or a barrier: the rest of the caller's timeout, never extended."""
+        """Return the seconds left to wait for a key or a barrier. Unlike in `left`, the timeout has no minimum."""
         return max(0.0, self._wait_at - time.monotonic())
 
     @property
     def attempt(self) -> float:
-        """The timeout (s) of the next request to one etcd member. It leaves time to ask another member afterwards."""
+        """The timeout (s) of the next request to one etcd member: a third of the total, to leave time for others.
+
+        That third is clamped between 0.2 s and `LONGEST_ATTEMPT`, and then cut to the time that is left.
+        """
         return min(self.left(), LONGEST_ATTEMPT, max(0.2, self.total / 3))
 
 
@@ -184,7 +187,7 @@ class Cluster:
     def call(self, method: Method, request: Any, deadline: Deadline) -> Any:
         """Send an idempotent request to etcd and return the response, retrying on other members until the deadline.
 
-        Raises DistNetworkError or Refused.
+        Raises DistNetworkError at the deadline or if etcd has lost data, and Refused if a retry is futile.
         """
         for _ in self.attempts(deadline):
             try:
@@ -233,7 +236,8 @@ class Cluster:
     def space(self, deadline: Deadline, *, everywhere: bool = True) -> Space | None:
         """Return the database size and quota of the fullest etcd member that answers; None if none answers.
 
-        Without `everywhere`, only the currently selected member is asked. Only a failed login changes that selection.
+        Without `everywhere`, only the member that calls currently go to is asked. A failure here does not switch calls
+        to another member, unless it is the login that fails.
         """
         found, members = [], range(len(self._channels)) if everywhere else [self.current]
         for asked, member in enumerate(members):
@@ -270,8 +274,8 @@ class Cluster:
     def saw(self, header: Any) -> bool:
         """Return whether an etcd response header is from the expected cluster, and if so, record its revision as seen.
 
-        The expected cluster is the first that answered; a header without a cluster ID passes. Later reads must be
-        answered from at least the highest revision seen.
+        The expected cluster is the first that answered. A later header without a cluster ID gives True, but is not
+        recorded. `once` rejects a read of current data that comes from a revision below the highest one recorded.
         """
         if header.cluster_id != self._id:
             if not header.cluster_id:
@@ -288,7 +292,7 @@ class Cluster:
         """Check that the response with this `header` is from the expected cluster, and is not stale.
 
         `member` is the index of the etcd member that answered. `seen` is the highest revision that this client had seen
-        when it sent `request`.
+        when it sent `request`. Lease calls and reads at a fixed revision cannot be stale.
 
         Raises:
             Behind: A read was answered from a revision before `seen`.
@@ -366,7 +370,7 @@ class Cluster:
             self.current = (member + 1) % len(self._channels)
 
     def unreachable(self, deadline: Deadline, reason: str = "") -> DistNetworkError:
-        """Return the error for a call that no member answered. `reason` defaults to that of the last attempt."""
+        """Return the error for a call that failed until `deadline`. `reason` defaults to that of the last attempt."""
         if (reason or self.trouble) == FULL:
             return DistNetworkError(FULL)
         return DistNetworkError(
@@ -375,7 +379,7 @@ class Cluster:
         )
 
     def close(self) -> None:
-        """Close the channels."""
+        """Close the gRPC channels to all etcd members."""
         for channel in self._channels:
             channel.close()
 
@@ -430,12 +434,12 @@ class Cluster:
 
 
 def gone_back(revision: int) -> str:
-    """Return the message for a session that is lost because etcd no longer has a revision that it had reported."""
+    """Return the error message that says that etcd was rolled back to before `revision`."""
     return f"etcd has lost revision {revision}, as when a backup is restored"
 
 
 def _may_write(transaction: Any) -> bool:
-    """Whether the transaction may write, so that etcd puts it into its log."""
+    """Whether a branch of the transaction has more than plain reads, so that it goes through etcd's Raft log."""
     return any(not each.HasField("request_range") for each in (*transaction.success, *transaction.failure))
 
 

@@ -35,7 +35,7 @@ class EtcdStoreKind(StoreKind):
 
         Raises:
             CoxlessError: The extra `coxless[etcd]` is not installed.
-            StoreUnreachableError: etcd does not answer in time, or refuses, for example the login.
+            StoreUnreachableError: etcd does not answer in time, is full, or refuses, for example the login.
             ValueError: The address is malformed, or a file that it names cannot be read.
         """
         parsed = parse_etcd(address)
@@ -67,7 +67,7 @@ class EtcdStoreKind(StoreKind):
         return str(store.etcd)
 
     def lack_of_space(self, store: EtcdStore | EtcdView, timeout: timedelta) -> str | None:
-        """Return a warning with advice if etcd is full or near its quota; otherwise None."""
+        """Return a warning with advice if etcd is full or near its quota; None if not, or if no member answers."""
         from coxless.stores.etcd.space import warning
 
         space = store.space(timeout)

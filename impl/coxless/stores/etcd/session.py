@@ -75,7 +75,7 @@ class _Slot:
     """Whether an unanswered attempt at a write may still take effect."""
 
     def token(self) -> bytes:
-        """Return the next write's sequence number, which the write puts into `key` to record that it took effect."""
+        """Return a new sequence number, which a write stores at the etcd key `self.key` to record its outcome."""
         self.writes += 1
         return b"%d" % self.writes
 
@@ -89,10 +89,11 @@ class Session:
         Args:
             cluster: The etcd cluster.
             deadline: The caller's deadline.
-            after: The ID of the lease of this process's previous, lost session; 0: none. A new lease records it.
+            after: The ID of this process's previous lease, whose keys were lost; 0: none. It is stored with a new
+                lease's ID, so that `_revoke_after_rollback` in other processes spares the new lease.
 
         Raises:
-            DistNetworkError: No member of etcd answered in time.
+            DistNetworkError: No member of etcd answered in time, or a write failed because etcd is full.
             Refused: etcd refuses, for example because the user lacks a permission.
         """
         self.cluster = cluster
@@ -161,7 +162,7 @@ class Session:
     def check_room(self, deadline: Deadline) -> None:
         """Raise DistNetworkError if etcd's database was full at this session's last write, and is still full.
 
-        One trial write, at most every `_TRIAL_PAUSE` seconds, tests whether space has been freed. It is not retried.
+        A trial write without retries tests that, at most every `_TRIAL_PAUSE` seconds. In between, it raises untested.
         """
         if self.full and time.monotonic() >= self._trial_at:
             self._trial_at = time.monotonic() + _TRIAL_PAUSE
@@ -176,11 +177,11 @@ class Session:
             raise DistNetworkError(FULL)
 
     def write(self, conditions: list[Any], success: list[Any], failure: list[Any], deadline: Deadline) -> Outcome:
-        """Run an etcd transaction exactly once, despite retries: `success` if the conditions hold, else `failure`.
+        """Run an etcd transaction, with retries that never apply it twice.
 
         Args:
             conditions: The comparisons of the transaction.
-            success: The operations if they hold.
+            success: The operations if they all hold.
             failure: The operations if not; these only read.
             deadline: The caller's deadline.
 
@@ -189,8 +190,8 @@ class Session:
             responses are None if `success` took effect but its reply was lost.
 
         Raises:
-            DistNetworkError: The job's keys are lost, or no member of etcd answered in time. In the latter case the
-                write may take effect late or never.
+            DistNetworkError: The job's keys are lost, or etcd stayed full, or no member answered in time. An unanswered
+                write may still take effect, until the next `settle`.
             Refused: etcd refuses the request.
         """
         self.settle(deadline)
@@ -244,10 +245,10 @@ class Session:
         raise self.cluster.unreachable(deadline)
 
     def settle(self, deadline: Deadline) -> None:
-        """Fence off this process's timed-out writes, so that none of them can take effect later.
+        """Fence off this session's timed-out writes: each has then taken effect or never will.
 
-        After that, a write or a read after a reconnection sees the final result of all writes before it, as it would on
-        a new connection to a TCPStore. Raises DistNetworkError or Refused.
+        `write` calls it first, so that writes stay in order. So does `join`, so that a client that reconnects reads the
+        final result of its earlier writes, as with a TCPStore. Raises DistNetworkError or Refused.
         """
         self._check()
         while True:
@@ -309,8 +310,8 @@ class Session:
     def _take_lease(self, deadline: Deadline, after: int) -> tuple[int, int, int]:
         """Find or create the etcd lease that all of the job's keys are attached to, and renew it.
 
-        `after` is the ID of this process's previous lease (0: none). A new lease's ID and `after` are written to the
-        key `layout.lease`, where the other processes find them.
+        A new lease's ID is written to the key `layout.lease`, where the other processes find it. So is `after`, the ID
+        of this process's previous lease (0: none), by which `_revoke_after_rollback` knows to spare the new one.
 
         Returns:
             The lease's ID, the revision at which that key was created, and the lease's time to live in seconds.
@@ -375,9 +376,10 @@ class Session:
         Return the error for the caller to raise, with `reason` in its message. Revoking deletes all keys of the job, so
         no process continues from the old data: neither one that starts now, nor one that has not noticed the rollback.
 
-        A lease that names this session's lease as its predecessor is kept: another process has created it after the
-        rollback. A newly started process names no predecessor, so its lease is revoked like an old one. That costs the
-        ranks another recovery, but no process revokes twice for one rollback.
+        The key `layout.lease` names the present lease and its creator's previous one. If the previous one is this
+        session's, the present one is kept: another process has created it after the rollback. A newly started process
+        has no previous lease, so its lease is revoked like an old one. That costs the ranks another recovery, but no
+        process revokes twice for one rollback.
 
         Raises DistNetworkError or Refused if the lease cannot be revoked now. Then the session is not marked as lost,
         and the next call tries again.
@@ -446,7 +448,7 @@ def join(address: EtcdAddress, deadline: Deadline) -> Session:
     A new session is made if there is none, or if the existing one has lost its keys.
 
     Raises:
-        DistNetworkError: No member of etcd answered in time, or etcd is still full.
+        DistNetworkError: No member of etcd answered in time, or a write failed because etcd is full.
         Refused: etcd refuses, for example the login.
         ValueError: A file that the address names cannot be read.
     """

@@ -58,8 +58,8 @@ class Space(NamedTuple):
     def share(self) -> float:
         """The used fraction of etcd's quota, or of the default quota if the member reports none.
 
-        It is 0 if no quota is reported and the file has outgrown the default without an alarm.
-        Free pages in the database file count as used only if the file itself exceeds 95 % of the quota.
+        Free pages in the database file count as used only if the file exceeds 95 % of the quota. The result is 0 if the
+        unreported quota must be above the default: the file is larger than that, yet etcd has raised no NOSPACE alarm.
         """
         quota = self.quota or DEFAULT_QUOTA
         if self.quota is None and self.size > quota and not self.alarm:

@@ -25,7 +25,7 @@ def watch_space(cluster: Cluster, layout: Layout, lease: int, stop: threading.Ev
 
     So that a job warns once, its processes race to create the key `layout.warned`, under the lease with the ID `lease`.
     The winner warns, and so does one that got no reply. The key is deleted when space has been freed, so that the
-    warning can come again.
+    warning can come again. If etcd is already full, nothing is logged: the next write reports that.
     """
     pause, share, told = SHORTEST_PAUSE, 0.0, False
     while not stop.wait(pause):

@@ -90,7 +90,8 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
     def clone(self) -> EtcdStore:
         """Return another store for the same address, which shares this store's keys.
 
-        If the keys were lost, for example because their lease expired, the clone works again, but without the old keys.
+        If the keys were lost, for example because their lease expired, this store stays unusable. The clone works,
+        under a new lease and without the old keys.
         """
         twin = EtcdStore.__new__(EtcdStore)
         Store.__init__(twin)
@@ -134,7 +135,8 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
     def add(self, key: str, amount: int) -> int:
         """Atomically add `amount` to the key's integer value (0 if missing), and return the sum.
 
-        Raises ValueError if the value is not a number, or if the sum needs more than 64 bits.
+        Raises ValueError if the value is not an integer or the sum needs more than 64 bits, and DistNetworkError if
+        concurrent writes to the key defeat every attempt until the timeout.
         """
         cell, deadline, parts = self._cell(key), self._deadline(), ()
         for _ in _contended(deadline):
@@ -250,7 +252,7 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
         return not self._missing(keys, self._deadline())
 
     def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
-        """Wait for all keys. Raises DistStoreError if one is not there in time."""
+        """Wait for all keys. Raises DistStoreError if one is still missing after `timeout` (None: the store's)."""
         self._wait("wait", keys, self._deadline(timeout))
 
     def num_keys(self) -> int:
@@ -269,10 +271,7 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
         return True
 
     def refuses_writes(self) -> str:
-        """Return the reason if etcd has refused this process's last write because it is full; else "".
-
-        It does no I/O.
-        """
+        """Return an error message if this process's last write found etcd full; else "". It does no I/O."""
         return FULL if self._session.full else ""
 
     def space(self, timeout: timedelta) -> Space | None:
@@ -285,12 +284,11 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
     def barrier(self, key: str, world_size: int, timeout: timedelta | None = None) -> None:
         """Count this caller at `key`, and wait until `world_size` callers have been counted.
 
-        Each key is for one barrier only, and used for nothing else. When it is read, it holds the number of callers.
-        One transaction counts the caller and tells it whether it is the last one; if so, the same transaction opens the
-        barrier for all. The earlier callers wait for that.
+        Use each key for one barrier, and write nothing else to it. `get(key)` returns the number of callers so far.
+        One transaction counts the caller and, if it is the last one, opens the barrier for all.
 
         Raises:
-            DistStoreError: Too few callers arrived in time. This caller stays counted.
+            DistStoreError: Too few callers arrived within `timeout` (None: the store's). This caller stays counted.
         """
         cell, deadline, session = self._cell(key), self._deadline(timeout), self._session
         with session.openings.expected(cell.opened, deadline) as opening:
@@ -404,7 +402,7 @@ def _number(key: str, held: bytes) -> int:
 
 
 def _parts(outcome: Outcome) -> Any:
-    """Return the etcd key-values that make up a store key, as read by the failure branch of a conditional write."""
+    """Return a store key's etcd key-values, from a write whose conditions failed and which ran `Cell.read` instead."""
     assert outcome.responses is not None
     return outcome.responses[0].response_range.kvs
 

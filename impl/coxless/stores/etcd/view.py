@@ -50,7 +50,7 @@ class EtcdView:
         return self._cluster.space(Deadline(timeout))
 
     def close(self) -> None:
-        """Close the channels."""
+        """Close the gRPC channels to all etcd members."""
         self._cluster.close()
 
     def _values(self, keys: Sequence[str]) -> list[bytes | None]:

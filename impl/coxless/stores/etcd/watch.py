@@ -55,7 +55,7 @@ class Watch:
         return revision
 
     def puts(self) -> list[tuple[bytes, int]]:
-        """Wait for the next writes to the watched keys, and return the key and the revision of each.
+        """Wait for the next writes to the watched keys, and return each one's key and revision. Call `revision` first.
 
         Raises TimeoutError at the watch's time limit, Unanswered if it fails or is closed, Refused if it is forbidden.
         """
