@@ -136,7 +136,9 @@ class Checkpoints:
         self.lease.follow(job)
 
     def open(self) -> None:
-        """Check the folder. A starting job also waits until no other job uses it, and its first rank acquires it.
+        """Test the folder. A starting job also waits until no other job uses it, and its lowest rank acquires it.
+
+        Call `join` first, which says whether the job is starting.
 
         Raises:
             OSError: The folder cannot be written to.
@@ -152,7 +154,7 @@ class Checkpoints:
             self._replaces = self._runs()
 
     def _take(self) -> None:
-        """Acquire the folder for this job, unless the job already owns it.
+        """Acquire the folder for this job, unless the job already owns it. Without a `join` before, do nothing.
 
         Raises OSError if it cannot be written to, and CheckpointError if it is unfit or another job uses it.
         """
@@ -180,9 +182,9 @@ class Checkpoints:
             self._is_checked = True
 
     def _refuse_savepoints(self) -> None:
-        """Raise CheckpointError if the folder has checkpoints of a job with savepoints, and none of `DataParallel`.
+        """Raise CheckpointError if the folder has checkpoints of `coxless.savepoints`, and none of `DataParallel`.
 
-        `DataParallel` cannot resume from those, and starting from scratch beside them would hide the user's mistake.
+        `DataParallel` cannot read that format, and starting from scratch beside them would hide the user's mistake.
         """
         names = self.names()
         if not any(map(_NAME.fullmatch, names)) and (other := max(filter(STEP.fullmatch, names), default=None)):
@@ -192,11 +194,11 @@ class Checkpoints:
             )
 
     def check(self) -> None:
-        """Test the folder by writing, renaming and deleting a small file, as a save would.
+        """Create the folder, and test it with a small file: write, list, read, rename (not at a URL) and delete it.
 
         Raises:
-            OSError: The folder cannot be written to.
-            CheckpointError: It cannot be listed, or its file system does not rename.
+            OSError: One of those operations fails.
+            CheckpointError: Files cannot be renamed, a URL names a file, or the folder is one savepoint checkpoint.
         """
         self._runs()
         doing("trying it with a small file", SLOW)
@@ -242,7 +244,7 @@ class Checkpoints:
 
         Args:
             state: The training state, as `DataParallel.state_dict` returns it.
-            trains: The description of the model and the optimizer (`Structure.fixed`), which a resume compares.
+            trains: A description of the model and the optimizer (`Structure.fixed`), which must match at a resume.
 
         Raises:
             OSError: The disk is full, or the folder cannot be written to. The earlier checkpoints are still there.
@@ -297,9 +299,10 @@ class Checkpoints:
             logger.warning("an earlier checkpoint cannot be deleted: %s", error)
 
     def _is_overtaken(self, position: int, own: NonFinite) -> bool:
-        """Whether the folder has a checkpoint of step `position` or later whose NaN counts are no worse than `own`.
+        """Whether the folder has a checkpoint of step `position` or later with no more NaN and infinity than `own`.
 
-        If so, a write whose partial file has vanished is no failure: the rank that saved that checkpoint deleted it.
+        `own` has the counts of a state whose temporary file has vanished while this rank wrote it. If True, that is no
+        failure: the rank that saved the other checkpoint has deleted the file. Raises if this job has lost the folder.
         """
         self._fence()  # a job that acquires the folder also deletes partial files
         later = (self._non_finite_at(each) for each in self.positions() if each >= position)
@@ -341,7 +344,10 @@ class Checkpoints:
         self._counted.pop(position, None)
 
     def _remove_debris(self, up_to: float) -> None:
-        """Delete the partial files and unfinished uploads that killed writers left, for steps up to `up_to`."""
+        """Delete the temporary files and unfinished uploads of checkpoints up to step `up_to`, as killed writers leave.
+
+        On a disk, also delete any other temporary file that has not changed for `_ABANDONED` seconds.
+        """
 
         def is_abandoned(name: str) -> bool:
             return (found := _NAME.search(name)) is not None and int(found[1]) <= up_to
@@ -377,7 +383,7 @@ class Checkpoints:
     def read(self, position: int) -> dict[str, Any] | None:
         """Load the checkpoint of a global step. Returns None if it is missing, damaged, or has NaN in trained weights.
 
-        Raises CheckpointError if the storage fails, or a later version has written the checkpoint.
+        Raises CheckpointError if the storage fails, or a later version of coxless has written the checkpoint.
         """
         try:
             saved = _read(self.folder / _name(position))
@@ -393,7 +399,7 @@ class Checkpoints:
         One with NaN in its trained parameters is passed over with a warning, if an earlier one has none.
 
         Args:
-            trains: The description of this model and optimizer, `Structure.fixed`.
+            trains: A description of this model and optimizer (`Structure.fixed`), which the checkpoint's must equal.
             beyond: Only checkpoints after this global step count.
             below: Only checkpoints before this global step count.
 
@@ -403,7 +409,7 @@ class Checkpoints:
         Raises:
             StateMismatchError: The checkpoint is one of another model, or is sharded in another way.
             CheckpointError: `beyond` is negative, and the checkpoints that count are all damaged. Or a later version
-                has written them.
+                of coxless has written them.
             OutageError: The storage fails, or its listing is stale.
         """
         names = self.names(fresh_names_in)  # first, since a stale listing would also hide another layout
@@ -499,9 +505,10 @@ class Checkpoints:
             raise Owner(run=runs[-1]).taken(self.folder)
 
     def _non_finite_at(self, position: int) -> NonFinite | None:
-        """Return the counts of NaN and infinity in the checkpoint of a step; None if it is damaged or gone.
+        """Return the counts of NaN and infinity in the checkpoint of a step; None if it is found damaged or gone.
 
-        Raises OSError or OutageError if the storage fails, since the checkpoint may then be valid.
+        The file is loaded only if the counts are neither cached nor in its `.json` manifest. Raises OSError or
+        OutageError if the storage fails, since the checkpoint may then be valid.
         """
         path = self.folder / _name(position)
         doing(f"looking at {path.name}")
@@ -517,11 +524,17 @@ class Checkpoints:
         return _count_in(path)
 
     def _non_finite_in_all_files(self, position: int) -> NonFinite | None:
-        """Return the counts of NaN and infinity in all shards of a step's checkpoint. Unsharded, it has one file."""
+        """Return the counts of NaN and infinity in a step's checkpoint; None if it is damaged or gone.
+
+        Here a checkpoint is one file. `ShardCheckpoints` overrides this to add up the files of all shards.
+        """
         return self._non_finite_at(position)
 
     def _complete(self, names: list[str]) -> list[int]:
-        """Return the steps of the checkpoints that count for `keep`, the highest first. `names` is the listing."""
+        """Return the steps of the completely written checkpoints in the folder listing `names`, the highest first.
+
+        At a URL, that requires the `.json` manifest, which is written after the upload. Only these count for `keep`.
+        """
         return [each for each in self._positions_in(names) if isinstance(self.folder, Path) or _manifest(each) in names]
 
     def _clean_up(self, saved: int, own: NonFinite) -> None:

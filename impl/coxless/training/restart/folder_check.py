@@ -12,10 +12,10 @@ from coxless.training.restart.mount import Errand, suspect_of
 
 
 def check_folder(folder: str | os.PathLike[str] | Url, limit: float = 10.0) -> str | None:
-    """Return a sentence on why checkpoints cannot be saved in a folder; None if they can.
+    """Test a folder, and return a message that says why checkpoints cannot be saved there; None if they can.
 
-    It makes the folder, and writes, renames and deletes a small file there. It returns after `limit` seconds at most.
-    Raises ValueError for a URL that cannot be used.
+    It creates the folder, and writes, renames (not at a URL) and deletes a small file there. It returns after `limit`
+    seconds at most. Raises ValueError for a URL that cannot be used.
     """
     place = locate(folder)
     name = printable(str(place))

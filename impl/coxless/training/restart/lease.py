@@ -69,10 +69,10 @@ class FolderLease:
         self._thread: threading.Thread | None = None
 
     def follow(self, job: Job) -> None:
-        """Record which job this rank is in. On its lowest `renewal.HOLDERS` ranks, start the lease renewal thread.
+        """Record which job this rank is in. On the job's lowest `renewal.HOLDERS` ranks, start a lease renewal thread.
 
-        Those ranks hold a lease whenever their job owns the checkpoint folder. An idle earlier job of this process
-        loses its lease on the same folder.
+        Those ranks hold a lease whenever their job owns the checkpoint folder. If this process has a lease on the same
+        folder for another job, as a notebook may, that lease is released unless its trainer is in a call.
         """
         for other in _open.copy() - {self}:
             is_here = (other._process, other._path) == (self._process, self._path)
@@ -133,7 +133,10 @@ class FolderLease:
             raise OSError(f"{self._owner_file} is gone or damaged")
 
     def close(self, *, ended: bool = False) -> None:
-        """Release this rank's lease. If the job has `ended`, also delete the leases of its dead ranks."""
+        """Stop renewing this rank's lease on the checkpoint folder, and wait briefly until its file is deleted.
+
+        If the job has `ended`, a rank with a renewal thread deletes all the job's leases, also those of dead ranks.
+        """
         self._has_ended = ended
         self._closing.set()
         if self._thread is not None:

@@ -196,7 +196,7 @@ class Mount:
         return errand.result()
 
     def trouble(self) -> str:
-        """Return a sentence on the operation in which the folder hangs, or "" if none does. Changes are logged."""
+        """Return a message that names the I/O operation that hangs, or "" if none does. Log a hang's start and end."""
         with self._lock:
             if self._probe is not None and self._probe.ended:
                 # A call may stay blocked for good although the folder answers, as after it was mounted anew.

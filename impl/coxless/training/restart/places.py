@@ -31,7 +31,11 @@ def names_in(folder: Path | Url, what: str = "it") -> list[str]:
 
 
 def fresh_names_in(folder: Path | Url) -> list[str]:
-    """List a folder, and verify that the listing is not stale. A read-only folder is listed without that check."""
+    """Return the names in a folder, from a listing that is not stale: it must show a file written for the purpose.
+
+    A read-only or full folder is listed without that check. Raises OutageError if the storage fails or the listing
+    stays stale.
+    """
     doing("listing it", SLOW)
     try:
         return files.fresh_names_in(folder)

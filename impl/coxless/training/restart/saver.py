@@ -124,9 +124,10 @@ class Saver:
         """Whether a checkpoint is due as soon as the writing thread is free."""
 
     def join(self, job: Job, *, begins: bool) -> None:
-        """Record the job and this rank's index in it, and test the checkpoint folder unless that has succeeded before.
+        """Record which job this rank is in, and test the checkpoint folder in the background unless a test has passed.
 
-        `begins` means that no rank has the training state yet. The test is then left to `open`, which must come next.
+        `begins` means that the job is starting: no rank has the training state yet. Nothing is tested then, and the
+        caller must call `open` next.
         """
         self.checkpoints.join(job, begins=begins)
         if begins:
@@ -137,7 +138,7 @@ class Saver:
         self._report()
 
     def open(self, waiting: Callable[[], object]) -> None:
-        """Test a starting job's checkpoint folder, wait until no other job uses it, and acquire it on the first rank.
+        """Test a starting job's checkpoint folder, wait until no other job uses it, and acquire it on the lowest rank.
 
         `waiting` is called a few times a second meanwhile. If the folder fails or hangs, that is only logged, and
         `is_open` stays false.
@@ -184,16 +185,17 @@ class Saver:
         self._saved = self._written = position
 
     def takes_over(self, position: int, *, first: bool) -> bool:
-        """Whether this rank has just become the one that writes checkpoints, and has to write one at once.
+        """Whether this rank has become the writer of checkpoints since the last `due`, and has to write one at once.
 
-        `position` is the global step, and `first` says whether this rank is the writer now.
+        `first` says whether this rank is the writer now, and `position` is the global step. Nothing has to be written
+        at step 0, or at the step that this rank has last loaded or begun to save.
         """
         return first and not self._first and position not in (0, self._saved)
 
     def due(self, position: int, *, first: bool) -> bool:
         """Whether this rank has to copy the state for a checkpoint. Call it once at the start of each step.
 
-        The writer saves once in `interval` steps, and also when it becomes the writer: the previous one may have died
+        The writer saves once in `every // 2` steps, and also when it becomes the writer: the previous one may have died
         during a save, or its disk may be gone with it. A save is put off while a write runs or the folder hangs.
 
         Args:
@@ -229,7 +231,7 @@ class Saver:
         Args:
             position: The state's global step.
             state: Returns the state.
-            trains: The description of the model and the optimizer, `Structure.fixed`.
+            trains: A description of the model and the optimizer (`Structure.fixed`), which must match at a resume.
         """
         self._due = False
         spare, self._spare = self._spare, []
@@ -312,12 +314,12 @@ class Saver:
 
     @property
     def unsaved_position(self) -> int | None:
-        """The global step given to `write_last` while that checkpoint is not yet written, else None."""
+        """The global step given to `write_last`, until its checkpoint is written or training passes it; else None."""
         return None if self._wanted == self._written else self._wanted
 
     @property
     def was_first(self) -> bool:
-        """Whether this rank was the writer of checkpoints in its last step."""
+        """Whether this rank was the one that writes checkpoints at the start of its latest step, as told to `due`."""
         return self._first
 
     def has_written(self, position: int) -> bool:
@@ -326,7 +328,7 @@ class Saver:
 
     @property
     def reason(self) -> str:
-        """Why the last checkpoint is not written, as text for the log."""
+        """Why the checkpoint given to `write_last` is unwritten, for the log: a hang, an error or a busy disk."""
         return self.mount.trouble() or self._failure or "the disk is still busy with it"
 
     def finish(self) -> bool:
@@ -352,9 +354,9 @@ class Saver:
         return self.unsaved_position is None
 
     def retry(self, seconds: float, stops: Callable[[], bool]) -> bool:
-        """Retry the failed write of the job's last checkpoint with backoff, and return whether it is saved.
+        """Retry the failed write of the checkpoint given to `write_last`, with backoff. Return whether it is saved.
 
-        It gives up after `seconds`, or once `stops()` is true.
+        It gives up after `seconds`, once `stops()` is true, or if the folder is unfit or belongs to another job.
         """
         deadline, self._otherwise = time.monotonic() + seconds, lambda copy: None
         for failures in count(1):
@@ -377,7 +379,7 @@ class Saver:
     def close(self, *, ended: bool) -> None:
         """Release this rank's lease on the checkpoint folder, now or when the running writes end.
 
-        If the whole job has `ended`, the leases of its dead ranks are deleted too.
+        If the whole job has `ended`, a rank that renews a lease deletes all the job's leases, also those of dead ranks.
         """
         self._release = partial(self.checkpoints.lease.close, ended=ended)
         if not self._watchers:
@@ -394,7 +396,7 @@ class Saver:
     def _await_write(self, copy: Copy, before: threading.Thread | None) -> None:
         """Write `copy` as a checkpoint, after the previous writing thread `before` has ended.
 
-        Return when the write has succeeded or failed, or has hung beyond the grace time.
+        Return when the write has succeeded or failed, or has hung for `grace` seconds (0 if the folder already hung).
         """
         if before is not None:
             before.join()
@@ -439,7 +441,7 @@ class Saver:
         happened("checkpoint_saved", logger, logging.INFO, message, position, position=position, seconds=seconds)
 
     def _find_last_whole(self, position: int) -> None:
-        """List the checkpoint folder, and remember the newest checkpoint at or before global step `position`."""
+        """Record the folder's newest checkpoint up to global step `position`, from which `keep_up` counts the loss."""
         with suppress(CheckpointError):  # this rank's next save reports it
             found = max((each for each in self.checkpoints.positions() if each <= position), default=0)
             self._whole = max(self._whole, found)
@@ -451,7 +453,7 @@ class Saver:
     def _report(self) -> None:
         """Pass a description of the checkpoint folder's problem ("" for none) to `self.report`, if it has changed.
 
-        Only for the training thread: a crew is not thread-safe.
+        Call it only on the training thread: `self.report` publishes through the crew, which is not thread-safe.
         """
         failure = self._failure and f"no checkpoint can be written to {self._folder}: {self._failure}"
         trouble = self.mount.trouble() or failure

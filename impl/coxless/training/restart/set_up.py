@@ -61,29 +61,31 @@ class SetUp:
             self._modes = state["modes"]
 
     def added_to(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a shallow copy of `state` plus a record of the training's initial hyperparameters and modes.
+        """Return a shallow copy of `state`, plus the hyperparameters and train/eval modes that training started with.
 
-        A checkpoint keeps that record, so that `resumed` can tell which of them the user has edited.
+        A checkpoint keeps that record, so that `resumed` can tell which of them the user has edited in the script.
         """
         self.end()
         record = {"built": self._recorded, "unknown": self._unknown, "run": self.run, "modes": self._modes}
         return {**state, _KEY: record}
 
     def received(self, state: Mapping[str, Any]) -> None:
-        """Record which hyperparameters of another rank's `state` differ from this rank's. Call it before loading that.
+        """Record which hyperparameters differ between this rank and the `state` from another, before that is loaded.
 
-        The other rank may run an older version of the script, so the values that it started with are unknown.
+        The other rank may run an older version of the script, so their initial values are unknown. A later `resumed`
+        therefore does not apply them as edits. Values that a scheduler sets are not compared.
         """
         self.end()
         self._unknown = [*{*self._unknown, *self._unexplained(self._present(), self._leaves(state))}]
         self._is_fresh = False
 
     def resumed(self, state: Mapping[str, Any], *, trained: bool) -> Mapping[str, Any]:
-        """Return the checkpoint `state` with the script's later edits to hyperparameters and train/eval modes applied.
+        """Return the checkpoint `state`, with the hyperparameters and train/eval modes since edited in the script.
 
-        Edits are not applied if the job that wrote the checkpoint was only restarted, or if the script has loaded a
-        checkpoint itself. Edited hyperparameters are logged either way. `trained` says that this process has already
-        made updates, which counts as a restart.
+        No edit is applied if this is a restart of the run that wrote the checkpoint, or if `has_loaded` is set. Nor is
+        a hyperparameter if a scheduler is at another step when the first loop begins than it was in that run, as after
+        the script's own resume. Edited hyperparameters are logged either way. `trained` says that this process has
+        already made updates, which counts as a restart.
         """
         self.end()
         own, saved, record = dict(leaves(self._own, ())), self._leaves(state), state.get(_KEY)
@@ -121,7 +123,10 @@ class SetUp:
         return {**state, "modes": state["modes"] | edited}
 
     def _unexplained(self, own: Mapping[Path, Any], saved: Mapping[Path, Any]) -> list[Path]:
-        """Return the paths of the hyperparameters that differ between `own` and `saved`, but that no scheduler sets."""
+        """Return the key paths of the hyperparameters that differ between `own` and `saved`, except scheduled ones.
+
+        Both map key paths to values: `own` for this rank, and `saved` for a state that is being loaded.
+        """
         schedulers = [*schedulers_of(self._state.scheduler), *self._state.registered.values()]
         plateau = any(isinstance(each, ReduceLROnPlateau) for each in schedulers)
 
@@ -152,7 +157,10 @@ class SetUp:
         return tree
 
     def _places(self) -> Iterator[tuple[str, str, Path, object]]:
-        """Yield ("groups" or "schedulers", name, path in the state dict, object) for each optimizer or scheduler."""
+        """Yield (kind, name, key path in the training state dict, object) for each optimizer and scheduler.
+
+        The kind is "schedulers", or "groups" for an optimizer, whose path leads to its `param_groups`.
+        """
         things: list[tuple[str, Path, object]] = []
         for name, thing in ("optimizer", self._state.optimizer), ("scheduler", self._state.scheduler):
             if isinstance(thing, Optimizers | Schedulers):

@@ -52,7 +52,7 @@ class Termination:
 
     @property
     def is_due(self) -> bool:
-        """Whether to exit for SIGTERM at the next safe point. In a sharded replica, only once its ranks have agreed."""
+        """Whether this rank has to exit for a SIGTERM. In a sharded replica, only once all its ranks know of one."""
         return self.asked if self.agreed is None else self.agreed
 
     def agree(self) -> None:
@@ -65,7 +65,7 @@ class Termination:
         return self._asked is not None
 
     def install(self) -> None:
-        """Install the SIGTERM handler. Does nothing outside the main thread, or if the user has installed one."""
+        """Install the SIGTERM handler. Does nothing outside the main thread, or if SIGTERM has a foreign handler."""
         if threading.current_thread() is not threading.main_thread():
             return
         handler = signal.getsignal(signal.SIGTERM)
@@ -99,9 +99,10 @@ class Termination:
         return reason
 
     def waiting(self, *, patient: bool) -> Termination:
-        """Return this object as the context manager for one wait, in which SIGTERM raises `Terminated`.
+        """Return this object as the context manager for one wait for other ranks, in which SIGTERM raises `Terminated`.
 
-        If `patient`, the wait may go on for `PATIENCE` seconds after the signal.
+        If `patient`, and always in a sharded replica, a signal in the block raises only after `PATIENCE` seconds, so
+        that the wait can still finish. If `is_due` already, entering the block raises at once.
         """
         self._patient = patient
         return self

@@ -37,7 +37,10 @@ class ReplicaHealth:
         return self._monitor
 
     def trouble(self) -> str | None:
-        """Return why the present iteration cannot complete, or None. Local rank 0 also tells its replica's ranks."""
+        """Return why the pending collective with other replicas cannot complete, such as a dead rank; else None.
+
+        Local rank 0 asks its health monitor, and relays the reason to the other ranks of this replica.
+        """
         if (monitor := self.monitor()) is None or (iteration := self._lane.iteration) is None:
             told: str | None = self._lane.trouble()
         elif (told := monitor.trouble()) is not None and self._told_in != iteration.number:
@@ -46,15 +49,15 @@ class ReplicaHealth:
         return told
 
     def advance(self, cast: Callable[[Vote], Iteration], vote: Vote, *, has_failed: bool) -> Iteration:
-        """Cast this rank's vote, and return the next iteration. All ranks of the replica call it.
+        """Vote on whether the iteration commits, and return the next iteration. All ranks of the replica call it.
 
-        While the leader (local rank 0) is in quarantine or retries its vote, the other ranks retry theirs on a timeout.
+        The leader (local rank 0) may vote late: after a failure it may look for the cause or sit out an eviction, and
+        after a timeout it may vote again. Meanwhile the other ranks repeat their vote on IterationTimeoutError.
 
         Args:
-            cast: Takes a function that votes, and calls it. On the leader it may first wait in quarantine, and may call
-                the function again after a timeout.
-            vote: Advances the crew.
-            has_failed: Whether this rank votes no, so that a quarantine may come first.
+            cast: Calls the voting function that it is given, and returns its result. The leader's delays are in it.
+            vote: Sends this rank's vote with `advance` of the crew, and returns the next iteration.
+            has_failed: Whether this rank votes no. On the leader, that tells the other ranks to expect a delay.
         """
         calls = count()
 

@@ -15,7 +15,7 @@ _ONE_MESH = "Shard over all ranks of crew.device_mesh(), without pipeline, conte
 
 
 def is_sharded(model: nn.Module) -> bool:
-    """Whether a model is under FSDP2 or has DTensors. After a forward pass, FSDP may show only gathered parameters."""
+    """Whether a model is under FSDP2 or has DTensor parameters. Those that FSDP has gathered may be plain tensors."""
     return any(map(fsdp2.groups_of, model.modules())) or any(map(is_dtensor, model.parameters()))
 
 
@@ -51,7 +51,8 @@ class Layout:
     def check(self, optimizers: Iterable[Optimizer], rank: int, size: int) -> None:
         """Raise ValueError unless the model is sharded over exactly this replica's ranks, in a supported way.
 
-        It also checks the parameters of `optimizers`. `rank` is the local rank, and `size` the replica's rank count.
+        `rank` is the local rank, and `size` the replica's rank count. The parameters of `optimizers` must pass
+        `check_managed`. Under FSDP, or if they are DTensors, they must also belong to the model.
         """
         if (dist.get_rank(), dist.get_world_size()) != (rank, size):
             raise ValueError(

@@ -41,7 +41,7 @@ class ShardCheckpoints(Checkpoints):
     def __init__(self, folder: str | os.PathLike[str] | Url, index: int, size: int, *, keep: int = 3) -> None:
         """Use the subfolder of `folder` that is for shard `index` of `size`. Nothing is written yet.
 
-        `keep` is the number of checkpoints to keep. It includes the one that is being written, unless it is 1.
+        It keeps `keep - 1` checkpoints that have all their shards, but at least one, plus the one being written.
         """
         self._all, self._size = Checkpoints(folder, keep=keep), size
         super().__init__(folder_of_shard(self._all.folder, index, size), keep=max(1, keep - 1))
@@ -63,7 +63,10 @@ class ShardCheckpoints(Checkpoints):
         self.whole, self.incomplete, self._totals = None, [], {}
 
     def mark_whole(self, position: int, shards: Sequence[Sequence[int]]) -> None:
-        """Record that all shards have the checkpoint of a global step. `shards` has the `NonFinite` counts of each."""
+        """Record that all shards of step `position` are written, so that a later `write` may delete older checkpoints.
+
+        `shards` has each shard's counts of NaN and infinity, as a `NonFinite` pair.
+        """
         self.whole, self.incomplete, self._totals[position] = position, [], _total(shards)
 
     def write(self, state: Mapping[str, Any], trains: Words) -> None:
@@ -96,9 +99,9 @@ class ShardCheckpoints(Checkpoints):
         self._remove_debris(saved)
 
     def _visible_shards(self) -> list[Checkpoints]:
-        """Return the folders of all shards, except those on another machine's own disk.
+        """Return the shard folders in which this rank sees files. That omits those on another machine's local disk.
 
-        The clean-up looks at them all, so that all ranks keep the same checkpoints.
+        The deletion of old checkpoints looks at them all, so that ranks that share a disk keep the same checkpoints.
         """
         return [each for each in self._shards if each.names()]
 
@@ -147,7 +150,10 @@ class ShardSaver(Saver):
         super().join(job, begins=begins)
 
     def loaded_together(self, state: Mapping[str, Any]) -> None:
-        """Record that this rank has loaded `state`, its shard of a checkpoint. All ranks of the replica call it."""
+        """Record that the checkpoint of which this rank has loaded the shard `state` is complete, and needs no saving.
+
+        All ranks of the replica call it: it all-gathers their shards' counts of NaN and infinity.
+        """
         self.loaded(state["position"])
         self.checkpoints.mark_whole(state["position"], self._siblings.gather("a loaded checkpoint", non_finite(state)))
 
@@ -182,7 +188,7 @@ class ShardSaver(Saver):
     def is_whole(self, position: int) -> bool:
         """Return whether all ranks of this replica have written their shard of the checkpoint at this global step.
 
-        All of them have to call it, after `finish`.
+        It is a collective of those ranks. Each calls `finish` first, since a running write counts as not written.
         """
         said = self._siblings.gather("the last checkpoint", [self._written == position, self._counts_of(position)])
         if self.checkpoints.whole != position:
@@ -198,7 +204,10 @@ class ShardSaver(Saver):
         return counts if self._written == position and counts and not counts.nans else None
 
     def _settle(self, position: int, shards: list[Any]) -> None:
-        """Record and log whether all shards of a step's checkpoint are usable. `shards` has each one's `_counts_of`."""
+        """Record and log whether the checkpoint of step `position` is usable: it is if no entry of `shards` is None.
+
+        `shards` has each shard's counts of NaN and infinity; None if it is unwritten or has NaN in trained parameters.
+        """
         self._pending, checkpoints = None, self.checkpoints
         if all(shards):
             checkpoints.mark_whole(position, shards)

@@ -57,7 +57,8 @@ class Siblings(Alone):
         Args:
             lane: This rank's `Lane`: a view of the crew in which each replica counts as one rank.
             data_ranks: The local ranks, including this one, that split the replica's batch: FSDP's data-parallel ranks.
-            timeout: How long a collective with other replicas may take.
+            timeout: How long a collective with other replicas may take. A rank that has waited longer within its
+                replica stops sending signs of life, so that the other replicas notice the hang.
             longest: How long to wait for another rank of this replica, before this process exits.
         """
         self.index, self.size = lane.local.rank, lane.local.world.world_size
@@ -101,7 +102,7 @@ class Siblings(Alone):
 
         Raises:
             Terminated: Another rank of the replica is exiting after a SIGTERM.
-            CoxlessError: Another rank of the replica exits with an error of this class.
+            CoxlessError: Another rank of the replica exits with one, other than CollectiveError. Its class is kept.
             StateMismatchError: Another rank of the replica has given another `place`, or exits for another reason.
         """
         with self._or_end(patient=patient):
@@ -128,9 +129,10 @@ class Siblings(Alone):
                 self._cause = getattr(errors, value[0])(_HAS_LEFT.format(index, value[1]))
 
     def common_error(self, own: BaseException) -> BaseException:
-        """Return the CoxlessError of the lowest rank of this replica that exits with one; `own` if none does.
+        """Return the error by which all ranks of this replica decide alike what to save at their exit.
 
-        Call it after `leave`, so that all its ranks decide alike what to save. A CollectiveError does not count.
+        It is a copy of the CoxlessError of the lowest rank that exits with one other than CollectiveError, or else
+        `own`, this rank's error. Call it after `leave`, which exchanges the errors.
         """
         return self._cause or own
 
@@ -168,8 +170,9 @@ class Siblings(Alone):
     def together(self, place: str) -> Iterator[Callable[[bool], bool]]:
         """Wrap collectives with other replicas, so that CollectiveError is raised on all this replica's ranks, or none.
 
-        The ranks agree on that at the block's end, or earlier if the block calls the yielded function. That function
-        takes a flag, and returns whether it is true on all of them. `place` names the block, and must be equal on all.
+        All of them enter the block with the same `place`, its name. They exchange their errors once: at the block's
+        end, or when it calls the yielded `agree(flag)`, which also returns whether `flag` is true on all of them. An
+        error after that call is raised only on its own rank.
         """
         is_open = True
 
@@ -202,7 +205,8 @@ class Siblings(Alone):
     def of_first(self, tree: object) -> Any:
         """Broadcast nested values and tensors from this replica's lowest rank to its other ranks, and return them.
 
-        Call it right after a `gather`.
+        All ranks of the replica call it, after a `gather` has shown that none is exiting or in another call. The
+        broadcast itself does not check that.
         """
         with self._or_end():
             return broadcast_state(self._group, tree, 0)
@@ -210,7 +214,8 @@ class Siblings(Alone):
     def of_first_part(self, tree: object) -> Any:
         """Broadcast nested values and tensors along this replica's data-parallel dimension, and return the result.
 
-        The source is data-parallel rank 0 with this rank's tensor-parallel index. Call it right after a `gather`.
+        The source is data-parallel rank 0 with this rank's tensor-parallel index. All ranks of the replica call it,
+        after a `gather` has shown that none is exiting or in another call. The broadcast itself does not check that.
         """
         with self._or_end():
             return {source: broadcast_state(self._group, tree, source) for source in self._sources}[self._source]
@@ -265,7 +270,7 @@ class Siblings(Alone):
             _exit_process(f"another rank of this replica is gone or hangs ({error})")
 
     def _watch(self, deaths: Any, overdue: float) -> None:
-        """Poll for the death of another rank of this replica, and then exit the process. It runs on its own thread.
+        """Exit the process if another rank of this replica dies. It polls on its own thread, until this rank leaves.
 
         NCCL would not notice the death, and keep all replicas waiting.
 

@@ -97,7 +97,7 @@ class ShardedState(TrainingState):
 
     @property
     def has_split_buffers(self) -> bool:
-        """Whether the model has buffers that may diverge in this replica, as it has several data-parallel ranks."""
+        """Whether the model has buffers and this replica has several data-parallel ranks, on which they may diverge."""
         return self.siblings.parts > 1 and bool(self.contents.buffers())
 
     def align_buffers(self) -> None:
@@ -112,7 +112,8 @@ class ShardedState(TrainingState):
     def broadcast_buffers(self, own: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Broadcasts the buffers of the replica's first data-parallel rank, and returns them; {} on that rank itself.
 
-        `own` has this rank's buffers, by name. All ranks of the replica call it, right after a `Siblings.gather`.
+        `own` has this rank's buffers, by name. All ranks of the replica call it, after a `Siblings.gather` has shown
+        that none is exiting or in another call. The broadcast itself does not check that.
         """
         came = self.siblings.of_first_part(dict(own))
         return {name: each.to(own.get(name, each).device) for name, each in came.items() if self.siblings.part}
@@ -133,9 +134,9 @@ class ShardedState(TrainingState):
         return described
 
     def register(self, name: str, thing: Stateful) -> None:
-        """Adds an object to the training state.
+        """Adds `thing` to the training state under `name`, so that it is rolled back, transferred and checkpointed.
 
-        Of DTensors at the top level of its state dict, as an EMA may have, only this rank's shards are saved and sent.
+        If its state dict has DTensors at the top level, as an EMA's may, only this rank's shards are saved and sent.
         """
         state = thing.state_dict()
         is_sharded = isinstance(state, Mapping) and any(map(is_dtensor, state.values()))
@@ -193,9 +194,10 @@ class ShardedState(TrainingState):
         return {"index": self.siblings.index, "size": self.siblings.size, "cuts": cuts}
 
     def _optimizer_entries(self, state: dict[str, Any]) -> Iterator[tuple[str, Tensor, dict[str, Any]]]:
-        """Yield a label, the parameter and its optimizer state, for each parameter that has some in `state`.
+        """Yield (label, parameter, its optimizer state) for each parameter that has any in the training state `state`.
 
-        It first replaces those dictionaries in `state` by copies, so the caller may edit them.
+        The label is the optimizer's index and the parameter's, such as "0 3". The dictionaries of optimizer state in
+        `state` are first replaced by copies, so the caller may edit them without changing the optimizer.
         """
         several = isinstance(self.optimizer, Optimizers)
         saved = state["optimizer"] if several else {"0": state["optimizer"]}

@@ -40,7 +40,7 @@ class GradientScale:
             weakref.finalize(self, module.register_forward_pre_hook(hook).remove).atexit = False
 
     def hook(self, groups: Sequence[Any]) -> None:
-        """Register a hook that multiplies the gradient by `factor()` on each all-gathered parameter that has none yet.
+        """Register a hook that multiplies the gradient by `factor()` on each all-gathered parameter, only once each.
 
         `groups` are FSDP's parameter groups. Frozen parameters, and those that were never all-gathered, are skipped.
         """
@@ -94,7 +94,10 @@ class ReplicaStep:
         return self._step.weight if self._agreed is None else self._agreed[0]
 
     def whole(self) -> float:
-        """Return the sum of `Step.weight` (samples or tokens) over all replicas; 0 if unknown."""
+        """Return the sum of `Step.weight` over all replicas as `Step.whole` predicts it; 0 if unknown.
+
+        It is also 0 once `factor` or `combine` has found that this replica's data-parallel ranks disagree on it.
+        """
         return self._step.whole() if self._agreed is None else self._agreed[1]
 
     def factor(self) -> float:
@@ -108,10 +111,11 @@ class ReplicaStep:
         return self._used[self._siblings.part] * len(self._used) / total if total else 0.0
 
     def combine(self, report: Sequence[float]) -> list[float]:
-        """All-gather within this replica to set its `weight` and `metric`, and return its merged `Step.report` numbers.
+        """Set this replica's `weight` and `metric` by an all-gather, and return its ranks' merged `Step.report` values.
 
-        `report` has this rank's numbers as a flat list of (name's hash, sum, mean, any). The result has the same
-        form, with extra keys that `reported_of` decodes. Call it before the gradients are averaged across replicas.
+        All ranks of the replica call it before the average across replicas, which sends that weight and the result.
+        `report` has this rank's values as a flat list: for each name its hash, sum, mean, and whether any is nonzero.
+        The result has the same form, but each mean is in two extra entries that `reported_of` decodes.
 
         Raises RuntimeError if the replica has several data-parallel ranks, and a `Step.weight` has changed since the
         first backward pass, unless all have become 0.
@@ -144,10 +148,10 @@ class ReplicaStep:
 
 
 def reported_of(sums: Mapping[str, Sequence[Any]]) -> dict[str, list[Any]]:
-    """Decode the reports of sharded replicas: return `[sum, mean, any]` over all ranks, by each reported name's hash.
+    """Decode the `Step.report` values of sharded replicas: return `[sum, mean, any]` over all ranks, by name's hash.
 
-    `sums` is the result of `totals_of` for the rows from `ReplicaStep.combine`. Not every rank of a replica need report
-    a name, so its mean is sent as two sums under extra keys: the weighted values, and the weights.
+    `sums` is what `totals_of` makes of all replicas' results of `ReplicaStep.combine`. Not every rank of a replica need
+    report a name, so its mean is sent as two sums under extra keys: the weighted values, and the weights.
     """
     totals = {}
     for key, (total, _, is_set) in sums.items():

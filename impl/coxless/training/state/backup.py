@@ -21,7 +21,10 @@ _LANES = 1021
 
 
 def copy_on_write(tensor: Tensor) -> Tensor | None:
-    """Returns a clone that shares the tensor's memory until one of them is written, or None if that is not safe."""
+    """Returns a clone that shares the tensor's memory until one of them is written, or None if that is not safe.
+
+    It is safe only for a plain, dense CPU tensor whose memory is not mapped or shared with numpy or another process.
+    """
     plain = tensor.detach()
     if type(plain) is not Tensor or not plain.is_cpu or plain.layout is not torch.strided or plain.is_quantized:
         return None
@@ -57,7 +60,7 @@ def differs(tensor: Tensor, backup: Tensor) -> bool:
 def end_copy_on_write(tensors: Iterable[Tensor]) -> None:
     """Takes CPU tensors out of copy-on-write mode. Call it after their clones are dropped, so that nothing is copied.
 
-    Otherwise the next write would have to do it, which torch cannot do in a parallel kernel.
+    Otherwise the next write to a tensor would have to end that mode, which torch cannot do in a parallel kernel.
     """
     for tensor in tensors:
         if tensor.is_cpu and tensor.layout is torch.strided:
@@ -91,7 +94,7 @@ class ParameterBackup:
     def has_counted_writes(self) -> bool:
         """Whether torch's version counter shows a write to a parameter that was backed up by a checksum only.
 
-        Does not synchronize with the GPU.
+        Does not synchronize with the GPU, but misses a write through `.data`.
         """
         return any(version_of(each) != checksum.version for each, checksum in self._checksums)
 
@@ -133,9 +136,10 @@ class ParameterBackup:
 
 
 def _lane_sums(tensor: Tensor) -> Tensor:
-    """Returns a checksum on the tensor's device: `_LANES` sums, to which the elements are dealt in turn.
+    """Returns a checksum on the tensor's device: `_LANES` sums, to which the elements are added round-robin.
 
-    The elements' bits are read as integers. It takes one pass, and also detects weights that were only reordered.
+    The elements' bits are read as integers. It takes one pass. Unlike a single sum it also detects reordered weights,
+    unless they have moved by multiples of `_LANES`.
     """
     words = tensor.reshape(-1).view(_WORDS.get(tensor.itemsize, torch.uint8))
     rows, rest = divmod(len(words), _LANES)

@@ -109,7 +109,7 @@ class Snapshot:
         return changed.union(name for name in self._large if not same_bits(held[name], self._copies[name]))
 
     def values(self) -> dict[str, Tensor]:
-        """Returns the snapshot's copies of the model's buffers, by name. The next `take` overwrites them."""
+        """Returns the snapshot's copies of the model's buffers, by name. The next `take` may overwrite them."""
         return {**dict(zip(self._small, self._then.each, strict=True)), **self._copies}
 
     def put_into(self, *states: dict[str, Any]) -> None:
@@ -120,6 +120,6 @@ class Snapshot:
     def restore(self) -> None:
         """Restores the model's buffers from the snapshot.
 
-        A buffer that was added since stays as it is: no rank had it before, and each forward pass makes it anew.
+        A buffer that was added since stays as it is, on the assumption that each forward pass makes it anew.
         """
         put_buffers(self._contents.model, self.values())
