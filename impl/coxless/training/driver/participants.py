@@ -57,7 +57,11 @@ class Participants:
     def __init__(
         self, crew: CrewLike, state: TrainingState, transport: Transport, observer: Observer, waits: Waits
     ) -> None:
-        """Keep the options, without creating a process group yet. A collective polls `waits` for a reason to abort."""
+        """Keep the options, without creating a process group yet: `rendezvous` does that.
+
+        A rank that waits in a collective polls `waits` for a reason to abort it. `observer` is told of each rendezvous,
+        state transfer and gradient bucket.
+        """
         self._crew, self._state, self._transport, self._observer = crew, state, transport, observer
         self.siblings = state.siblings
         elsewhere: Watch | None = None
@@ -102,7 +106,7 @@ class Participants:
     def averager(self) -> Averager:
         """The gradient averager of the present process group.
 
-        It is created on first use, and all ranks must have the same training state then.
+        It is built from this rank's model on first use, so all ranks must have the same training state by then.
         """
         if self._averager is None:
             crew, observer = self._crew, self._observer
@@ -127,9 +131,10 @@ class Participants:
         return self._state.device
 
     def rendezvous(self, iteration: IterationLike, mine: Status, *, compares: bool) -> tuple[Status, ...]:
-        """Create a new process group, all-gather the status `mine` in it, and return the status of each rank.
+        """Replace the process group by a new one of the participants of `iteration`, and return each rank's status.
 
-        With `compares`, a checksum of this rank's weights is sent along.
+        All of them call it, each with its own status as `mine`. They also all-gather hashes of their model and
+        optimizer set-up and, where `compares` is true, a checksum of the weights. `sync` compares those.
         """
         started = time.monotonic()
         self._close_averager()  # the next averager reuses the memory of its buckets
@@ -163,8 +168,8 @@ class Participants:
     ) -> Any:
         """Send a large nested state from `sources` to `receivers`, which are indices in the process group.
 
-        All ranks call it. Return the state on a receiver, and None elsewhere. `tree` returns the state on a source.
-        `base` has the tensors that this receiver has already, so that equal ones are not sent.
+        All ranks call it. Return the state on a receiver, and None elsewhere. `tree` returns the state on a source. The
+        first source's is sent, and the others help. `base` has this receiver's tensors; equal ones are not sent.
 
         If the transfer fails, only a receiver without the current training state gets StateTransferError or
         CorruptStateError. The other ranks get CollectiveError.
@@ -191,9 +196,9 @@ class Participants:
     def weight_checksums(self, plan: Plan) -> list[tuple[int, tuple[int, int]]]:
         """Return (global step, (high, low 32 bits of the weights' checksum)) for each rank, in the group's order.
 
-        All ranks must call it. The checksums are those of the rendezvous, which cover only a sample of a large model,
-        to save time. If several ranks have sent such a sample, they all-gather full checksums instead, unless `plan`,
-        the outcome of the rendezvous, shows that a training loop is under way.
+        All ranks must call it, since it may be a collective. The checksums are those sent at the rendezvous, 0 where
+        none was. They cover only a sample of a large model, to save time. If several ranks have sent such a sample,
+        they all-gather full checksums instead, unless `plan`, the rendezvous's outcome, puts them in mid loop.
         """
         digests = [each.weights for each in self._digests]
         holders = [index for index, each in enumerate(self._digests) if any(each.is_sample)]
@@ -214,14 +219,18 @@ class Participants:
     ) -> None:
         """Check that the ranks train the same model, and send the state of `plan.source` to those that lack it.
 
-        `give` returns the training state to send, and `load` loads a received one. `base` returns the tensors that a
-        receiver has already, so that they are not sent.
+        All ranks call it after `rendezvous`, whose outcome is `plan`. `give` returns the training state to send, and
+        `load` loads a received one. `base` returns the tensors that a receiver has already, which are not sent.
+
+        With `plan.overwrite`, an up-to-date rank whose weights or global step differ from the source's receives the
+        state too, unless the source's loop body is blocked in a failed collective.
 
         Raises:
-            StateMismatchError: This rank's set-up differs from that of most ranks that have the current state.
-            DivergedError: On all ranks, if those with the current state have different weights. It is not raised while
-                a loop body waits in a failed collective. With `plan.overwrite` such ranks receive the state instead.
-            StateTransferError: This rank could not load the state. The other ranks then get CollectiveError.
+            StateMismatchError: This rank's model, optimizer or options differ from those of most up-to-date ranks, or
+                of the source if there are none. The ranks that do not differ get CollectiveError.
+            DivergedError: On all ranks, if up-to-date ones differ in their weights or global step. Not raised with
+                `plan.overwrite`, or while any rank's loop body is blocked in a failed collective.
+            StateTransferError: This rank could not receive or load the state. The other ranks get CollectiveError.
         """
         started = time.monotonic()
         rows, digests, source = self.rows, self._digests, self.index_of(plan.source.rank)
@@ -276,7 +285,7 @@ class Participants:
         self._observer("shared", iteration, {"seconds": time.monotonic() - started})
 
     def reserve_buckets(self) -> None:
-        """Allocate the gradient buckets and touch their pages before this rank joins, while no peer waits for it."""
+        """Allocate and touch the CPU memory of the gradient buckets. Call it before joining, so that no peer waits."""
         self._pool.reserve(self._state.parameters(), self._transport.bucket_bytes, self._transport.reduce_dtype)
 
     def drop_averager(self) -> None:
@@ -293,7 +302,8 @@ class Participants:
     def leave_group(self, successor: IterationLike | None, *, flush: float = 0.0) -> None:
         """Drop the averager and the process group, and wait up to `flush` seconds for its store keys to be deleted.
 
-        `successor` is the crew's present iteration, which says which ranks are still there.
+        `successor` is the crew's latest iteration. The lowest of the group's ranks that is in it also deletes the keys
+        of those that are not. With None, as before this rank has joined, the group and its keys are left alone.
         """
         self.drop_averager()
         if flush and successor is not None and self._current.group is not None:
@@ -305,7 +315,10 @@ class Participants:
 
 
 def sum_of(participants: Participants, tensor: torch.Tensor, *, counts: bool) -> torch.Tensor:
-    """Return the sum of a tensor over the ranks, in a new tensor. If `counts` is false, this rank adds zeros."""
+    """All-reduce a copy of `tensor` over all ranks, and return that sum on `participants.device`.
+
+    If `counts` is false, this rank adds zeros; with a sharded model, its whole replica does.
+    """
     total = tensor.detach().to(participants.device, copy=True, memory_format=torch.contiguous_format)
     participants.siblings.add_up(total)
     with participants.siblings.together("a sum"):

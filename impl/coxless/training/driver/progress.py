@@ -28,10 +28,10 @@ class Progress:
         self._told, self._told_at = 0, -TELL_EVERY
 
     def reached(self, position: int, mark: float) -> None:
-        """Publish the global step `position` in the store, at most every few seconds.
+        """Publish in the store that the job has reached global step `position`, at most once in TELL_EVERY seconds.
 
-        `mark` is the last global step from which the job may restart from scratch. The first `position` above it is
-        published at once, and this waits briefly until the store has it.
+        Once a step above `mark` is published, a job that loses its state may no longer restart from step 0. So the
+        first `position` above `mark` is published at once, and this waits briefly until the store has it.
         """
         now = time.monotonic()
         passed = self._told <= mark < position
@@ -51,9 +51,9 @@ class Progress:
             self._crew.publish(FINISHED, str(ending.position))
 
     def keep_result(self, ending: Ending, iteration: int) -> None:
-        """Publish where a training loop has ended, and wait briefly until the store has that record.
+        """Publish where a training loop has ended, and wait briefly for the write, which forbids a restart from step 0.
 
-        `iteration` is this rank's present one. Does nothing if the job has resumed without this rank in a later one.
+        `iteration` is the number of this rank's present iteration. Does nothing if the job has resumed in a later one.
         """
         if not self._is_overtaken(iteration):
             self.finished(ending)
@@ -67,16 +67,19 @@ class Progress:
         return max(self._number(REACHED), self._number(FINISHED))
 
     def ended(self, ending: Ending, iteration: int) -> None:
-        """Publish that the ranks' scripts ended in `iteration`. Skipped if the job has resumed without this rank."""
+        """Publish where the ranks' scripts have ended, for ranks that start later.
+
+        `iteration` is the number of this rank's present iteration. Does nothing if the job has resumed in a later one.
+        """
         if not self._is_overtaken(iteration):
             self._crew.publish(ENDED_IN, str(iteration))
             self._crew.publish(ENDED, _text_of(ending))
 
     def resumed(self, iteration: int) -> None:
-        """Publish that the job resumes in `iteration`, unless that is its first one.
+        """Publish that the job resumes in iteration number `iteration`. Does nothing in iteration 1.
 
-        Call it when no rank has the training state, and no end of the job is recorded. It invalidates a record of the
-        job's end from an earlier iteration that reaches the store late.
+        Call it when no rank has the training state, and `ending` returns None. If a record of the job's end from an
+        earlier iteration reaches the store afterwards, `ending` then ignores it.
         """
         if iteration > 1:
             self._crew.publish(RESUMED, str(iteration))
@@ -93,7 +96,7 @@ class Progress:
         """Return the published record of where the last training loop ended, if it covers global step `total`.
 
         It does if that loop reached `total`, or was to run at least that far and stopped early. Return None otherwise,
-        and also if there is no record, or if a later global step is published.
+        and also if there is no record, or if the job has published a global step beyond that loop's end.
         """
         ending = self._ending(LOOP_ENDED)
         covers = ending is not None and total <= max(ending.position, ending.total)

@@ -82,7 +82,8 @@ class RecordedEvents:
     def take(self, driver: Observed, before: State, event: Event) -> bool:
         """Record `event`, which took the training state machine from the state `before` to `driver.machine`.
 
-        Return False if the caller has to stop recording: it is switched off, or an interrupt has left a gap.
+        Return False if the caller has to stop calling this: recording is switched off, or an earlier event is missing
+        from it, as after a KeyboardInterrupt inside this method.
         """
         intact, self._state, after = before is self._state, None, driver.machine
         if not intact:  # a signal handler raised inside the last call, so later entries would be misread
@@ -105,7 +106,7 @@ class RecordedEvents:
     def _begin(self, driver: Observed) -> bool:
         """Write the recording's header, and install hooks that count optimizer steps. Return False if recording is off.
 
-        Call it once this rank has joined the crew.
+        Call it once this rank has joined the crew, since the header identifies this process as a participant.
         """
         self._recorder = self._file.recorder
         if self._recorder is None:

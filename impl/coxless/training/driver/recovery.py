@@ -32,7 +32,8 @@ def restore(context: Context) -> Event:
     """When no rank has the training state, load the newest checkpoint, and read from the store how far the job came.
 
     Return `Restored`, with the lowest global step from which the job may resume. Return `Behind` instead if the
-    checkpoint has completed trainer calls, such as loops, that this script has to skip first.
+    checkpoint records completed trainer calls, such as loops, that this script has to skip first. If the job ended
+    while this rank was evicted, this may raise TrainingFinishedError.
     """
     context.storage.join(begins=True)
     if (published := context.progress.ending()) is None:
@@ -76,10 +77,11 @@ def _take_checkpoint(context: Context, ending: Ending | None) -> Event | None:
 
 
 def too_late(context: Context) -> Event:
-    """Handle a rank that starts after the job has ended: return `Behind` if a final checkpoint lets it finish alone.
+    """Handle a rank that starts after the job has ended. Call it inside the `except` block for CrewEndedError.
 
-    Otherwise raise UnfinishedJobError or TrainingFinishedError. Call it inside the `except` block for CrewEndedError,
-    which it raises again if the store shows no end of the training.
+    Return `Behind` if a checkpoint has the state with which the job ended, so that the script can finish alone.
+    Otherwise raise UnfinishedJobError or TrainingFinishedError, as `_late` does. Re-raise the CrewEndedError if the
+    store does not answer, or has no record that the training has ended.
     """
     with suppress(CollectiveError):
         if ending := _ending(context) or context.progress.loop_ending(context.machine.total):
@@ -91,8 +93,8 @@ def too_late(context: Context) -> Event:
 def _late(context: Context, ending: Ending) -> NoReturn:
     """Raise the exception that ends a rank that came after the job's end, which `ending` describes.
 
-    That is UnfinishedJobError if the rank still has to run the code after the loop, and otherwise
-    TrainingFinishedError, which exits with 0.
+    That is UnfinishedJobError on rank 0 and on the ranks that took part in that end, whose script may still have had to
+    write files after the loop. On any other rank it is TrainingFinishedError, which exits with 0.
     """
     told = f"the others have made all {ending.position} updates and are gone"
     if ending.is_owed_by(context.machine.rank):
@@ -106,10 +108,11 @@ def _late(context: Context, ending: Ending) -> NoReturn:
 
 
 def catch_up(context: Context) -> Event:
-    """Send the journal of completed trainer calls (loops, `evaluate`, `once`, sums) to ranks at an earlier call.
+    """Send the results of the job's completed trainer calls, such as loops, to ranks whose script is at an earlier one.
 
-    All ranks call it. The weights go along, or the whole state after the last call if the sender still has it. Return
-    `Behind` on a receiver, which then skips those calls, and `Done` on the other ranks.
+    All ranks call it. The sender adds the whole training state as it was when the last completed call ended, if it
+    still has that; otherwise only its weights and `DataParallel.keep` values. Return `Behind` on a receiver, whose
+    script then skips those calls, and `Done` on the other ranks.
     """
     context.budget.excuse()
     now, source = context.machine, context.plan.source
@@ -156,9 +159,10 @@ def catch_up(context: Context) -> Event:
 
 
 def skip(context: Context) -> Event:
-    """Skip a trainer call, such as a loop, that the job has already completed, and restore its result from the journal.
+    """Skip a trainer call, such as a loop, that the job has completed: put its recorded result into `context.result`.
 
-    Return `Skipped`, or `CaughtUp` if the journal does not have this call, so that the script has to make it.
+    Also load the state that the script is to see after that call, or an approximation (`_show`), and return `Skipped`.
+    Return `CaughtUp` if `context.journal`, the list of completed calls, lacks this one: the script has to make it.
     """
     now, journal = context.machine, context.journal
     assert now.kind is not None
@@ -200,8 +204,8 @@ def _show(context: Context, recorded: dict[str, Any], *, again: bool) -> None:
     """Load the model weights and `DataParallel.keep` values that the script sees after a skipped call, such as a loop.
 
     They approximate the state after that call, which is gone. `recorded` has the scalar `keep` values as they were
-    then. The non-scalar values and the weights come from the peer or checkpoint that has supplied the journal. The
-    weights are loaded only at the first skipped call, and whenever `again` is true.
+    then, if known. The non-scalar values and the weights come from the peer or checkpoint that has supplied the list of
+    completed calls. The weights are loaded only at the first skipped call, and whenever `again` is true.
     """
     pending, values = context.journal.pending, context.state.values
     present = pending.get("values", {})

@@ -105,14 +105,14 @@ class RetryBudget:
         return backoff(self.attempt, longest) if self._pending and self.attempt < self._most else 0.0
 
     def forget(self) -> None:
-        """Reset the count of failed attempts when the next one begins.
+        """Make the next `begins` reset the count of failed attempts.
 
-        Call it when this rank rejoins, since the other ranks reset their counts then.
+        Call it when this rank rejoins the crew: the others see a change of participants then, and reset their counts.
         """
         self._participants = ()
 
     def excuse(self) -> None:
-        """Keep the present iteration from counting as a failed attempt, since it is spent on ranks that restart."""
+        """Keep the present attempt from counting as failed: it only waits for restarted ranks to join or catch up."""
         self._pending = False
 
     def claim_nan_retry(self, position: int) -> bool:

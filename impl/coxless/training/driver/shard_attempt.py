@@ -51,9 +51,10 @@ class ShardAttempt(Attempt):
         return update, reported_of(sums), buffers_from
 
     def _share_pending_buffers(self) -> None:
-        """Replace `pending_buffers` by the buffers of the replica's first data-parallel rank.
+        """Give `pending_buffers` the values of the changed model buffers on this replica's first data-parallel rank.
 
-        A `break` after `step.average()` loads the pending buffers, and cannot run a collective to make them equal.
+        All ranks of this replica call it in `step.average()`. A later `break` writes `pending_buffers` into the model,
+        and cannot run a collective to make them equal.
         """
         pending = self.pending_buffers.values
         changed = self._siblings.gather("the buffers", sorted({*self._changed_buffers(), *pending}))
@@ -79,7 +80,7 @@ class ShardAttempt(Attempt):
         return pieces
 
     def all_gather(self, tensor: Tensor) -> Tensor:
-        """Raise TypeError: a failed all-gather would leave this replica's ranks in the middle of a forward pass."""
+        """Refuse `step.all_gather()` with TypeError: a failure would leave this replica's ranks in mid forward pass."""
         raise TypeError("step.all_gather() cannot be used with a sharded model: compute the loss of each rank's rows")
 
     def _sync_buffers(self) -> bool:
@@ -91,9 +92,9 @@ class ShardAttempt(Attempt):
     def conclude(self, is_finite: bool) -> bool:
         """Return whether the gradients are finite on all ranks of this replica, given `is_finite` for this rank's.
 
-        This collective also gives those ranks the first one's changed model buffers. They take its hyperparameters and
-        `DataParallel.keep` values too if a checksum differs, which omits the contents of tensors. Raises
-        StateMismatchError on all of them if their data loaders differ.
+        All of them call it at the end of a step. Model buffers that any has changed get the values of the first
+        data-parallel rank. If hyperparameters or `DataParallel.keep` values differ, not counting tensors' contents, all
+        adopt the lowest rank's. Raises StateMismatchError on all of them if their data loaders differ.
         """
         host, position = self._host, self.step.position
         own = [is_finite, host.snapshot.settings_digest(), self._changed_buffers(), self.step.samples]
@@ -122,9 +123,10 @@ class ShardAttempt(Attempt):
             put_buffers(self._state.model, came)
 
     def _broadcast_changed(self, changed: list[list[str]], own: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Broadcast the changed buffers from the replica's first data-parallel rank, and return those received.
+        """Broadcast the changed buffers from the replica's first data-parallel rank, and return them; {} on that rank.
 
-        `changed` has a list of buffer names from each rank, and `own` this rank's buffers. The sender receives {}.
+        All ranks of this replica call it, right after they have all-gathered `changed`: for each rank, the names of the
+        buffers that it has changed. `own` has this rank's buffers.
         """
         names = {name for each in changed for name in each}
         return self._state.broadcast_buffers({name: own[name] for name in own if name in names}) if names else {}

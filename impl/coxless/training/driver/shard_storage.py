@@ -62,9 +62,9 @@ class ShardStorage(Storage):
     def furthest(self, beyond: int, *, begins: bool = False) -> dict[str, Any] | None:
         """Read this rank's shard of the newest complete checkpoint after global step `beyond`; None if there is none.
 
-        All ranks of this replica call it together. `begins` means that the job starts from this state. Raises
-        CheckpointError if `beyond` is negative and all checkpoints lack a shard, unless a start from scratch loses at
-        most `every` updates, the limit given to `DataParallel`.
+        All ranks of this replica call it together. `begins` is as in `Storage.furthest`. Raises CheckpointError if
+        `beyond` is negative, each checkpoint lacks a shard, and the newest is after global step `every`: a start from
+        scratch would then lose more updates than that argument of `DataParallel` allows.
         """
         candidates, newest = self._candidates(beyond, begins), -1
         found, is_saved = next(candidates)
@@ -92,8 +92,8 @@ class ShardStorage(Storage):
     def _candidates(self, beyond: int, begins: bool) -> Iterator[tuple[dict[str, Any] | None, bool]]:
         """Yield this rank's saved states after global step `beyond`, newest first, and finally `(None, False)`.
 
-        Each comes with True if it is from the checkpoint folder, and False if from the launcher's rescue folder.
-        If the job `begins`, the checkpoint folder is first acquired, unless that has been done.
+        Each comes with True if it is from the checkpoint folder, and False if from the launcher's rescue folder. With
+        `begins` it first waits until no other job uses the checkpoint folder, unless `join` has ensured that.
         """
         below = math.inf
         while any(both := self._rescued_and_saved(beyond, below, begins=begins)):

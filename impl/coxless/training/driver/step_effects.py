@@ -59,8 +59,9 @@ def begin(context: Context) -> Event:
 def due_digest(context: Context) -> int:
     """Return the weight checksum that the ranks compare in this step, or 0 if none is due.
 
-    This also moves the schedule of those comparisons on to the present global step. If the step saves a checkpoint, the
-    checksum may cover all weights, so call this before `Context.copy_if_due` copies the state for it.
+    This also moves the schedule of those comparisons on to the present global step. The checksum may cover all weights
+    if a checkpoint is due, as when this rank has just become the checkpoint writer. Call it before
+    `Context.copy_if_due`, after which the saver no longer reports that change of writer.
     """
     state, saver, every = context.state, context.storage.saver, context.policy.compare_every
     state.schedule = state.schedule.at(state.position)
@@ -74,7 +75,8 @@ def due_digest(context: Context) -> int:
 def reduce(context: Context) -> Event:
     """All-reduce the gradients, unless `step.average()` has done so, and check for NaN or missing gradients.
 
-    Return the event `Reduced`, also for an update that is skipped. Raises CollectiveError if the step must be retried.
+    Return the event `Reduced`, also for an update that is skipped. Raises CollectiveError if the step must be retried,
+    and NoProgressError if too many updates in a row were skipped.
     """
     attempt, position = context.attempt, context.state.position
     assert attempt is not None
@@ -148,7 +150,8 @@ def applied(context: Context) -> Event:
 def roll_back(context: Context) -> Event:
     """Roll back an uncommitted step: drop the gradients, and restore the snapshot from before the loop body.
 
-    Return `Done`. If an interrupted body has changed tensors that have no copy, this rank's state is marked as lost.
+    Return `Done`. If the body was interrupted after it had changed tensors that the snapshot has no copy of, this
+    rank's training state is marked as unusable.
     """
     context.state.optimizer.zero_grad()
     if context.attempt is not None:
@@ -184,8 +187,9 @@ def _warn_of_lost_changes(context: Context) -> None:
 def work(context: Context) -> Event:
     """Do the work of the present trainer call, other than a training step, and return `Done`.
 
-    For `evaluate`, `once` or a sum over the ranks, call `context.work`, and put its value into `context.result`. At the
-    end of a loop or of the script, save the final state if that is this rank's duty. Also publish the script's end.
+    For `evaluate`, `once` or a sum over the ranks, call `context.work`, and put its value into `context.result`. At a
+    loop's end, check the weights for NaN, and write a checkpoint if this rank is the writer. At the script's end,
+    save the training state for a rank that dies later, if that is this rank's duty, and publish the end.
     """
     now = context.machine
     context.result = None
@@ -211,10 +215,11 @@ def work(context: Context) -> Event:
 
 
 def complete(context: Context) -> Event:
-    """End a trainer call, such as a loop: record it and its final state for restarted ranks. Return `Done`.
+    """End a trainer call, such as a loop, and return `Done`.
 
-    The process group is released, except after a `break`, and the global RNGs are seeded for the code after the call.
-    After a loop, the gradients are cleared.
+    Its result and the training state at its end are kept in memory, so that a restarted rank can skip the call. The
+    process group is released, except after a `break`, and the global RNGs are seeded for the code after the call. After
+    a loop, the gradients are cleared, and the loop's end is published unless a `break` has caused it.
     """
     now = context.machine
     assert now.kind is not None

@@ -93,7 +93,7 @@ class Storage:
         return Checkpoints(path, keep=1)
 
     def join(self, *, begins: bool) -> None:
-        """Tell the checkpoint saver which job this rank is in, and its index among the participants.
+        """Set this rank's job and its index among the participants, for the lease that guards the checkpoint folder.
 
         `begins` means that no rank has the training state yet. This then also waits until no other job uses the
         checkpoint folder, and may raise: see `Saver.open`.
@@ -245,9 +245,10 @@ class Storage:
             )
 
     def recheck_unsaved(self) -> None:
-        """Note that the job has ended, and delete outdated marker files that tell the launcher of unsaved checkpoints.
+        """At the job's end, delete outdated marker files that tell the launcher of unsaved checkpoints.
 
-        They are outdated if the checkpoint folder has a valid checkpoint that is at least as new as all of them.
+        They are outdated if the checkpoint folder has a valid checkpoint that is at least as new as all of them. After
+        this call, `close` also deletes dead ranks' leases on that folder.
         """
         self._has_ended = True
         if self._unsaved is None or (saver := self.saver) is None or saver.mount.trouble():
@@ -258,10 +259,10 @@ class Storage:
                 self._unsaved.withdraw(marked[-1])
 
     def save_if_missing(self, position: int, kept: Callable[[], Mapping[str, Any] | None]) -> None:
-        """On a rank that was not the writer, save global step `position` if the folder has no checkpoint that new.
+        """Write the checkpoint of global step `position` if the folder has none that new, as its writer may have died.
 
-        The writer may have died. `kept` returns the state to write; if it returns None, there is only a warning. Does
-        nothing if the folder cannot be listed, or if this rank has a checkpoint that it could not save.
+        `kept` returns the state to write; if it returns None, there is only a warning. Does nothing if this rank wrote
+        the checkpoints in its last step, if it has one that it could not save, or if the folder cannot be listed.
         """
         if (
             (saver := self.saver) is None
@@ -282,12 +283,13 @@ class Storage:
                 )
 
     def rescue(self, state: Callable[[], Mapping[str, Any]], *, final: bool) -> object | None:
-        """Save `state()` before all ranks that hold it may exit. Return the folder written, or None if none was.
+        """Save `state()`, since all ranks that have it may exit. Return the folder written, or None if none was.
 
-        Several ranks may call this at once. It writes a checkpoint, with the fallback of `save`. It writes only to the
-        launcher's rescue folder if there is no checkpoint folder, if this host is cut off from the quorum, or if
-        `final`. That marks the state after a trainer call, such as a loop, which must not become a checkpoint: the
-        script may have changed it before a `break`, and a later run must not find its loop ended.
+        Several ranks may call this at once. It writes a checkpoint, as `save` does. It writes only to the launcher's
+        rescue folder if there is no checkpoint folder, if this host is cut off from the quorum, or if `final` is true.
+
+        Set `final` for the state at the end of a trainer call, such as a loop. That state must not become a checkpoint:
+        the script may have changed it before a `break`, and a later run must not find its loop ended.
         """
         if self.saver is not None and not final and not self._is_cut_off():
             self.save(state)
@@ -309,10 +311,10 @@ class Storage:
         return self._rescue is not None
 
     def set_aside(self, state: Callable[[], Mapping[str, Any]], rank: int) -> None:
-        """Save this rank's state in a temporary folder from which no job resumes automatically, and log its path.
+        """Save `state()` in a temporary folder from which no job resumes automatically, and log its path.
 
-        The ranks of one machine that have the same state choose the same folder, and only the first of them writes.
-        With a sharded model, each rank writes its shard. A failure is only logged.
+        `rank` is this rank. The ranks of one machine that have the same state choose the same folder, and only the
+        first to arrive writes. With a sharded model, each rank writes its shard. A failure is only logged.
         """
         crew, position = self._crew(), self._state.position
         try:
@@ -349,9 +351,9 @@ class Storage:
     def furthest(self, beyond: int, *, begins: bool = False) -> dict[str, Any] | None:
         """Read and return the newest state dict after global step `beyond`; None if there is none.
 
-        Looks in the checkpoint folder and the launcher's rescue folder. `begins` means that the job starts from this
-        state, and has called `join`. Raises what `Checkpoints.furthest` does, and CheckpointError for a folder that
-        hangs or has a long outage.
+        Looks in the checkpoint folder and the launcher's rescue folder. Set `begins` if the job starts from this state:
+        if `join` could not ensure that no other job uses the checkpoint folder, this then tries again. Raises what
+        `Checkpoints.furthest` does, and CheckpointError for a folder that hangs or has a long outage.
         """
         rescued, saved = self._rescued_and_saved(beyond, math.inf, begins=begins)
         best = max(filter(None, (rescued, saved)), key=lambda state: state["position"], default=None)
@@ -413,9 +415,9 @@ def _timing_of(crew: Any) -> Timing | None:
 
 
 def _job_of(crew: Any) -> Job:
-    """Build the `Job` that identifies this crew's job to the checkpoint folder.
+    """Return the identity of this crew's job, by which the lease on the checkpoint folder tells it from other jobs.
 
-    The run id is not enough: a command that is started twice, with a store for each, has the same one.
+    For a `Crew` it includes the store's address: a command started twice, with a store for each, has one run id.
     """
     job = Job(crew.run_id, f"run {crew.run_id}", place=crew.iteration.index)
     if (timing := _timing_of(crew)) is not None:
@@ -443,7 +445,10 @@ def _publish(crew: Any, trouble: str) -> None:
 
 
 def _name_of(crew: CrewLike) -> str:
-    """Return a new name for a crew's rescue folder. Each call counts up, so ranks that make the same calls agree."""
+    """Return a new name for a crew's rescue folder: a hash of its run id and store address, and a serial number.
+
+    The number counts this process's calls for that hash, so a restarted script that repeats them gets the same names.
+    """
     name = _place_of(crew)
     _named[name] += 1
     return f"{zlib.crc32(name.encode()):08x}-{_named[name]}"

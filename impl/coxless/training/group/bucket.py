@@ -108,9 +108,9 @@ class Bucket:
         self._send(group)
 
     def use_direct_sum(self, group: EpochGroup) -> None:
-        """Switches this bucket, if it is small, to a one-round all-reduce (`DirectSum`) in place of Gloo's ring.
+        """Switches this bucket from Gloo's ring to a one-round all-reduce, if `group.direct_sum` offers one for it.
 
-        That is faster, but needs more memory. It sends nothing yet. All ranks must call this.
+        That is faster, but needs more memory. It sends nothing yet. All ranks must call it, so that collectives match.
         """
         self._direct = group.direct_sum(self._flat)
 
@@ -132,8 +132,8 @@ class Bucket:
     def watching(self) -> Iterator[None]:
         """A context to put around `start` during a backward pass, so that `disturbed` detects later gradient writes.
 
-        On entry it records the gradients' version counters, and makes the current GPU stream wait for their streams.
-        On exit it makes the gradients copy-on-write.
+        On entry it records the gradients' version counters, and makes the current GPU stream wait for the streams that
+        have computed them. On exit it makes the gradients copy-on-write.
         """
         gradients = [parameter.grad for parameter in self.parameters]
         # Note the versions before the gradients are read, since another thread may accumulate meanwhile.
@@ -148,7 +148,7 @@ class Bucket:
         self._marked = all(marks)
 
     def disturbed(self) -> bool:
-        """Whether a gradient may have been replaced or written since it was sent, in the `watching` context."""
+        """Whether a gradient may have been replaced or written since `start` sent it. Needs `watching` around that."""
         return any(
             parameter.grad is not sent or (sent is not None and _written(sent, version))
             for parameter, (sent, version) in zip(self.parameters, self._sent, strict=True)
@@ -212,7 +212,8 @@ class Bucket:
     def scale(self, assumed: float, total: float) -> None:
         """Multiplies the whole buffer, with its `extra` elements, by `assumed / total`.
 
-        This corrects gradients that were divided by a predicted sum of the ranks' weights, not by the actual `total`.
+        The gradients were divided by `assumed`, a prediction of the sum of the ranks' `step.weight`. This corrects them
+        to the actual sum, `total`.
         """
         self._flat.mul_(assumed / total)
 

@@ -12,7 +12,7 @@ class IterationLike(Protocol):
 
     @property
     def number(self) -> int:
-        """The number of the iteration."""
+        """The number of the iteration, counted from 1."""
 
     @property
     def epoch(self) -> str:
@@ -67,7 +67,7 @@ class CrewLike(Protocol):
         """Records, for the metrics, that this rank has waited `seconds` for other ranks outside of `advance`."""
 
     def publish(self, name: str, value: str) -> None:
-        """Writes a named text to the store, for other ranks to read."""
+        """Writes the text `value` to the store under `name`, for other ranks to read. It may arrive later."""
 
     def published(self, name: str) -> str | None:
         """Returns the text that was published under `name`, or None."""

@@ -65,7 +65,8 @@ class CurrentGroup:
     def meet(self, iteration: IterationLike, device: torch.device | None = None) -> EpochGroup:
         """Runs the rendezvous of an iteration's participants, and returns their new process group.
 
-        `device` is where a backend other than Gloo takes tensors; None detects it. Raises CollectiveError.
+        `device` is where a backend other than Gloo takes tensors; None detects it. Raises what `open_group` does, such
+        as CollectiveError if the rendezvous fails.
         """
         self.met = iteration
         # The last survivor needs no backend, and must not wait for one.
@@ -89,7 +90,8 @@ class CurrentGroup:
     def close_group(self, successor: IterationLike) -> None:
         """Closes the present process group, and deletes this rank's rendezvous keys from the store in the background.
 
-        `successor` is the next iteration. The first rank that remains in it also deletes the keys of departed ranks.
+        `successor` is the crew's latest iteration. The lowest of the group's ranks that is in it also deletes the keys
+        of those that are not.
         """
         if self.group is not None:
             self.group.close()

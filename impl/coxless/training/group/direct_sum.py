@@ -39,7 +39,10 @@ class DirectSum:
         """The split sizes of the all-to-all: one row for each other rank, and none for this one."""
 
     def fill(self) -> None:
-        """Copies this rank's tensor into the send buffer, once for each other rank. Call it before the all-to-all."""
+        """Copies this rank's tensor into the send buffer, once for each other rank. Call it before the all-to-all.
+
+        With two ranks, a CPU tensor is its own send buffer, and nothing is copied.
+        """
         if self._copies is not None:
             self._copies.copy_(self._tensor)
 

@@ -139,7 +139,7 @@ class EpochGroup:
 
     @property
     def may_be_stale(self) -> bool:
-        """Whether a collective can return wrong numbers after a peer has aborted it: true for any backend but Gloo."""
+        """Whether a collective that a peer has aborted can return wrong numbers: true except with Gloo or one rank."""
         return self._sentinel is not None
 
     @property
@@ -168,7 +168,7 @@ class EpochGroup:
         self.finish()
 
     def start_all_reduce(self, tensor: torch.Tensor) -> None:
-        """Starts an asynchronous in-place sum of `tensor` over all ranks. Do not touch it until `finish` returns."""
+        """Starts an asynchronous in-place sum over all ranks. Do not touch `tensor` until `finish` returns."""
         self._start_in_place(lambda backend, sent: backend.allreduce([sent]), _as_real(tensor))
 
     def direct_sum(self, tensor: torch.Tensor) -> DirectSum | None:
@@ -210,7 +210,7 @@ class EpochGroup:
         self._start_in_place(lambda backend, sent: backend.broadcast([sent], options), _as_real(tensor))
 
     def all_gather(self, output: torch.Tensor, input: torch.Tensor) -> None:
-        """Fills the flat tensor `output` with the flat `input` of every participant, in their order."""
+        """Fills the flat tensor `output` with the flat `input` of every participant, in group order."""
         if input.dim() != 1 or output.shape != (self.size * len(input),) or output.dtype != input.dtype:
             raise ValueError(
                 f"all_gather needs flat tensors of one dtype, the output {self.size} times as long as the input: got "
@@ -242,8 +242,8 @@ class EpochGroup:
     def finish_unconfirmed(self, *, pending: int = 0) -> None:
         """Waits for all started collectives but the last `pending`, without checking that no peer has aborted them.
 
-        With NCCL the results may be wrong until `confirm` returns, or all participants have voted that their step
-        worked.
+        With any backend but Gloo, the results may be wrong until `confirm` returns, or all participants have voted that
+        their step worked.
         """
         began = time.monotonic()
         try:
@@ -254,10 +254,13 @@ class EpochGroup:
             self._schedule.note(seconds)
 
     def confirm(self) -> None:
-        """Raises CollectiveError if a rank has aborted an earlier collective, whose result may then be wrong.
+        """Checks that no rank has aborted a completed collective, whose result may then be wrong.
 
-        All participants must call it. It does nothing with Gloo. With NCCL it all-reduces a fresh pseudo-random number,
-        which each rank sends only after its own collectives have completed. A wrong sum reveals an abort.
+        All participants must call it, since it all-reduces a fresh pseudo-random number, which each rank sends only
+        after its own collectives have completed. A wrong sum reveals an abort: it closes the group, and raises
+        CollectiveError.
+
+        Does nothing with Gloo, or if no collective has completed since the last `confirm` or `voted`.
         """
         if not self._unconfirmed:
             return
@@ -275,9 +278,9 @@ class EpochGroup:
             )
 
     def voted(self) -> None:
-        """Marks the results of the completed collectives as valid. Call it when all ranks have voted for the step.
+        """Marks the results of the completed collectives as valid. Call it once all ranks have voted yes on a step.
 
-        The vote shows that no rank has aborted one, which saves the all-reduce by which `confirm` checks that.
+        That vote shows that no rank has aborted a collective, which saves the all-reduce by which `confirm` checks it.
         """
         self._unconfirmed = False
 
@@ -323,7 +326,8 @@ class EpochGroup:
     def _start_in_place(self, launch: Callable[[Any, torch.Tensor], Any], tensor: torch.Tensor) -> None:
         """Starts an in-place collective on `tensor` by calling `launch(backend, tensor)`, which returns torch's `Work`.
 
-        NCCL needs a contiguous tensor on its device. Any other is sent as a copy, and copied back on completion.
+        Any backend but Gloo gets a copy of a tensor that is not contiguous, or that is on the CPU while the backend
+        needs another device. The result is copied back on completion.
         """
         device = (self._device or tensor.device) if tensor.is_cpu else tensor.device
         if self._sentinel is None or (tensor.is_contiguous() and tensor.device == device):
