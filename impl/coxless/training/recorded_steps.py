@@ -48,7 +48,7 @@ class RecordedSteps:
             self.recorder.write(name, k=iteration.number, b=began, e=ended)
 
     def awaited(self, number: int, ranks: frozenset[int], began: int) -> None:
-        """Record that this rank has waited in iteration `number` for `ranks` to restart, since `began` (ns)."""
+        """Record a wait in iteration `number` for `ranks` to restart, from `began` (`time.monotonic_ns`) until now."""
         if self.recorder is not None:
             self.recorder.write("awaited", k=number, ranks=sorted(ranks), b=began, e=now())
 

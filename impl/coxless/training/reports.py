@@ -56,8 +56,8 @@ class Reported:
     def mean(self, name: str) -> float:
         """Returns the mean over the ranks of what they gave to `Step.report` as `name` in the last committed update.
 
-        Each rank is weighted by its `step.weight`. Without any number the mean is NaN. For a loss that is a mean over
-        each rank's samples, this is the loss of the global batch.
+        Each rank is weighted by its `step.weight`. The mean is NaN if no rank with a weight above 0 has reported
+        `name`. For a loss that is a mean over each rank's samples, this is the loss of the global batch.
         """
         return self._of(name).mean
 
@@ -68,7 +68,7 @@ class Reported:
     def any(self, name: str) -> bool:
         """Returns whether any rank gave `Step.report` a true or nonzero value as `name` in the last committed update.
 
-        Use it for the condition of a `break`. Unlike `mean` and `sum`, it starts as False after a resume from a
+        Use it for the condition of a `break`. Unlike `mean` and `sum`, it starts as False when a loop resumes from a
         checkpoint. So the deadline that has stopped one run does not stop the next.
         """
         return self._of(name).any
@@ -108,7 +108,7 @@ class OwnReport:
             self._numbers.setdefault(name, []).append((value, share))
 
     def row(self) -> list[float]:
-        """Returns this rank's reported numbers as a flat list to send: for each name its hash, sum, mean and any."""
+        """Returns a flat list to send: for each reported name its hash, sum, mean, and whether any value is nonzero."""
         row: list[float] = []
         for name, given in self._numbers.items():
             parts = [(float(value), share) for value, share in given]
@@ -143,7 +143,7 @@ def totals_of(rows: Sequence[Sequence[float]], weights: Sequence[float]) -> dict
 def without_flags(totals: Mapping[str, Sequence[Any]]) -> dict[str, list[Any]]:
     """Returns a copy of `totals`, which has [sum, mean, any] for each reported name, with each `any` set to False.
 
-    A job that resumes from a checkpoint uses it, so that the flag that stopped the last run does not stop this one.
+    It is for a resume from a checkpoint, so that a `break` on `Reported.any` does not stop the resumed loop at once.
     """
     return {key: [total, mean, False] for key, (total, mean, _) in totals.items()}
 

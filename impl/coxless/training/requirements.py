@@ -172,7 +172,7 @@ class LoopBodyGuard:
             self._had_gradients = self._had_gradients or bool(hook.traced)
 
     def check(self) -> None:
-        """Raise RuntimeError if the loop body has made a step of a scheduler, or an update of the scaler."""
+        """Raise RuntimeError if the loop body has called `scheduler.step()` or `scaler.update()` since `watch`."""
         made, noted = self._before
         if self._made() != made:
             raise RuntimeError(_LEAVE_OUT.format("scheduler"))
@@ -182,9 +182,10 @@ class LoopBodyGuard:
             )
 
     def check_gradients(self) -> None:
-        """Raise RuntimeError if the first loop body computed gradients and then dropped them, as by `zero_grad()`.
+        """Raise RuntimeError if the loop body computed gradients and then dropped them, as by `zero_grad()`.
 
-        Call it after the gradients are all-reduced.
+        It checks only after `watch(first=True)`, and raises if all averaged gradients are None or zero. So call it
+        after the all-reduce, and not if all ranks had weight 0, which leaves no gradient.
         """
         if self._had_gradients and not any(map(_has_nonzero_gradient, self._trained())):
             raise RuntimeError(

@@ -47,7 +47,7 @@ def average_gradients(
         TypeError: A gradient is sparse.
         ValueError: The weight is invalid. Or, on all ranks, their lists of trainable parameters differ in dtypes or
             shapes. Another order among parameters of one dtype and shape is not noticed.
-        CollectiveError: A rank is gone. The gradients are then partly averaged, and must be dropped.
+        CollectiveError: A collective has failed, as when a rank is gone. Drop the gradients: they are partly averaged.
     """
     trained = [parameter for parameter in parameters if parameter.requires_grad]
     words = repr([(str(parameter.dtype), tuple(parameter.shape)) for parameter in trained])

@@ -26,7 +26,8 @@ _HANGS_WHEN_NONBLOCKING = (2, 26)
 def prepare_environment(timeout: timedelta) -> None:
     """Set the environment variables that make NCCL abortable. They also apply to a backend that the user creates.
 
-    They stay set, since the thread of an abandoned rendezvous may still read them.
+    `timeout` limits torch's wait for a communicator. Values that the user has set are kept, except that of
+    TORCH_NCCL_BLOCKING_WAIT. The variables stay set, since the thread of an abandoned rendezvous may still read them.
     """
     # This disables torch's watchdog, which would kill this process when a dead peer holds up a collective.
     os.environ["TORCH_NCCL_BLOCKING_WAIT"] = "1"
@@ -73,7 +74,7 @@ def current_accelerator() -> torch.device | None:
 
 
 def make_current(device: torch.device | None) -> None:
-    """Make `device` this thread's current one. A new thread starts on device 0, whatever the script has set."""
+    """Make `device`, if any, current on this thread. A new thread starts on device 0, whatever the script has set."""
     if device is not None and device.index is not None and device.type != "cpu":
         getattr(getattr(torch, device.type, None), "set_device", int)(device.index)
 

@@ -89,7 +89,7 @@ class Background:
     def end(self, last: Callable[[], object]) -> None:
         """Queues `last` as the final job, and lets the thread exit once idle. A later job starts a new thread.
 
-        This call starts none: if the thread is not running, `last` stays in the queue.
+        This call starts no thread: if the thread is not running, `last` stays in the queue.
         """
         self._jobs.put(last)
         self._ending = True
@@ -128,7 +128,7 @@ def drop_gloo(owned: list[Any], background: Background, *, abort: bool) -> None:
     Args:
         owned: A list whose only element is the backend. It is emptied, which drops the caller's reference.
         background: The thread that keeps the backend's abandoned collectives, and closes its store connection.
-        abort: Close the backend's sockets first. Set it if collectives are pending, which block tensors and peers.
+        abort: Close the backend's sockets first, so that pending collectives fail and stop blocking the other ranks.
     """
 
     def drop() -> None:

@@ -29,10 +29,10 @@ class RecoveryTimes:
         """The seconds spent so far in each phase of the recovery; None outside a recovery."""
 
     def __call__(self, name: str, iteration: IterationLike, details: Mapping[str, object]) -> None:
-        """Time the phases of a recovery by the `DataParallel` event `name`, and log them when the recovery ends.
+        """Observe the `DataParallel` event `name`, to time the phases of a recovery and log them when it ends.
 
         The time since the last event counts toward the phase that this one ends: detection, agreement, group
-        (rendezvous) or transfer. It also logs when this rank has received the training state.
+        (rendezvous) or state transfer. Receiving the training state from another rank is logged too.
         """
         now = time.monotonic()
         since, self._last = now - self._last, now
@@ -54,7 +54,8 @@ class RecoveryTimes:
     def _is_disturbed(self, iteration: IterationLike, *, ready: bool) -> bool:
         """Whether `iteration` begins a new membership epoch because of a fault.
 
-        A new epoch counts as a fault if the participants have changed, or if this rank had voted yes (`ready`).
+        A `break` also begins a new epoch. So one counts as a fault only if the participants have changed, or if this
+        rank had voted that its previous iteration succeeded (`ready`).
         """
         before = self._iteration
         if before is None or before.epoch == iteration.epoch:

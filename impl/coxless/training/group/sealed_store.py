@@ -90,7 +90,7 @@ class SealedStore(Store):  # type: ignore[misc]
         return unseal(self._prefix + key, sealed)
 
     def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
-        """Waits until all keys are there."""
+        """Waits until all keys exist. `timeout` does not apply to prefetched Gloo addresses: the store's own does."""
         for key in keys:
             self._prefetch(key)
         if missing := [key for key in keys if key not in self.addresses]:
@@ -102,5 +102,5 @@ class SealedStore(Store):  # type: ignore[misc]
         return there
 
     def has_extended_api(self) -> bool:
-        """Returns False, so that torch implements `multi_get` and `append` by `get` and `set`."""
+        """Returns False, which tells Gloo that this store has no `multi_get` or `append`."""
         return False

@@ -43,12 +43,12 @@ class Alone:
         return function()
 
     def together(self, place: str) -> AbstractContextManager[Callable[[bool], bool]]:
-        """Return a context for collectives with other replicas, which fails on all ranks of this replica or on none.
+        """Return a context in which a CollectiveError on one rank of this replica is raised on all its ranks.
 
-        A CollectiveError in the block is raised on all of them. `place` names the call, and must be the same on all.
+        They all wrap their collectives with other replicas in it, with the same `place`, a name for the block.
 
-        The context gives a function `agree(flag)`, which checks for such an error at once instead of at the block's
-        end. Call it before an action that cannot be undone. It returns whether `flag` is true on all these ranks.
+        They exchange their errors at the block's end. To do so earlier, before an action that cannot be undone, they
+        call the yielded `agree(flag)`, which returns whether `flag` is true on all. An error after that is not shared.
         """
         return nullcontext(bool)
 
@@ -63,10 +63,10 @@ class Alone:
         return True
 
     def common_error(self, own: BaseException) -> BaseException:
-        """Return the error by which all ranks of a replica decide what to save at exit. For a lone rank it is `own`.
+        """Return the exception that ends this replica, so that all its ranks decide alike what to save at exit.
 
-        Call it after `leave`. A sharded replica takes the CoxlessError of its lowest rank that has one, except for a
-        CollectiveError.
+        That is the CoxlessError, other than CollectiveError, of the lowest rank that exits with one. Otherwise, and in
+        a replica of one rank, it is `own`, this rank's exception. Call it after `leave`, which exchanges the errors.
         """
         return own
 

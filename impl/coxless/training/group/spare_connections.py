@@ -38,6 +38,6 @@ class Spares:
     def keep(self, origin: Store, clone: Store) -> bool:
         """Cache `clone`, a connection to the same store as `origin`, for the next `take`. Return whether it was cached.
 
-        It is not if another connection is cached for `origin`, or if it is no TCPStore.
+        Only a TCPStore is cached, and only if `origin` has no cached connection yet.
         """
         return type(base_of(clone)) is TCPStore and self._idle.setdefault(origin, clone) is clone

@@ -42,7 +42,7 @@ class WatchSchedule:
         """Yields, for one wait in a collective, the seconds to pause before each poll for faults, and an `early` flag.
 
         A poll is early if it comes before WATCH_AFTER seconds. The caller should then abort only for a dead rank: a
-        peer may vote against the step just after its part of a collective that will complete. The iterator never ends.
+        peer that has voted against the step may have done its part of this collective first. The iterator never ends.
         """
         waited = max(self._soonest, self.usual)
         if waited >= WATCH_AFTER:

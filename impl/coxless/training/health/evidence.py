@@ -24,7 +24,7 @@ class Evidence:
         return self._crew.member
 
     def publish(self, report: HealthReport) -> None:
-        """Write this rank's health report to the store in the background, if it differs from the last one."""
+        """Write this rank's report of unreachable peers and own errors to the store in the background, if it is new."""
         if report != self.published:
             self.published = report
             self._crew.publish(health_of(self.me.rank), encode_note(report))
@@ -37,7 +37,8 @@ class Evidence:
     def reports(self, iteration: Iteration) -> dict[int, HealthReport]:
         """Return the participants' latest health reports by rank, without those older than the previous iteration.
 
-        If this rank has just joined, those about the previous iteration are left out too.
+        A report names a rank's unreachable peers and own errors. If this rank has just joined, reports from the
+        previous iteration are left out too, since they are about its previous process.
         """
         found = {m.rank: self.published if m == self.me else self.report_of(m) for m in iteration.participants}
         # For a rank that has just joined, older reports are about its previous process.
@@ -53,7 +54,7 @@ class Evidence:
         return self._driver.ask(lambda _: self._driver.peers.evictions.mark_at(member, barrier))
 
     def step_aside(self, mark: Eviction) -> None:
-        """Write `mark`, this rank's own eviction, to the store, so that no rank waits for this one at the barrier."""
+        """Evict this rank: write the record `mark` to the store, so that no rank waits for its present vote."""
 
         def write(connection: Connection) -> None:
             connection.set(keys.eviction(self.me.rank), encode_note(mark))

@@ -33,8 +33,10 @@ class KeepAlive:
     def __call__(self) -> None:
         """Report that a collective of a state transfer has completed, and send a heartbeat if one is due.
 
+        In a long transfer, the first participant also publishes a progress marker for ranks that wait to be admitted.
+
         Raises:
-            CollectiveError: This process has been asked to end, as by SIGTERM.
+            CollectiveError: The callback `must_end` gives a reason to abort, as it does some seconds after SIGTERM.
         """
         if reason := self._must_end():
             raise CollectiveError(reason)

@@ -46,7 +46,7 @@ class LinkWatch:
         Args:
             evidence: Reads the addresses of the other ranks from the store.
             deaths: Owns the TCP port that answers probes, and knows which peers' machines have stopped answering.
-            gloo: Whether the backend is Gloo, whose network interface is known.
+            gloo: Whether the backend is Gloo, so that probes are known to use the backend's network interface.
             timeout: The seconds after which a probe fails.
             patience: The seconds for which a link may be down before a rank is evicted.
         """
@@ -65,7 +65,10 @@ class LinkWatch:
         self._reachable: dict[Member, bool] = {}  # whether each passed a probe just after a rendezvous
 
     def listen(self) -> None:
-        """Open the TCP port that answers the other ranks' network probes. A failure to open it is not raised."""
+        """Open the TCP port that answers the other ranks' network probes, unless it is open.
+
+        A failure is not raised. With Gloo, `misconfigured` keeps the error for an unknown GLOO_SOCKET_IFNAME.
+        """
         if self.address is not None:
             return
         try:
@@ -113,8 +116,8 @@ class LinkWatch:
     def probe(self, members: Iterable[Member], *, everybody: bool = False) -> None:
         """Probe the network links to `members`, and record in `failed` which ranks are unreachable.
 
-        Members that probes cannot reach even while the process group works are skipped, unless `everybody` is true.
-        Raises StoreUnreachableError.
+        Unless `everybody` is true, it skips members that did not answer in `calibrate`, as behind a firewall. With a
+        backend other than Gloo, it skips all until one has answered there. Raises StoreUnreachableError.
         """
         trusted = self._gloo or any(self._reachable.values())
         addresses = self._addresses(each for each in members if everybody or self._reachable.get(each, trusted))

@@ -34,7 +34,8 @@ class Lookout:
     def trouble(self) -> str | None:
         """Poll the store once, and return why the present iteration cannot complete.
 
-        Return None if no fault shows, or if the store does not answer. Only the next participant's heartbeat is read.
+        Return None if no fault shows, or if the store does not answer. Each rank reads only the heartbeat of the next
+        participant in a ring. It learns of other deaths when the rank that finds one votes against the step.
         """
         with self._lock:
             try:

@@ -45,9 +45,10 @@ class Monitor:
 
         Args:
             crew: The ranks that train together.
-            gloo: Whether the backend is Gloo.
+            gloo: Whether the backend is Gloo, so that network probes are known to use the backend's interface.
             timeout: The seconds that a collective may take. A rank whose loop hangs for longer is evicted.
-            max_attempts: How many attempts at one step may fail in a row.
+            max_attempts: How many attempts at one step may fail in a row. By the last, a rank at fault evicts itself,
+                if `min_ranks` others remain.
         """
         self._crew, self._timeout, self._most = crew, timeout, max_attempts
         self._heartbeat_timeout = crew.timing.heartbeat_timeout.total_seconds()
@@ -91,7 +92,8 @@ class Monitor:
         of several ranks must be evicted, those with a higher stake are kept.
 
         Raises:
-            PeerUnreachableError: Gloo has no usable network interface here, and this rank lacks the training state.
+            PeerUnreachableError: With Gloo, GLOO_SOCKET_IFNAME names no interface of this host, and this rank lacks
+                the training state.
         """
         iteration, self._connected, self._stake = self._iteration, False, stake
         self._met_at |= dict.fromkeys((member.rank for member in iteration.participants), iteration.number)
@@ -114,7 +116,10 @@ class Monitor:
                 self._watch.calibrate(self._iteration.participants)
 
     def links_work(self) -> None:
-        """Record that a collective has completed. That ends a suspected network outage, and delays the next probe."""
+        """Record that a collective has completed, which delays the next network probe.
+
+        It also ends a suspected network outage, unless a participant's machine is known to have stopped answering.
+        """
         self._asked = (0, 0.0)
         if self._deaths.silent.isdisjoint(self._iteration.participants):  # a transfer may not involve a silent rank
             self._watch.end_outage()
@@ -162,9 +167,9 @@ class Monitor:
     def before_vote(self, standing: Standing) -> None:
         """If this attempt at a step has failed, look for the cause before the vote, and evict this rank if at fault.
 
-        This may block: to wait for a network link, or to stay out for a while after the eviction. A first failure is
-        usually taken for a crash, and not examined.
-        `standing` has this rank's global step and the number of the attempt.
+        This may block: to wait for a network link, or to stay out for a while after the eviction. A step's first
+        failure is usually not examined, so that the recovery from a peer's crash does not wait for network probes.
+        `standing` has this rank's global step, the attempt's number, and how much the job would lose with this rank.
 
         Raises:
             PeerUnreachableError: This rank causes the failures, and has never connected to a peer.
@@ -232,9 +237,9 @@ class Monitor:
     def _leave_to_the_others(self, error: CollectiveError, position: int) -> None:
         """Evict this rank, whose loop body keeps raising `error`, and raise AttemptsFailedError.
 
-        It returns instead if the other ranks do not go on in time, or if another rank has already left for errors at
-        global step `position`. An error that moves from rank to rank comes from the script or the data, and has to end
-        the whole job.
+        It returns instead if the others do not go on within a heartbeat timeout. It does nothing if another rank has
+        evicted itself for errors at global step `position` in an earlier iteration: an error that moves from rank to
+        rank comes from the script or the data, and has to end the whole job.
         """
         marks = (self._evidence.eviction_of(rank) for rank in self._met_at.keys() - {self._crew.rank})
         before = self._iteration.number
@@ -261,9 +266,9 @@ class Monitor:
         return Eviction(str(self._crew.member), self._iteration.number, cause, told, position)
 
     def _abstain(self, mark: Eviction) -> bool:
-        """Publish this rank's own eviction, `mark`, and wait without voting until the crew advances without it.
+        """Evict this rank by publishing the record `mark`, and wait, without voting, until the others have advanced.
 
-        Return False if the crew has not advanced within a heartbeat timeout, else True.
+        Return whether they have reached a later iteration within a heartbeat timeout.
         """
         self._evidence.step_aside(mark)
         deadline = time.monotonic() + self._heartbeat_timeout
@@ -295,7 +300,8 @@ class Monitor:
         Args:
             vote: Advances the crew. After IterationTimeoutError it is called again, if a member can be evicted, or if a
                 transfer of the training state has made progress.
-            in_loop: Whether the other ranks are in a training loop. If not, none is evicted before `vote` times out.
+            in_loop: Whether the other ranks are in a training loop. If not, this rank evicts none before `vote` times
+                out. Nor does it if its last attempt failed by an error of its own, since it then votes early.
         """
         evictions, patient = self._evictions, self._evictions.policy
         # After an error in its own loop body this rank is early, and the others are not late.

@@ -40,11 +40,14 @@ class SumCadence(NamedTuple):
     """The greatest common divisor of the gaps between the sums so far; 0 after a single one."""
 
     def after(self, position: int) -> SumCadence:
-        """Return a new `SumCadence` that also accounts for a call of `trainer.sum` at global step `position`."""
+        """Return this prediction of the steps that call `trainer.sum`, updated by a call at global step `position`."""
         return SumCadence(position, 0 if self.last is None else math.gcd(self.period, position - self.last))
 
     def expects(self, position: int) -> bool:
-        """Return whether the loop body may call `trainer.sum` at global step `position`, by its period so far."""
+        """Predict whether the loop body calls `trainer.sum` at global step `position`, from the period of past calls.
+
+        The result is False before the first call, and True for every step as long as only one step has had a call.
+        """
         return self.last is not None and (position - self.last) % (self.period or 1) == 0
 
 
@@ -65,8 +68,8 @@ class Quarantine:
             ever_connected: Whether this process has ever been in a process group with another rank.
 
         Raises:
-            PeerUnreachableError: This process has never connected to a peer, and its probes still fail, it has waited
-                for a heartbeat timeout, or it has been evicted `FIRST_CONNECTION` times.
+            PeerUnreachableError: Only without `ever_connected`: at eviction number `FIRST_CONNECTION`, after a
+                heartbeat timeout of waiting, or if the last probe has failed and no other member is left.
         """
         began, rank = time.monotonic(), self._evidence.me.rank
         earlier = self._earlier if began - self._released < WINDOW else 0

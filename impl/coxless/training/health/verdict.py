@@ -55,7 +55,8 @@ def patience_with_links(heartbeat_timeout: float) -> float:
 def probe_interval(waited: float, participants: int, heartbeat_timeout: float) -> float:
     """Return the seconds until the next network probe of healthy links, after `waited` seconds in a collective.
 
-    Each rank probes all others, so the interval grows beyond 64 participants. `heartbeat_timeout` is in seconds.
+    It is half of `waited`, but 1/15 to 1/3 of `heartbeat_timeout` (in seconds). Since each rank probes all others, it
+    is scaled up in proportion if there are more than 64 participants.
     """
     return min(max(heartbeat_timeout / 15, waited / 2), heartbeat_timeout / 3) * max(1.0, participants / 64)
 

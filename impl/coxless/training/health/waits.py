@@ -25,7 +25,7 @@ _LONGEST_UNWATCHED = 1.0
 def first_poll_after(usual: float, question: float, longest: float) -> float:
     """Return for how many seconds a collective waits before it first polls the store for a dead rank.
 
-    That is longer than recent waits, and long enough that a poll delays the collective little.
+    Up to `longest`, that is longer than recent waits, and long enough that a poll delays the collective little.
 
     Args:
         usual: The seconds that recent waits have stayed below.
@@ -51,7 +51,7 @@ class Waits:
         self._waited = 0.0
 
     def trouble(self) -> str | None:
-        """Poll the store, and return why the pending collective cannot complete; None if it still can."""
+        """Poll the store, and return why the pending collective cannot complete; None if no fault shows."""
         began = time.monotonic()
         try:
             return self._watch()

@@ -46,10 +46,10 @@ def status(state: State) -> Status:
 def makes_other_call(row: Status, source: Status) -> bool:
     """Return whether the script of the rank with status `row` has diverged from that of `source`, which all follow.
 
-    Scripts are compared by their trainer calls: loops, `evaluate`, `once`, sums and the exit. The result is True for
-    another kind of call at the same number, and for a later call, since a script cannot go back. It is False for an
-    earlier call: that rank catches up. It is also False if both are in loops and `row` has the current training state:
-    a rank that was the only one to leave the source's loop is put back into it.
+    Scripts are compared by their sequence of trainer calls: loops, `evaluate`, `once`, `sum` and the exit. The result
+    is True for another kind of call at the same place in it, and for a later call, since a script cannot go back. It is
+    False for an earlier call: that rank catches up. It is also False if both are in loops and `row` has the current
+    training state: a rank that has left the source's loop for a later one is put back into the source's.
     """
     goes_back = row.kind == Kind.LOOP and row.freshness == Freshness.CURRENT
     return row.call >= source.call and (row.kind != source.kind or (row.call > source.call and not goes_back))

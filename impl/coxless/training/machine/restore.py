@@ -19,23 +19,23 @@ class Ending(NamedTuple):
 
     @property
     def floor(self) -> int:
-        """The lowest global step from which the ended job may resume: its final step.
+        """The lowest global step from which the job may resume if it loses its training state after this ending.
 
-        After an early stop it is `total + 1`, which rules out all checkpoints, since none has the final weights.
+        That is the final step. After an early stop it is `total + 1`, so that no checkpoint resumes the stopped loop.
         """
         return self.position if self.position >= self.total else self.total + 1
 
     def is_owed_by(self, rank: int) -> bool:
         """Return whether `rank`, if restarted after this ending, must still run the script's code after the loop.
 
-        That is true of the ranks that took part in the ending, and of rank 0, on which a script may save the model.
+        That is true of the ranks that were in the job at its end (`roster`), and of rank 0, which may save the model.
         """
         return rank in self.roster or rank == 0
 
     def is_left_by_owner(self, state: State) -> bool:
-        """Return whether this ending has the same global step and `owner` as `state`, the caller's state machine.
+        """Return whether `owner`, the rank that writes files after the loop, has finished its script rather than died.
 
-        The owner, the rank that writes logs and files after the loop, has then finished its script rather than died.
+        This record of the script's end shows that if it has the same global step and `owner` as this rank's `state`.
         """
         return (self.position, self.owner) == (state.position, state.owner)
 
@@ -44,8 +44,8 @@ class Ending(NamedTuple):
 
         Args:
             position: The checkpoint's global step.
-            final: Whether the checkpoint was taken right after a trainer call, such as a loop or `evaluate`. See
-                `Journal.at_last_call`.
+            final: Whether the checkpoint has the exact state at the end of the last trainer call, such as a loop or
+                `evaluate`, as from `Journal.at_last_call`.
         """
         return final and position == self.position
 
@@ -53,7 +53,7 @@ class Ending(NamedTuple):
 def applicable_ending(ending: Ending | None, state: State) -> Ending | None:
     """Return `ending`, the store's record of where the job has ended, if it applies to this rank; else None.
 
-    It does not apply if this rank is in a loop with a higher `total`: the script then continues the training.
+    It does not if this rank's loop has a higher `total` than the loop that ended: the script then trains further.
     """
     return None if ending is None or (state.kind is Kind.LOOP and state.total > ending.total) else ending
 
@@ -61,8 +61,8 @@ def applicable_ending(ending: Ending | None, state: State) -> Ending | None:
 def beyond(state: State, ending: Ending | None) -> int:
     """Return the global step that a checkpoint must exceed for this rank to load it.
 
-    That is -1 (any checkpoint) unless the rank has an intact but possibly outdated training state. Then the checkpoint
-    must be later than that state, or may be at the same step if `ending` says that the job has ended there.
+    That is -1 (any checkpoint), unless the rank has a trained or loaded state that is intact but may be outdated. Then
+    it is the step of that state, or one less if `ending`, the record of the job's end, has the same step.
     """
     if state.freshness is not Freshness.STALE:
         return -1
@@ -71,9 +71,10 @@ def beyond(state: State, ending: Ending | None) -> int:
 
 
 def calls_ahead(state: State, calls: int) -> int:
-    """Return by how many trainer calls (loops, `evaluate`, `once`, sums) a checkpoint is ahead of this rank's script.
+    """Return by how many trainer calls (loops, `evaluate`, `once`, `sum`) a checkpoint is ahead of this rank's script.
 
-    `calls` is the number of completed calls that the checkpoint records. A negative result makes it unusable, since a
-    script cannot go back. A checkpoint without calls gives 0, unless this rank's training state is partly overwritten.
+    `calls` is the number of completed calls that the checkpoint records. A negative result makes the checkpoint
+    unusable, since a script cannot go back. With `calls` 0 the result is 0, so any call of the script may load it,
+    unless this rank's training state is partly overwritten.
     """
     return calls - state.call if calls or state.freshness is Freshness.TORN else 0

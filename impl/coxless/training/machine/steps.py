@@ -47,7 +47,8 @@ def transition(state: State, event: Event) -> State:
 def may_save(state: State) -> bool:
     """Return whether saving the training state is this rank's duty: it has the current one, and has served longest.
 
-    While the script exits, one more rank has that duty, since the longest-serving one may have died after the loop.
+    At the script's exit, the rank that writes the files (`state.owner`) may have died after the loop. So until a
+    rendezvous shows otherwise, the lowest other rank of the last trainer call has that duty too, if it has the state.
     """
     if state.kind is Kind.CLOSE and state.gap:  # the rank that writes the files may be the missing one
         return state.holds and (state.first or state.rank == min(state.roster - {state.owner}, default=None))
@@ -55,10 +56,10 @@ def may_save(state: State) -> bool:
 
 
 def may_checkpoint(state: State) -> bool:
-    """Return whether this rank may write a checkpoint now: saving is its duty, and it is not between trainer calls.
+    """Return whether this rank may write a checkpoint now: `may_save` holds, and it is not between trainer calls.
 
     After a trainer call, such as a loop or `evaluate`, the result is False until a rendezvous shows that all ranks have
-    finished the script's code after it. A job that resumes from the checkpoint would skip that code.
+    finished the script's code after it. Otherwise a job that resumed from the checkpoint would skip unfinished code.
     """
     return may_save(state) and not state.gap
 
@@ -72,10 +73,10 @@ def has_result(state: State) -> bool:
 
 
 def heir(state: State) -> int:
-    """Return the rank that is to write logs and files, when this rank resumes from a checkpoint ahead of its script.
+    """Return the rank that is to write logs and files after a checkpoint's last trainer call, such as a loop.
 
-    If this rank has just joined, that is the lowest of the ranks that have just joined, since older ranks may be past
-    the code that writes. Otherwise it is this rank.
+    It is for a rank that resumes from that checkpoint, and has yet to skip that call. If this rank has just joined, the
+    result is the lowest rank that has, since older ranks may be past the code that writes. Otherwise it is this rank.
     """
     return min(state.newcomers) if state.rank in state.newcomers else state.rank
 
@@ -116,7 +117,7 @@ def _due(state: State) -> Phase:
 def _settle(state: State) -> State:
     """Return the state after a step was committed or rejected: in a training loop, control goes back to the script.
 
-    After an interrupt the script may be in another trainer call, which then goes on with its next phase.
+    If an exception has interrupted the vote, the script may be in a call such as `evaluate` by now. That call goes on.
     """
     return state._replace(phase=Phase.SETTLED) if state.kind is Kind.LOOP else _next(state)
 
@@ -127,7 +128,7 @@ def _abandon(state: State) -> State:
 
 
 def _give_up(state: State) -> State:
-    """Return the state in which a failed collective is not retried: the loop body runs on, and this rank votes no."""
+    """Return the state in which the loop body goes on with no retry of its failed collective, and the vote is no."""
     return _abandon(state)._replace(phase=Phase.COMPUTE, need=None)
 
 

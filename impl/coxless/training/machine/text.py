@@ -55,7 +55,7 @@ def _read_ranks(word: str) -> frozenset[int]:
 
 
 def _write_number(number: Any) -> str:
-    """Format a number, which may be a float or a tensor, since the script chooses a loop's `total`."""
+    """Format an event's integer field. A loop's `total` comes from the script, so it may be a float or a tensor."""
     return str(number) if type(number) is int else str(float(number)).removesuffix(".0")
 
 
