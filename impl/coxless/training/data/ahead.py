@@ -34,7 +34,7 @@ class Ahead:
             options: For torch's DataLoader.
 
         Raises:
-            TypeError: An option says which samples to load.
+            TypeError: `options` has `shuffle`, `sampler`, `batch_sampler`, `drop_last` or `in_order`.
         """
         for name in ("shuffle", "sampler", "batch_sampler", "drop_last", "in_order"):
             if name in options:

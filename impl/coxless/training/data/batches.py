@@ -75,11 +75,12 @@ class Batches:
         Args:
             dataset: A map-style dataset, or an IterableDataset.
             batch_size: The global batch size: the samples of all participants together.
-            seed: The seed of the shuffling. It must be the same on all ranks.
+            seed: Seeds the shuffling, and the random numbers that the dataset draws. It must be the same on all ranks.
             options: For torch's DataLoader, such as `num_workers`, `collate_fn`, `pin_memory`.
 
         Raises:
-            TypeError: A map-style dataset has no length, or an option such as `shuffle` says which samples to load.
+            TypeError: A map-style dataset has no length, or `options` has `shuffle`, `sampler`, `batch_sampler`,
+                `drop_last` or `in_order`.
             ValueError: A map-style dataset is empty, `batch_size` is below 1, or an IterableDataset has more than one
                 worker.
         """

@@ -23,7 +23,10 @@ class Generators:
     """
 
     def __init__(self, device: torch.device) -> None:
-        """Record the present seeds of torch, Python and numpy. Later seeding covers the CPU and `device`."""
+        """Record the script's seeds: that of torch, and hashes of the present RNG states of Python and numpy.
+
+        Later seeding covers torch on the CPU and on `device`, Python, and numpy if it is imported by now.
+        """
         self._device = None if device.type == "cpu" else torch.get_device_module(device)
         self._numpy = sys.modules.get("numpy")
         # Python and numpy do not expose their seeds, so their states are hashed.
@@ -75,9 +78,9 @@ def seed_generators(seed: int) -> None:
 def generators_kept() -> Iterator[None]:
     """Restores the global random generators of torch (on the CPU), Python and numpy after the block.
 
-    Without workers, the dataset shares them with the model. For numpy it only swaps the bit generator back, so the
-    block must call `seed_generators` before it draws. One thing is not restored: numpy generates normal numbers in
-    pairs, and drops one that it has cached.
+    So a dataset that is loaded without workers does not change what the model draws. For numpy it only swaps the bit
+    generator back, so the block must call `seed_generators` before it draws. If numpy has cached the second of a pair
+    of normal numbers, that number is lost.
     """
     numpy = sys.modules.get("numpy")
     state, numbers = torch.default_generator.get_state(), random.getstate()
@@ -93,5 +96,5 @@ def generators_kept() -> Iterator[None]:
 
 @cache
 def _for_samples() -> Any:
-    """Returns the bit generator that numpy uses while samples are loaded."""
+    """Returns the bit generator that `seed_generators` swaps into numpy, so that the script's own keeps its state."""
     return sys.modules["numpy"].random.MT19937()

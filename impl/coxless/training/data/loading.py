@@ -68,7 +68,11 @@ class Loading(Dataset[Any]):  # type: ignore[misc]  # torch's types are not foll
         self._series = RawValue("q", 0)  # shared with the workers
 
     def begin(self, series: int) -> None:
-        """Make the DataLoader's workers skip outdated requests: those with an earlier `series` number than this one."""
+        """Set the number that current load requests carry, in memory that the DataLoader's workers share.
+
+        A worker abandons a request with another `series` before its next sample. A dataset that is read a batch at a
+        time, as by `__getitems__`, still completes it.
+        """
         self._series.value = series
 
     def __getitem__(self, task: Task) -> Loaded:

@@ -57,7 +57,8 @@ class MicroBatches:
     def __init__(self, batch: Any, max_samples: int, weight: Callable[[Any], Any] | None = None) -> None:
         """Cuts the batch along dimension 0 into the fewest micro-batches of at most `max_samples` samples.
 
-        `weight` returns a micro-batch's weight in the gradient, by default its length. Those with 0 are left out.
+        `weight(piece)` returns a micro-batch's weight in the gradient; with None that is its number of samples.
+        Micro-batches of weight 0 are dropped.
         """
         count, length = micro_batch_count(batch, max_samples), _length(batch)
         self._pieces: list[tuple[Any, float]] = []
@@ -145,7 +146,10 @@ def _is_column(node: Any) -> bool:
 
 
 def _map(function: Callable[[Any], Any], batch: Any) -> Any:
-    """Applies `function` to each leaf like `tree_map`, but also within mappings that torch does not know."""
+    """Applies `function` to each leaf of `batch` like `tree_map`, but also within mappings that are no pytree nodes.
+
+    A list or tuple of strings or numbers is one leaf.
+    """
 
     def visit(leaf: Any) -> Any:
         if not isinstance(leaf, Mapping):

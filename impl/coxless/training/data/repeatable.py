@@ -28,7 +28,11 @@ class Repeatable:
         self._writes = self._count() if countable else None
 
     def again(self) -> Any:
-        """Returns the kept batch for the retry of a step; None if the loop body may have modified it in place."""
+        """Returns the kept batch for the retry of a step; None if a tensor's version counter shows an in-place write.
+
+        That misses writes through `.data` or numpy. It is also None if the batch has a leaf that cannot be checked:
+        anything but a tensor, string, bytes, number or None.
+        """
         if self._writes is None or self._writes != self._count():
             return None
         leaves = [leaf.detach() if isinstance(leaf, Tensor) else leaf for leaf in self._leaves]

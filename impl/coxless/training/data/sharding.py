@@ -10,7 +10,7 @@ from torch import Tensor
 
 
 def generator(seed: int, *parts: int | str, device: torch.device | str = "cpu") -> torch.Generator:
-    """Returns a torch.Generator seeded only by the arguments, so it is the same on every rank and at every retry.
+    """Returns a torch.Generator seeded only by the arguments: equal ones draw alike on every rank and at every retry.
 
     `parts` are labels that are hashed with `seed`: for dropout or augmentation, give `step.position` and `step.index`.
     `device` is the device of the tensors that are drawn with the generator.
@@ -25,10 +25,11 @@ def seed_of(seed: int, *parts: int | str) -> int:
 
 
 def batch_at(position: int, *, samples: int, batch_size: int, seed: int = 0) -> Tensor:
-    """Returns the dataset indices of the global batch for update number `position`.
+    """Returns the dataset indices of the global batch for global step `position`, counted from 0.
 
-    The batches are slices of one endless stream: a random order of all `samples`, then another one, and so on. A batch
-    may span two of them, so that every pass uses every sample exactly once, whatever the batch size.
+    `samples` is the dataset's length. The batches are slices of one endless stream: a random permutation of the indices
+    for each epoch, determined by `seed`. A batch may span epochs, so that each epoch uses every sample exactly once,
+    whatever the batch size. Raises ValueError if `position` is negative, or `samples` or `batch_size` is below 1.
     """
     if position < 0 or samples < 1 or batch_size < 1:
         raise ValueError(f"position {position}, samples {samples} and batch_size {batch_size} do not describe a batch")
@@ -59,9 +60,9 @@ def places_of(length: int, index: int, size: int, *, first: int = 0) -> range:
 
 
 def shard(batch: Tensor, index: int, size: int) -> Tensor:
-    """Returns the consecutive part of a batch for participant `index` of `size`.
+    """Splits `batch` along dimension 0 into `size` consecutive parts, and returns that of participant `index`.
 
-    The lengths of the parts differ by at most one. They may be 0.
+    The lengths of the parts differ by at most one. They may be 0. Raises ValueError unless 0 <= `index` < `size`.
     """
     if not 0 <= index < size:
         raise ValueError(f"index {index} is not within 0..{size - 1}")

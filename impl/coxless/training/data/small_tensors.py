@@ -18,7 +18,10 @@ SMALL = 16 << 10
 
 
 def send_small_tensors_as_bytes() -> None:
-    """Make this process pickle small CPU tensors by value, in every queue. Call it only in a worker."""
+    """Make multiprocessing send this process's CPU tensors of up to `SMALL` bytes by value, which is faster.
+
+    Call it only in a DataLoader worker: it affects every queue, and such tensors no longer arrive in shared memory.
+    """
     # Reduce the storage, not the tensor: torch then still handles dtypes and strides, and views stay views.
     ForkingPickler.register(torch.UntypedStorage, _reduce)
 

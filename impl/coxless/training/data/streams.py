@@ -58,7 +58,7 @@ class NumberedStream:
         self._next, self._samples = position, samples_from(self.stream, position * self._batch_size, self._ended)
 
     def _draws(self) -> bool:
-        """Read a batch, and return whether that has drawn from the global random generators."""
+        """Read and cache the next global batch, and return whether the stream drew from the global RNGs for it."""
         seed_generators(seed_of(self._seed, "read", self._next))
         before = list(map(state_of, of_process().values()))
         self._read()

@@ -48,9 +48,9 @@ def begin_worker(then: Callable[[int], None] | None, forked: bool, number: int) 
 
 
 def _end_with_rank(parent: int) -> None:
-    """Exits this DataLoader worker soon after its rank has died. `parent` is the worker's parent process id.
+    """Polls in a thread of a DataLoader worker, and exits the worker soon after its rank has died.
 
-    The DataLoader's own check takes five seconds or more.
+    `parent` is the worker's parent process id. The DataLoader's own check takes five seconds or more.
     """
     rank = multiprocessing.parent_process()
     while os.getppid() == parent and (rank is None or rank.is_alive()):

@@ -61,10 +61,10 @@ def compare(
 def first_difference(
     group: EpochGroup, weights: Callable[[], Mapping[str, Tensor]], device: torch.device, one: int, other: int
 ) -> str | None:
-    """Returns the name of the first tensor that differs between the members `one` and `other` of a process group.
+    """Returns the name of the first tensor whose checksum differs between the group ranks `one` and `other`.
 
-    It is a collective of the whole `group`, with its buffers on `device`. `weights` returns this rank's tensors by
-    name. The result is None if no tensor differs, or if the collective fails.
+    All ranks of `group` must call it, and it communicates on `device`. `weights` returns this rank's tensors by name.
+    The result is None if no tensor differs, or if a collective fails.
     """
     own = None
     if group.index in (one, other):  # by torch, since the two may have different kinds of device

@@ -39,16 +39,17 @@ class Schedule(NamedTuple):
         )
 
     def sized(self, *, small: bool, whole: bool) -> Schedule:
-        """Returns the schedule, updated with whether the model is `small` enough to be always compared in one piece.
+        """Returns the schedule with `small` recorded: whether the model is always compared whole, never in slices.
 
-        A full comparison becomes due if `small` has changed, or if `whole` asks for one of a large model.
+        A comparison of all weights becomes due if `small` has changed, or if `whole` is true and `small` is not.
         """
         return self._replace(small=small, owed=self.owed or self.small == (not small) or (whole and not small))
 
     def slices(self, every: int) -> int:
-        """Returns a bit mask of the slices of each weight tensor that the ranks compare in this step; 0 for none.
+        """Returns a bit mask of the eighths of each weight tensor that the ranks compare in this step; 0 for none.
 
-        Each slice is compared once in `every` steps.
+        Each eighth is due once in `every` global steps, and all of them while a comparison of the whole model is
+        `owed`.
         """
         if self.owed:
             return WHOLE
@@ -59,16 +60,18 @@ class Schedule(NamedTuple):
     def guards_checkpoint(self, every: int, interval: int) -> bool:
         """Whether the ranks must compare all their weights in this step, before a checkpoint that is due in it.
 
-        A checkpoint is due each `interval` steps. This is true for the first one at or after each multiple of `every`.
-        A divergence stays unseen for up to `every` steps, so it could otherwise get into all kept checkpoints.
+        Checkpoints are due each `interval` global steps, and each weight is compared once in `every`. The result is
+        True for the first checkpoint at or after each multiple of `every`. Otherwise a divergence could get into all
+        kept checkpoints before it is seen.
         """
         due = self.position // interval * interval
         return due > 0 and self._passes(interval) and due // every > self.previous // interval * interval // every
 
     def seen(self, digests: Collection[int]) -> Schedule:
-        """Returns the schedule after the ranks have compared the weight checksums `digests`, and found no mismatch.
+        """Returns the schedule after the ranks have exchanged their weight checksums `digests`, and found no mismatch.
 
-        A full comparison becomes due if the checksums were not comparable: of other slices, or by another algorithm.
+        If all checksums cover all weights, a pending comparison of the whole model is done. One becomes due if they
+        were not comparable, because the ranks hashed different slices of the weights or used different algorithms.
         """
         kinds = set(map(kind_of, digests))
         if kinds == {0}:
@@ -77,5 +80,5 @@ class Schedule(NamedTuple):
         return self._replace(owed=owed, by_torch=self.by_torch or any(map(is_by_torch, digests)))
 
     def _passes(self, period: int, offset: int = 0) -> bool:
-        """Whether some global step in (`previous`, `position`] equals `offset` modulo `period`."""
+        """Whether the last update has reached or jumped over a global step that equals `offset` modulo `period`."""
         return (self.position - offset) // period > (self.previous - offset) // period

@@ -33,7 +33,7 @@ class WatchedTensor:
         return version_of(self.tensor) != self._version
 
     def is_written(self) -> bool:
-        """Whether the tensor was written in any way since this object was created. This may hash all of it."""
+        """Whether the tensor's version counter or checksum has changed since construction. This may hash all of it."""
         return self.has_new_version() or weights_digest(_plain(self.tensor)) != self._digest
 
 

@@ -64,11 +64,11 @@ class Host(Protocol):
 
     @property
     def average_needs(self) -> Need | None:
-        """Which ranks `step.average()` waits for after its all-reduce has failed; None if it fails without waiting."""
+        """`Need.ROSTER` if a failed `step.average()` waits for all ranks that share the batch; None if it does not."""
 
     @property
     def is_in_call(self) -> bool:
-        """Whether the script is in a loop or another call of the trainer."""
+        """Whether the script is in a training loop, or in the trainer's `evaluate`, `once`, a sum, or its shutdown."""
 
     @property
     def plan(self) -> Plan:
@@ -87,7 +87,10 @@ class Host(Protocol):
         """
 
     def seed(self, *place: int | str) -> None:
-        """Seed the global RNGs from the script's own seeds, the global step, and `place`: labels for a point in it."""
+        """Seed the global RNGs from the script's initial seeds, the global step and `place`, unless seeding is off.
+
+        `place` has any labels that tell this seeding from others at the same global step.
+        """
 
     def averaged(self, seconds: float) -> None:
         """Report that the gradient all-reduce has finished, after `seconds`."""
@@ -157,7 +160,7 @@ class Attempt:
             self.resume(parcel)
 
     def _averaged_step(self) -> Step:
-        """Return the `Step` whose `weight` and `metric` this rank gives to the gradient average."""
+        """Return the `Step` whose `weight` and `metric` go into the gradient average. `ShardAttempt` overrides it."""
         return self.step
 
     @property
@@ -175,7 +178,7 @@ class Attempt:
         """How far the loop body got: the number of its first failed collective, counted from 1.
 
         If none has failed, it is the number of finished collectives, plus 1 for the loop body's end unless an exception
-        has exited `with step:`.
+        has exited `with step:`. A rendezvous compares it to see whether a rank has run past another rank's `break`.
         """
         failed = [number for number, (_, result) in enumerate(self._log, start=1) if result is None]
         return failed[0] if failed else len(self._log) + (not self.unwound)
@@ -200,8 +203,9 @@ class Attempt:
     def resume(self, parcel: dict[str, Any]) -> None:
         """Continue this attempt in a new process group, after a collective in its loop body has failed.
 
-        `parcel` has the logged collectives of the rank that got furthest, to be replayed here. If a rank that shares
-        the batch is still missing, the attempt is marked as failed.
+        `parcel` is the result of the method `parcel` on the rank that got furthest. The collectives that it records
+        return their recorded results here, without communication. If a rank that shares the batch is still missing, the
+        attempt is marked as failed.
         """
         self._parcel, self._connected, self.step.iteration = parcel, True, self._host.crew.iteration
         self._waited_before = self._host.participants.waited
@@ -212,14 +216,15 @@ class Attempt:
         return sorted({*self.roster} - {row.rank for row in self._host.participants.rows})
 
     def collective(self, name: str, perform: Callable[[], Any], need: Need | None) -> Any:
-        """Run a collective of the loop body, or replay its logged result, and return that result.
+        """Run a collective of the loop body, and record and return its result; None if it fails and no retry succeeds.
 
-        If the collective fails and no retry succeeds, return None. Inside `with step:` there is no retry: a failure
-        exits that block, unless `need` is `Need.ANYBODY` and the loop body's changes cannot be rolled back.
+        If the other ranks have finished it already, return the result that `resume` was given instead. Inside `with
+        step:` there is no retry: a failure exits that block, unless `need` is `Need.ANYBODY` and the loop body's
+        changes cannot be rolled back.
 
         Args:
-            name: Identifies the collective in the log and in errors.
-            perform: Runs the collective, and returns its result. It is called again for each retry.
+            name: Identifies the collective in errors. A recorded result with another name raises RuntimeError.
+            perform: Runs the collective, and returns its result, never None. It is called again for each retry.
             need: Which ranks a retry needs: all that share the batch (ROSTER), or any survivors (ANYBODY). There is
                 no retry with None, or if `Host.can_suspend` is false.
         """
@@ -379,8 +384,8 @@ class Attempt:
     def sum(self, tensor: Tensor) -> Tensor:
         """Return the sum of `tensor` over the ranks that share the batch. If one has died, wait for its restart.
 
-        Raises IncompleteSumError if that rank does not come back, or if the others have gone on without this one.
-        Inside `with step:` it does not wait: a failure exits that block.
+        Raises IncompleteSumError if that rank does not come back, if this one cannot wait (`Host.can_suspend`), or if
+        the others have gone on without this one. Inside `with step:` it does not wait: a failure exits that block.
         """
         self._host.cadence = self._host.cadence.after(self.step.position)
         total = self.all_reduce(tensor, Need.ROSTER)
@@ -409,7 +414,7 @@ class Attempt:
         return self.collective(name, partial(self._on_shared_buffers, perform) if is_late else perform, Need.ANYBODY)
 
     def _on_shared_buffers(self, perform: Callable[[], Any]) -> Any:
-        """Broadcast the model's buffers, call `perform`, restore this rank's own buffers, and return the result."""
+        """Return `perform()`, run with the same model buffers on all ranks. Then restore this rank's own buffers."""
         own, replaced = Snapshot(self._host.state.contents), set[str]()
         try:
             self._sync_buffers()
@@ -419,9 +424,9 @@ class Attempt:
             put_buffers(self._host.state.model, {name: each for name, each in own.values().items() if name in replaced})
 
     def _sync_buffers(self) -> bool:
-        """Broadcast the model's changed buffers from the lowest rank with samples, or another if that one is gone.
+        """Broadcast the buffers that the loop body has changed, from the lowest rank with samples or else a survivor.
 
-        Return whether all ranks have equal hyperparameters and values of `DataParallel.keep`.
+        Return whether a checksum of the hyperparameters and the `DataParallel.keep` values is equal on all ranks.
         """
         participants, snapshot, source = self._host.participants, self._host.snapshot, self._buffers_from
         ranks = [row.rank for row in participants.rows]
@@ -469,17 +474,17 @@ class Attempt:
         return any(each.grad is not None for each in self._host.state.parameters())
 
     def barrier(self) -> bool:
-        """Wait until all ranks have reached the end of the loop body. Return False if that fails."""
+        """Wait until all surviving ranks have reached the end of the loop body. Return False if that fails."""
         self._log += self._parcel["log"][len(self._log) :]  # skip the collectives that the others have finished
         return self.collective(BARRIER, lambda: barrier(self._host.participants), Need.ANYBODY) is not None
 
     def agree(self, need: Need | None) -> None:
-        """Compare the ranks' hyperparameters and `DataParallel.keep` values. If they differ, warn and make them equal.
+        """Make the ranks' hyperparameters and `DataParallel.keep` values equal, with a warning, if a checksum differs.
 
-        All ranks then take the values of the longest-serving rank. This collective runs at most once in an attempt, and
-        only after a successful gradient average. It is skipped if that average has found the values equal, unless the
-        loop body called `step.average()` and some ranks joined later than others. `need` says which ranks to wait for
-        after a failure; with None it fails at once.
+        All ranks then take the values of the longest-serving rank. The checksum omits the contents of tensors. This
+        collective runs at most once in an attempt, and only after a successful gradient average. It is skipped if that
+        average has found equal checksums, unless the loop body called `step.average()` and some ranks joined later than
+        others. `need` says which ranks to wait for after a failure; with None it fails at once.
         """
         host, update, done, self._agreed = self._host, self.update, self._agreed, True
         # Values that are set after the average were not compared. They differ most often on a restarted rank.
@@ -527,7 +532,11 @@ class Attempt:
         self._report.add({} if share == 0 else numbers, 1.0 if share is None else share)  # 0: a padding micro-batch
 
     def failed(self, error: BaseException) -> bool:
-        """Returns whether to suppress an exception from `with step:` and retry the step. If so, the attempt fails."""
+        """Handle `error`, which is exiting `with step:`. Return True to suppress it, so that the step is retried.
+
+        That is so for the exit after a failed collective. With `on_error="retry"` it is also so for any `Exception` but
+        a CoxlessError: this then logs it, and closes the process group, so that the other ranks' collectives fail.
+        """
         self.unwound = True
         if isinstance(error, _Unwind):
             return True
@@ -551,7 +560,7 @@ class Attempt:
 
         Raises:
             CollectiveError: The attempt has failed.
-            RuntimeError: `step.weight` or `step.metric` was set, or `step.report()` called, after `step.average()`.
+            RuntimeError: `step.weight` or `step.metric` changed, or `step.report()` was called, after `step.average()`.
         """
         self.unwinds, self.has_ended = False, not self.unwound
         if self.failure is None and self._said is not None and self._said[2] != self._report.calls:
@@ -591,7 +600,7 @@ def _drain(parameters: Sequence[Tensor]) -> None:
 
 
 def incomplete_sum(position: int, reason: str) -> IncompleteSumError:
-    """Return the error for a sum at global step `position` that lacks the input of a dead rank."""
+    """Return the error for a sum at global step `position` that lacks a dead rank's input. It quotes `reason`."""
     return IncompleteSumError(
         f"position {position}: a sum over the ranks lacks the part of one that has not come back ({reason}). To go on "
         "without such a rank, use step.report() or evaluate(), or put the loop body into `with step:` (on "

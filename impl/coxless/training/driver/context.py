@@ -176,8 +176,8 @@ class Context(ABC):
     def configure_for_distributed(self, values: Values, *, start_over_until: float) -> None:
         """Configure the driver for the deprecated `coxless.distributed`, whose ranks always wait for a restarting rank.
 
-        `values` replace those of `DataParallel.keep` in the training state. A job that has lost its state may restart
-        from scratch up to global step `start_over_until`, or the present limit if that is higher.
+        `values` take the place of the `DataParallel.keep` values in the training state. A job that loses its state may
+        restart from scratch if it had not passed global step `start_over_until`, or the policy's limit if higher.
         """
         until = max(start_over_until, self.policy.start_over_until)
         self.state.values, self.policy = values, self.policy._replace(start_over_until=until, keeps_ranks=True)
@@ -186,7 +186,8 @@ class Context(ABC):
     def state_dict(self) -> dict[str, Any]:
         """Return the training state; in a loop body, as it was before that body began.
 
-        Raises RuntimeError if an update was interrupted half-way.
+        Large tensors that the rollback snapshot has not copied keep the body's changes. Raises RuntimeError if an
+        update was interrupted half-way.
         """
         if self.machine.freshness is Freshness.TORN and not self.machine.behind:
             position = self.state.position
@@ -203,8 +204,10 @@ class Context(ABC):
 
         Args:
             state: A result of `state_dict`.
-            holds: Whether this rank counts as up to date afterwards, as when every up-to-date rank loads `state`.
-            resumes: Whether it comes from a checkpoint, not from another rank.
+            holds: Whether this rank counts as having the job's current state afterwards, as when the script loads
+                `state` on all up-to-date ranks. Otherwise it counts as stale.
+            resumes: Whether `state` is a checkpoint to resume from. Hyperparameters that were edited in the script
+                since it was saved may then override its own: see `SetUp.resumed`.
         """
         if resumes:
             state = self.storage.set_up.resumed(state, trained=self.trained)
@@ -220,21 +223,27 @@ class Context(ABC):
             self.snapshot.snapshot()
 
     def base(self) -> Base:
-        """Return this rank's tensors and their checksums, so that an incoming state transfer can skip equal ones."""
+        """Return this rank's tensors, so that an incoming state transfer can skip those that equal the sender's.
+
+        The transfer may overwrite them in place only if the job cannot need this rank's state (`may_overwrite`).
+        """
         base, self.prepared = self.prepared or base_of(self.state), None
         if may_overwrite(self.machine, self.participants.rows, self.policy.start_over_until):
             base.before_write = partial(self.feed, machine.Loading())
         return base
 
     def seed(self, *place: int | str) -> None:
-        """Seed the global RNGs from the script's own seeds, the global step, and `place`: labels for a point in it."""
+        """Seed the global RNGs from the script's initial seeds, the global step and `place`, unless seeding is off.
+
+        `place` has any labels that tell this seeding from others at the same global step.
+        """
         if self.generators is not None:
             self.generators.seed(self.state.position, *place)
 
     def seed_update(self) -> None:
-        """Seed the global RNGs equally on all ranks before the optimizer's step, whatever the loop body has drawn.
+        """Seed the global RNGs equally on all ranks, so that an optimizer that draws random numbers updates alike.
 
-        Does nothing if seeding is switched off, or with `policy.keeps_ranks`.
+        Call it before the optimizer's step. Does nothing if seeding is switched off, or with `policy.keeps_ranks`.
         """
         # With `keeps_ranks` the script still needs these RNGs to load its next batch.
         if self.generators is not None and self.state.seed is not None and not self.policy.keeps_ranks:
@@ -248,7 +257,7 @@ class Context(ABC):
 
     @property
     def is_in_call(self) -> bool:
-        """Whether the script is in a loop or another call of the trainer."""
+        """Whether the script is in a training loop, or in the trainer's `evaluate`, `once`, a sum, or its shutdown."""
         return self.machine.kind is not None and not self.broke
 
     @property
@@ -264,7 +273,7 @@ class Context(ABC):
 
     @property
     def average_needs(self) -> Need | None:
-        """Which ranks `step.average()` waits for after its all-reduce has failed; None if it fails without waiting."""
+        """`Need.ROSTER` if a failed `step.average()` waits for all ranks that share the batch; None if it does not."""
         waiting, sums = self.machine.waiting, self.cadence.last is not None
         return Need.ROSTER if waiting is Waiting.ALWAYS or (sums and waiting is not Waiting.NEVER) else None
 
@@ -277,16 +286,20 @@ class Context(ABC):
         return self.policy.keeps_ranks or self.snapshot.is_complete()
 
     def averaged(self, seconds: float) -> None:
-        """Tell the observers that the gradient all-reduce took `seconds`, and start a pending checkpoint write.
+        """Tell the observers that the gradient all-reduce took `seconds`, and start writing a copied checkpoint.
 
-        The write stays pending while a comparison of all the ranks' weights is due.
+        The copy from `copy_if_due`, if any, is written only now because the all-reduce also checks for diverged
+        weights. It stays unwritten while a comparison of the whole model is still due.
         """
         self.tell("averaged", seconds=seconds)
         if self.storage.saver is not None and not self.state.schedule.owed:
             self.storage.saver.write()  # not earlier: the average also checks that the ranks' weights are equal
 
     def feed(self, event: Event) -> None:
-        """Apply `event` to the training state machine, record it, and free an obsolete snapshot or checksums."""
+        """Apply `event` to the training state machine, and record it for `coxless validate`. No action is performed.
+
+        Also free the rollback snapshot once its step is over, and the checksums in `prepared` once they may be stale.
+        """
         before = self.machine
         self.machine = transition(before, event)
         if before.dirty and not self.machine.dirty:
@@ -303,7 +316,7 @@ class Context(ABC):
     def count_attempt(self) -> None:
         """Start the clock of an attempt at a step or a rendezvous, and check that another attempt is allowed.
 
-        Raises Terminated after SIGTERM, and AttemptsFailedError if too many attempts have failed.
+        Raises Terminated after SIGTERM, and AttemptsFailedError after too many failures at this global step.
         """
         if self.termination.is_due:
             raise Terminated
@@ -313,7 +326,8 @@ class Context(ABC):
     def await_ranks(self, ranks: frozenset[int]) -> frozenset[int]:
         """Wait up to `rejoin_timeout` for these ranks to be restarted. Return those that are still absent.
 
-        An evicted rank in quarantine counts as absent at once, unless a sum or the code after the last call needs it.
+        A rank that stays out of the crew for a while after its eviction (quarantine) counts as absent at once, unless a
+        sum needs its input, or it has to write the files at the end of the script.
         """
         return frozenset(self.siblings.decide("a wait for replicas", lambda: sorted(self._await_ranks(ranks))))
 
@@ -344,7 +358,8 @@ class Context(ABC):
     def keep_final(self) -> None:
         """Keep the training state in memory as a trainer call (such as a loop) ends, for a rank that dies after it.
 
-        That rank gets this state after its restart, and runs the code after the call again.
+        That rank gets this state after its restart, and runs the code after the call again. After a loop, this also
+        backs up the weights. Keeps nothing if this rank's state is not the current one.
         """
         self.journal.final = None
         if self.machine.holds:
@@ -354,17 +369,20 @@ class Context(ABC):
                 self.journal.keep_weights(self.state.contents)
 
     def copy_if_due(self) -> None:
-        """Copy the committed state for a periodic checkpoint, if this rank has to write one now."""
+        """Copy the committed state to host memory, if this rank is due to write a periodic checkpoint.
+
+        `averaged` starts the write. Does nothing if the last update was skipped for missing or non-finite gradients.
+        """
         state, saver = self.state, self.storage.saver
         # While updates are skipped, checkpoints of the same weights would push out those from before the divergence.
         if saver is not None and not self.budget.is_void and saver.due(state.position, first=may_save(self.machine)):
             saver.copy(state.position, self.checkpoint, state.structure().fixed)
 
     def save_at_break(self) -> None:
-        """Start a checkpoint after a `break`. The ranks that do not write it keep a copy, in case the writer dies.
+        """Start saving a checkpoint after a `break`. Ranks other than its writer keep a copy, in case the writer dies.
 
-        Does nothing without a checkpoint folder or the current training state, or if the loop body has called
-        `load_state_dict` of an optimizer.
+        Does nothing without a checkpoint folder, if this rank's state is not current, or if the loop body has called
+        `load_state_dict` of an optimizer, which discards its state of this global step.
         """
         now, self.at_break = self.machine, {}
         # After `trainer.load_state_dict(best); break` the optimizer's state of this global step is gone.
@@ -391,8 +409,8 @@ class Context(ABC):
     def publish_result(self) -> None:
         """If a training loop has just ended, record in the store at which global step, and wait briefly for the write.
 
-        That keeps the job from restarting from scratch. Does nothing beyond global step `policy.start_over_until`,
-        where the published step alone forbids such a restart.
+        So the job does not restart from scratch if it loses its state later. Beyond global step
+        `policy.start_over_until` this does nothing, since `Progress.reached` has already forbidden such a restart.
         """
         now = self.machine
         if now.position <= self.policy.start_over_until and has_result(now):
@@ -400,7 +418,10 @@ class Context(ABC):
             self.progress.keep_result(Ending(now.position, now.total, first, now.roster), now.number)
 
     def checkpoint(self) -> dict[str, Any]:
-        """Return the contents of a checkpoint. Raises RuntimeError if the last committed state cannot be restored."""
+        """Return the contents of a checkpoint: `state_dict()`, the completed trainer calls and the initial settings.
+
+        Raises RuntimeError if an update was interrupted half-way, or if the loop body's changes cannot be undone.
+        """
         if self.machine.dirty and not self.broke and not self.can_suspend():
             raise RuntimeError("the loop body has changed tensors that have no copy, so the committed state is gone")
         return self.storage.set_up.added_to(self.journal.added_to(self.state_dict()))
@@ -408,9 +429,10 @@ class Context(ABC):
     def rescue(self, error: BaseException | None = None) -> None:
         """Save the training state to disk before this process ends, since the other ranks may end too.
 
-        Only the rank that writes checkpoints does so, or one that stands in for it or may have the last copy. `error`
-        is the exception that ends the process, if any. After an error of coxless that can end all ranks, a trained
-        state is saved even without a checkpoint folder or a launcher, and the log says where.
+        `error` is the exception that ends the process, if any. A rank saves only if it writes the checkpoints, if it
+        replaces a writer that may be gone, or if after `error` it may have the only copy. After an error of coxless
+        that can end all ranks, it saves a trained state even without a checkpoint folder or a launcher, and the log
+        says where.
         """
         now, storage = self.machine, self.storage
         ends_all = isinstance(error, CoxlessError) and not isinstance(error, _ENDS_ONE)
@@ -438,7 +460,7 @@ class Context(ABC):
 
     @property
     def saves_for_launcher(self) -> bool:
-        """Whether this rank saves the state in the rescue folder of its `coxless run`: local rank 0, or every shard."""
+        """Whether this rank is local rank 0 or a shard: those save the state in their `coxless run`'s rescue folder."""
         return self.siblings.is_sharded or variable("LOCAL_RANK", os.environ) == "0"
 
     def _is_deputy(self, error: BaseException) -> bool:

@@ -29,9 +29,10 @@ LONGEST_BACKOFF = 5.0
 
 
 def vote(context: Context) -> Event:
-    """Vote on whether this iteration has succeeded, wait until the crew agrees on the next one, and return `Decided`.
+    """Vote on whether this iteration has succeeded, wait until the ranks agree on the next, and return `Decided`.
 
-    If the job has ended without this rank, return `Behind` to finish from a final checkpoint, or raise.
+    The first vote joins the crew. If the job has ended without this rank, return `Behind` if a final checkpoint lets it
+    finish its script alone. Otherwise raise CrewEndedError, or an error of `recovery.too_late`.
     """
     now, before = context.machine, context.iteration
     iteration = context.crew.iteration
@@ -102,10 +103,10 @@ def _cast_vote(context: Context, advance: Callable[[], Iteration]) -> Iteration:
 
 
 def _stake(now: machine.State) -> int:
-    """Return a score of what the job would lose if this rank were evicted.
+    """Return a score of what the job would lose with this rank. If there is a choice, a lower score is evicted first.
 
-    That is the global step of its training state (0 for an initial or unusable one), plus 1 if the script is at its end
-    and this rank writes the results.
+    It is the global step of this rank's training state (0 for an initial or unusable one), plus 1 if the script is at
+    its end and this rank writes the logs and files.
     """
     brings = now.position if now.freshness in (Freshness.STALE, Freshness.CURRENT) else 0
     return brings + (now.kind is Kind.CLOSE and now.owner == now.rank)
@@ -120,7 +121,10 @@ def _back_off(context: Context) -> None:
 
 
 def meet(context: Context) -> Event:
-    """Rendezvous: create a new process group, all-gather the ranks' statuses in it, and return them as event `Met`."""
+    """Rendezvous: create a new process group, all-gather each rank's `Status` in it, and return those in event `Met`.
+
+    A `Status` says where the rank's script is, and how up to date its training state is.
+    """
     now = context.machine
     context.count_attempt()
     if now.kind is not Kind.CLOSE:
@@ -199,7 +203,8 @@ def sync(context: Context) -> Event:
 def _tell_of_losses(context: Context) -> None:
     """Warn if steps were lost, if some ranks end their loop early, or if a joining rank takes over the logging.
 
-    The last matters because the variables of that rank's script have begun anew.
+    The last matters because that rank's script has just started, so variables such as a best score have lost their
+    values. That warning is left out if the script uses `DataParallel.keep`.
     """
     now, source = context.machine, context.plan.source
     if source.freshness != Freshness.CURRENT and (reached := context.progress.furthest()):

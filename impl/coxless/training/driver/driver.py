@@ -97,8 +97,8 @@ class Driver(Context):
     def leave(self, token: object, by_error: bool) -> None:
         """Handle an early exit from the training loop that `turns` began with `token`; ignore that of an older loop.
 
-        An exception (`by_error`) ends the loop at once. A `break` starts a checkpoint and keeps the final state, but
-        the loop stays open until `settle`, since the script may still reuse its iterator.
+        An exception (`by_error`) ends the loop at once. A `break` starts a checkpoint and keeps the training state for
+        restarted ranks, but the loop stays open until `settle`, since the script may still reuse its iterator.
         """
         if self._loop is token and by_error:
             self.settle(by_error=True)
@@ -155,10 +155,11 @@ class Driver(Context):
         return self.siblings.among(ranks.index(now.rank), len(ranks), now.owner == now.rank)
 
     def together(self, kind: Kind, work: Callable[[], Any]) -> Any:
-        """Call `work` on all ranks, retry it on the survivors of a failure, and return its result.
+        """Run `work`, which may use collectives, and return its result. All ranks call this at the same place.
 
-        `kind` says which method of `DataParallel` this is for: `evaluate`, `once` or a sum. In a loop body, the result
-        is None if the retry is given up.
+        `kind` says which method of `DataParallel` this is for. After a failure, the survivors retry an `evaluate` or a
+        `once`; in a loop body, the result is None if they give up. A sum waits for the dead rank's restart, or raises
+        IncompleteSumError. If the job has already completed this call, return its recorded result without `work`.
         """
         if (attempt := self.in_body()) is not None:
             result = attempt.between_passes(CALLS[kind], work)

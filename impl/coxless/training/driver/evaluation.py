@@ -71,7 +71,8 @@ class Evaluation:
     def _sums(self, numbers: list[int], counted: int) -> tuple[list[Tensor], Any]:
         """Evaluate the batches with the indices `numbers`, and add up the results of the first `counted` of them.
 
-        Return one float64 sum for each leaf of the function's result, and that result's pytree structure.
+        The rest are padding: they show the result's shapes, and give FSDP's ranks equally many forward passes. Return
+        one float64 sum for each leaf of the function's result, and that result's pytree structure.
         """
         modes = [(module, module.training) for module in self._model.modules()]
         batches = [list(self._batches[number]) for number in numbers]

@@ -60,7 +60,8 @@ class Gathers:
     def _own_gradient(self, rows: slice | None, shape: torch.Size, gradient: Tensor) -> Tensor:
         """All-reduces the gradient of a gathered tensor, and returns that of this rank's input, which has `shape`.
 
-        `rows` locates that input in the gathered tensor. With None it was left out, and its gradient is zero.
+        `rows` locates that input in the gathered tensor. It is None if this rank has no part of the batch, and the
+        result is then zero. Raises RuntimeError if `step.weight` is 0 although those rows have a gradient.
         """
         weight = 0.0 if rows is None else checked_weight(self._step.weight)
         self.weights.add(weight)
@@ -78,12 +79,12 @@ class Gathers:
 
 
 def _gather_rows(participants: Participants, tensor: Tensor, *, counts: bool) -> tuple[dict[int, int], Tensor]:
-    """All-gather `tensor` along dimension 0. Return (each rank's first row, the gathered tensor).
+    """All-gather `tensor` along dimension 0. Return ({global rank: index of its first row}, the gathered tensor).
 
-    The former maps a global rank to a row index in the latter. If `counts` is false, this rank contributes no rows.
+    If `counts` is false, this rank contributes no rows.
 
     Raises:
-        StateMismatchError: The ranks' tensors differ in more than their length.
+        StateMismatchError: The ranks' tensors differ in dtype, in the shape of a row, or in `requires_grad`.
         CollectiveError: A rank is gone.
     """
     group, kind = participants.group, f"{tensor.dtype} with rows of shape {tuple(tensor.shape[1:])}"

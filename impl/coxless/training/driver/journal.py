@@ -53,7 +53,7 @@ def as_in_the_script(state: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def scalars(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the values that are numbers, strings or None: those are small enough to be recorded with each loop."""
+    """Return the entries that are numbers, strings or None, which are small enough to keep for each completed loop."""
     return {name: each for name, each in values.items() if isinstance(each, int | float | str | None)}
 
 
@@ -61,7 +61,10 @@ class FinalState:
     """The training state at the end of a trainer call, kept for a rank that dies in the code after that call."""
 
     def __init__(self, state: Mapping[str, Any]) -> None:
-        """Keeps `state`, as a copy on the CPU if it is small. Raises TypeError if it cannot be serialized."""
+        """Keeps the state dict `state`: a CPU copy up to `COPIED_BYTES`, and otherwise references to its tensors.
+
+        Raises TypeError if it cannot be serialized.
+        """
         self._shape, tensors = pack(state)
         self.copied = sum(tensor.nbytes for tensor in tensors) <= COPIED_BYTES
         self._tensors = [tensor.to("cpu", copy=True) for tensor in tensors] if self.copied else tensors
@@ -72,7 +75,11 @@ class FinalState:
         return [] if self.copied else [*map(version_of, self._tensors), sampled_digest(self._tensors)]
 
     def state_dict(self) -> dict[str, Any] | None:
-        """Return the kept training state; None if it was too large to copy, and the script has changed it since."""
+        """Return the kept training state; None if it was too large to copy, and a write to its tensors is detected.
+
+        The check uses torch's version counters and a checksum of each tensor's start. So it can miss a partial write
+        through `.data`.
+        """
         return unpack(self._shape, self._tensors) if self._versions_now() == self._versions else None
 
 
@@ -87,10 +94,11 @@ class Journal:
         self._after_loop: dict[str, tuple[Tensor, Tensor]] = {}  # by name: the tensor, and its backup
 
     def keep_weights(self, contents: Contents) -> None:
-        """Backs up the model's parameters and buffers at the end of a training loop.
+        """Backs up the model's parameters and buffers at the end of a training loop, for `added_to`.
 
-        Frozen parameters are left out if they total over `FROZEN_BODY` bytes. The backup of the trained ones fits into
-        the memory that their gradients have freed.
+        The script may swap in other weights before its next loop. Frozen parameters are left out if they total over
+        `FROZEN_BODY` bytes. The backup of the trained ones needs no more memory than their gradients, which are freed
+        when the loop ends.
         """
         self.drop_weights()
         parameters = contents.parameters()
@@ -101,15 +109,16 @@ class Journal:
         self._after_loop = {name: (each.detach(), backups[id(each)]) for name, each in named.items()}
 
     def drop_weights(self) -> None:
-        """Free the backup of the model's tensors from the last training loop's end. Call it as the next one begins."""
+        """Free the backup of the model's tensors that `keep_weights` has made. Call it as the next loop begins."""
         held, self._after_loop = [each for each, _ in self._after_loop.values()], {}
         end_copy_on_write(held)
 
     def find(self, call: int, kind: Kind, total: int) -> int | None:
-        """Return the index of the completed call that matches the script's call number `call`, or None.
+        """Return the index of the job's completed trainer call that the script's present call repeats, or None.
 
-        It must have the same `kind` and `total` (a loop's last global step). Only a loop can match a later entry than
-        `call`, since a script that has loaded a checkpoint of its own may leave out earlier loops.
+        `call` is the number of calls that the script has completed. The entry must have the same `kind` and `total`
+        (the global step at which a loop is to end; otherwise 0). Only a loop can match an entry after index `call`,
+        since a script that has loaded a checkpoint of its own may leave out earlier loops.
         """
         ahead = self.entries[call:] if kind is Kind.LOOP else self.entries[call : call + 1]
         return next((call + at for at, each in enumerate(ahead) if (each.kind, each.total) == (kind, total)), None)
@@ -142,9 +151,10 @@ class Journal:
         return None if state is None else self.added_to(state | {"final": True})
 
     def read(self, parcel: dict[str, Any]) -> None:
-        """Replace the completed trainer calls by those in `parcel`, a state dict from a peer or a checkpoint.
+        """Replace the completed trainer calls, such as loops, by those in `parcel`, a peer's or a checkpoint's state.
 
-        `parcel` stays in `pending` while the script skips those calls. This rank's own final state is dropped.
+        `parcel` is kept as `pending`: while the script skips those calls, `recovery.skip` loads the weights and the
+        rest of the state from it. `final`, this rank's state from the end of its own last call, is dropped.
         """
         self.entries = [Entry(*entry) for entry in parcel.get("calls", ())]
         self.pending, self.final = parcel, None

@@ -10,7 +10,10 @@ class Loop[T](Iterator[T]):
     """Wraps a generator to notice a `break` at once, even if a progress bar keeps the generator alive."""
 
     def __init__(self, items: Generator[T], left: Callable[[bool], None]) -> None:
-        """Wraps `items`. On an early exit `left` is called, with True if an exception has caused it."""
+        """Wraps `items`. `left` is called when a `for` loop over this object exits before `items` is exhausted.
+
+        Its argument is True if an exception has ended that loop, and False after a `break` or `return`.
+        """
         self._items, self._left = items, left
 
     def __next__(self) -> T:
@@ -25,7 +28,10 @@ class Loop[T](Iterator[T]):
                 raise
 
     def close(self) -> None:
-        """Close the wrapped generator. If it is unfinished, first report the early exit to the `left` callback."""
+        """Close the wrapped generator. If it has begun and not ended, first call the constructor's `left`.
+
+        `left` gets True if an exception is being handled.
+        """
         if self._items.gi_suspended:  # type: ignore[attr-defined]
             self._left(sys.exception() is not None)
         self._items.close()
