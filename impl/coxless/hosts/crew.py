@@ -86,8 +86,8 @@ class CrewOfHosts:
     ) -> DeviceMesh:
         """Return a device mesh of this host's ranks, over which a model can be sharded. The host is then one replica.
 
-        All ranks of the host call it, before the training, and wait for each other. Unless the script has done so, it
-        creates torch's default process group of these ranks. When one of them dies, all have to be restarted.
+        All ranks of the host call it before the first `advance` or training loop. Unless the script has done so, it
+        waits for them and creates torch's default process group of them. When one dies, all have to be restarted.
 
         Args:
             device_type: Such as "cuda" or "cpu". It chooses the backend.
@@ -116,10 +116,10 @@ class CrewOfHosts:
         return init_device_mesh(device_type, sizes, mesh_dim_names=None if names is None else tuple(names))
 
     def _assemble(self) -> str:
-        """Wait for all ranks of this host, and return a name for a rendezvous of their current processes.
+        """Wait for all ranks of this host, and return a key prefix under which they can rendezvous in the host's store.
 
-        The name is the same on all of them, and is never given to other processes. Raises CoxlessError if this crew has
-        advanced already.
+        It is the same on all of them, and new in each call, so restarted ranks never meet under an old one. Raises
+        CoxlessError after this crew's first `advance`.
         """
         if self.iteration is not None:
             raise CoxlessError("this crew has advanced already: shard the model and make its DataParallel before that")
@@ -145,8 +145,8 @@ class CrewOfHosts:
 
         Args:
             ok: This rank's step worked.
-            holds: Whether this rank has the up-to-date training state although `ok` is False. By default it has if it
-                had before the step.
+            holds: Whether this rank has the up-to-date training state although `ok` is False. By default: whether it
+                had that state before the step.
 
         Raises:
             IterationTimeoutError: The call may be repeated.
@@ -201,10 +201,11 @@ class CrewOfHosts:
         return None
 
     def _round(self, yes: bool, deadline: float) -> Iteration:
-        """Vote yes or no, as `yes` says, in the crew of this host's ranks, and return that crew's next iteration.
+        """Advance the crew of this host's ranks with the vote `yes`, and return that crew's next iteration.
 
-        Its `holders` is True for each rank that also took part in the previous vote, whatever its training state. While
-        the host's leader waits, it passes faults of other hosts on to its ranks. `deadline` is on time.monotonic().
+        There `committed` says whether all voted yes, and `holders` which ranks were also in the previous iteration,
+        whatever their training state. While local rank 0 waits, it passes faults of other hosts on to this host's
+        ranks, which may still be blocked in a collective. `deadline` is on time.monotonic().
         """
         while True:
             crew = self._membership.crew
@@ -221,7 +222,7 @@ class CrewOfHosts:
     def _relay(self, trouble: str) -> None:
         """Publish `trouble`, the reason why the current iteration cannot complete, to this host's other ranks.
 
-        It does nothing except on the host's leader (local rank 0).
+        Their `trouble()` then returns it. It does nothing except on the host's leader (local rank 0).
         """
         if (crew := self._membership.crew) is not None and crew.iteration is not None:
             self._local.publish(_TROUBLE, f"{crew.iteration.number} {trouble}".encode("ascii", "replace").decode())
@@ -258,7 +259,7 @@ class CrewOfHosts:
         return decision
 
     def _resign(self, deadline: float) -> None:
-        """Take this host out of the job's crew, and wait until it has all its ranks.
+        """Take this host out of the job's crew, and wait until all its local ranks are present, so that it can rejoin.
 
         Raises IterationTimeoutError at `deadline`, on time.monotonic(), and CrewEndedError if a rank will not come back
         or has not within `join_timeout`.
@@ -301,7 +302,8 @@ class CrewOfHosts:
     def trouble(self) -> str | None:
         """Return why the current iteration cannot complete, such as a dead rank, or None if no reason is known.
 
-        Only the host's leader (local rank 0) asks the job's store.
+        Each rank checks its own host. Only the host's leader (local rank 0) asks the job's store about other hosts: the
+        other ranks learn of those faults once the leader has passed them on.
         """
         if self.iteration is None:
             return None
@@ -318,10 +320,10 @@ class CrewOfHosts:
         return trouble and trouble.replace("rank", "host")
 
     def await_return(self, ranks: Iterable[int], timeout: timedelta) -> frozenset[int]:
-        """Wait until the hosts of these ranks are back with all their ranks: see `coxless.Crew.await_return`.
+        """Wait at most `timeout` for the hosts of these global ranks to ask to rejoin: see `coxless.Crew.await_return`.
 
-        Only `coxless run --sharded` tells the job's store that a host has ended for good. Under another launcher, such
-        a host is waited for until `timeout`.
+        A host asks once it has all its ranks. Only `coxless run --sharded` tells the job's store that a host has ended
+        for good. Under another launcher, such a host is waited for until `timeout`.
 
         Returns:
             The ranks that have not come. Empty if the crew has gone on to a later iteration, or if this host has lost a
@@ -344,7 +346,7 @@ class CrewOfHosts:
     def _beat_and_find_missing_rank(self) -> bool:
         """Send a heartbeat, and return whether a rank of this host is gone. False if the host's store does not answer.
 
-        Unlike `trouble()`, it does not report a live rank that has merely stopped waiting.
+        It judges by heartbeats alone. `trouble()` would also report a live rank that has voted that its step failed.
         """
         self.send_heartbeat()
         assert self._local.iteration is not None
@@ -360,8 +362,9 @@ class CrewOfHosts:
     def evict_after(self, timeout: timedelta | None) -> None:
         """Set how long a hung rank or host may keep the others waiting in `advance` before they evict it.
 
-        The hung rank's supervisor then ends it, and its whole host is out of the job until that rank is back. The value
-        is capped at half the timeout of `advance`, which must outlast the hang. None: nobody is evicted, as at first.
+        `coxless run` ends the hung rank, and its whole host is out of the job until that rank is back. The value is
+        capped at half the timeout of `advance`, so that the eviction comes before that timeout. With None, the initial
+        setting, nobody is evicted.
         """
         seconds = math.inf if timeout is None else min(timeout, self._local.timing.timeout / 2).total_seconds()
         self._membership.evict_after(seconds)
@@ -376,7 +379,8 @@ class CrewOfHosts:
     def publish(self, name: str, value: str) -> None:
         """Publish the text `value` under `name` in the job's store, where any rank can read it with `published`.
 
-        If the store loses its data, the text is written again only if a host's leader (local rank 0) published it.
+        On a host's leader (local rank 0) that has joined the job, this is `coxless.Crew.publish`, which writes the text
+        again if the store loses its data. Any other rank tries one write, and only logs a failure.
         """
         if self._membership.crew is not None:
             self._membership.crew.publish(name, value)

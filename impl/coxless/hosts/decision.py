@@ -33,7 +33,7 @@ def encode(iteration: Iteration, previous: Iteration | None) -> str:
 
 
 def encode_error(error: CoxlessError) -> str:
-    """Encode an error that a host's leader got as JSON, so that `decode` raises it on each rank of the host.
+    """Return JSON for an error of a host's leader (local rank 0), so that `decode` raises it on each rank of the host.
 
     An error of a class that is not in `_ERRORS` is raised there as a plain CoxlessError.
     """

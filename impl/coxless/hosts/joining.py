@@ -31,20 +31,20 @@ def join(
     local_world_size: int | None = None,
     **durations: Unpack[Durations],
 ) -> CrewOfHosts:
-    """Join a two-level crew, in which one rank per host speaks for that host in the job's store.
+    """Join a two-level crew: each host's ranks vote among themselves, and one of them votes for the host in the job.
 
     It does not wait for the other ranks: the first iteration does.
 
     Start the ranks of each host as a job of their own, with `coxless run -n 8 train.py`. That gives them their local
     store, and numbers them from 0. All hosts need the same number of ranks.
 
-    As in `coxless.join`, environment variables override the arguments. COXLESS_MIN_RANKS counts the ranks of all
-    hosts, and is rounded up to whole hosts.
+    As in `coxless.join`, environment variables override `durations` and `min_hosts`. COXLESS_MIN_RANKS counts the ranks
+    of all hosts, and is rounded up to whole hosts.
 
-    A host may be any ranks that share a local store, such as a rack. `crew.rank` is the global rank. An iteration costs
-    two advances on the local store, and one by the host's leader (local rank 0) on the job's store. Every rank still
-    connects to the job's store, for the process group of all ranks. With COXLESS_TRACE=DIR the leaders record their
-    part of the protocol in DIR/hosts. After Ctrl-C in an advance, a rank has to leave and join again.
+    A host may be any ranks that share a local store, such as a rack. `crew.rank` is the global rank. A fault-free
+    iteration costs two advances on the local store, and one by the host's leader (local rank 0) on the job's store.
+    Every rank still connects to the job's store, for the process group of all ranks. With COXLESS_TRACE=DIR the leaders
+    record their part of the protocol in DIR/hosts. After Ctrl-C in an advance, a rank has to leave and join again.
 
     Args:
         store: The job's store, or its address: the same for all hosts.

@@ -41,7 +41,7 @@ class Lane:
 
     @property
     def iteration(self) -> Iteration | None:
-        """The latest iteration, with one participant for each replica."""
+        """The latest iteration, with each host (a replica of the model) as one participant; None before the first."""
         whole = self._crew.iteration
         if whole is not None and whole is not self._last[0]:
             of_lane = whole._replace(
@@ -58,7 +58,7 @@ class Lane:
         return tuple(member._replace(rank=member.rank // self._lanes) for member in ranks[:: self._lanes])
 
     def advance(self, ok: bool = True, *, holds: bool | None = None) -> Iteration | None:
-        """Vote on this rank's step, and return the next iteration, with one participant for each replica.
+        """Vote on this rank's step, and return the next iteration, with each host (replica) as one participant.
 
         `ok` says whether the step worked, and `holds` whether this rank has the up-to-date training state. For the
         rest, see `CrewOfHosts.advance`.
@@ -72,7 +72,10 @@ class Lane:
         return frozenset(rank // self._lanes for rank in away)
 
     def expect_no_update(self) -> None:
-        """Declare that this iteration is not meant to update the model, so that it is not reported as a failed one."""
+        """Declare that this iteration is not meant to update the model, as when a `break` ends the loop.
+
+        The log and `coxless status` then do not count it as a failed update. Does nothing except on local rank 0.
+        """
         if self.leader is not None:
             self.leader.expect_no_update()
 

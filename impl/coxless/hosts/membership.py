@@ -48,7 +48,8 @@ class Membership:
     def decide(self, ok: bool, holds: bool, deadline: float) -> str:
         """Agree on the next iteration with the other hosts' leaders, and return it as text for this host's ranks.
 
-        It joins the job first if necessary. An error that ends the job is returned as text too.
+        Only the host's leader (local rank 0) calls it, and joins the job first if necessary. Any CoxlessError but the
+        two below is returned as text too, so that `decision.decode` raises it on all ranks of the host.
 
         Args:
             ok: Whether the step worked on all ranks of this host.
@@ -138,8 +139,8 @@ class Membership:
     def mark_dead(self, member: Member) -> None:
         """Write to the job's store that a host is dead, so that the other hosts need not wait for a heartbeat timeout.
 
-        `member` identifies the host's leader (local rank 0). If that process is alive, this is only a false suspicion,
-        which the protocol tolerates.
+        `member` is the process of that host's leader (local rank 0), with the host's index as its rank. The call is
+        safe even if that process is alive: the protocol tolerates false suspicions. A failed write is only logged.
         """
         self.set_best_effort(keys.heartbeat(member), DEAD)
 
@@ -179,9 +180,10 @@ def _log_changes(iteration: Iteration) -> None:
 
 
 def evict_after(crew: Crew, seconds: float) -> None:
-    """Make `crew` evict a member whose training loop keeps it waiting for `seconds`. Infinity turns that off.
+    """Make this rank evict a member of `crew` whose training loop hangs for `seconds` while this rank waits for it.
 
-    A finite limit is also published, so that `coxless run` knows when this rank's own loop counts as hung.
+    A loop hangs while it makes no call of the crew. Infinity turns eviction off. A finite limit is also published, so
+    that `coxless run` knows when this rank's own loop counts as hung.
     """
     look_every = min(0.5, crew.timing.heartbeat_timeout.total_seconds() / 10)
     driver_of(crew).peers.evictions.policy = EvictionPolicy(look_every, min(WARN_AFTER, seconds / 2), seconds)

@@ -45,7 +45,7 @@ Steps = Generator[Request, Any, str]
 def enter() -> Steps:
     """Join this host to the job as a new member without training state, by yielding `Request`s for the caller to run.
 
-    The generator returns the host's first iteration, or a final error, as the JSON text that `decision.decode` reads.
+    The generator returns the host's first iteration, or a fatal error, as the JSON text that `decision.decode` reads.
     """
     while True:
         yield Resign()
@@ -56,9 +56,10 @@ def enter() -> Steps:
 def advance(ok: bool, holds: bool) -> Steps:
     """Cast one joint vote of this host's ranks on an iteration, by yielding `Request`s for the caller to run.
 
-    `ok` says whether this rank's step worked, and `holds` whether it has the up-to-date training state. The host votes
-    for either only if each of its ranks does. If a rank of the host has come or gone, the host rejoins the job instead.
-    The generator returns the next iteration, or a final error, as the JSON text that `decision.decode` reads.
+    `ok` says whether this rank's step worked, and `holds` whether it has the up-to-date training state. The host's vote
+    is the logical AND of each over its ranks. If a rank of the host has come or gone, the host rejoins the job instead,
+    without training state. The generator returns the next iteration, or a fatal error, as the JSON text that
+    `decision.decode` reads.
     """
     all_ok = yield Round(ok)
     all_hold = (yield Round(holds)) if all_ok is False else all_ok
@@ -72,8 +73,9 @@ def advance(ok: bool, holds: bool) -> Steps:
 def _decide(*, ok: bool, holds: bool) -> Generator[Request, Any, str | None]:
     """Have local rank 0 agree on the next iteration with the other hosts, and share that among this host's ranks.
 
-    `ok` says whether the step worked on all of them, and `holds` whether all have the training state. Returns the
-    encoded iteration once each rank has it, or None if a rank of this host has come or gone meanwhile.
+    `ok` says whether the step worked on all ranks of this host, and `holds` whether all have the training state. The
+    generator yields `Request`s for the caller to run. It returns the encoded iteration once each rank has it, or None
+    if a rank of this host has come or gone meanwhile.
     """
     decision: str | None = yield Decide(ok, holds)
     while True:

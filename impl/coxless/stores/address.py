@@ -25,12 +25,15 @@ class TcpAddress:
 
     @property
     def is_local(self) -> bool:
-        """Whether the host is this machine's loopback interface."""
+        """Whether the host is "localhost" or a loopback IP address. False for this machine's own name."""
         return is_loopback(self.host)
 
 
 def normalized(address: str) -> str:
-    """Return the address without surrounding space or a trailing slash, and with its scheme in the registered case."""
+    """Return the address without surrounding space, and with its scheme spelled as registered ("TCP" becomes "tcp").
+
+    Trailing slashes are removed too, unless the address has a query string.
+    """
     address = address.strip()
     scheme, separator, rest = address.partition("://") if "://" in address else ("", "", address)
     if "?" not in rest:  # else the slash belongs to an option
@@ -53,7 +56,10 @@ def parse(address: str) -> Address:
 
 
 def is_local(address: str) -> bool:
-    """Whether the address names a store on this machine, judged by its text. False for an invalid address."""
+    """Whether the store at `address` is reached over loopback, judged by the text alone.
+
+    False for this machine's own name, for file://, which other machines may see too, and for an invalid address.
+    """
     try:
         return parse(address).is_local
     except ValueError:
@@ -75,7 +81,10 @@ def redacted(address: str) -> str:
 
 
 def not_an_address(address: str, why: str) -> ValueError:
-    """Return a ValueError that rejects `address` for the reason `why`. Only `address` is redacted in its message."""
+    """Return a ValueError that rejects `address` for the reason `why`.
+
+    The message omits the address's login and query string, but has `why` as it is: keep passwords out of that.
+    """
     return ValueError(f"{redacted(address)!r} is not the address of a store: {why}")
 
 
@@ -99,7 +108,7 @@ def host_and_port(text: str, default: int | None = None) -> TcpAddress | None:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether `host` is "localhost" or a loopback IP address. No name is resolved."""
+    """Whether `host` is "localhost", an IPv4 address that begins with 127, or ::1. No name is resolved."""
     if _is_v6(host):
         return ipaddress.IPv6Address(host) == ipaddress.IPv6Address("::1")
     return host.lower() == "localhost" or re.fullmatch(r"127(\.[0-9]+)+", host) is not None

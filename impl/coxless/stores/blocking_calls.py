@@ -57,7 +57,7 @@ class Attempt[T]:
         self._close_if_abandoned()
 
     def abandon(self, close: Callable[[T], object]) -> None:
-        """Give up on the background call: pass its result to `close`, now or when it returns, unless it raises."""
+        """Give up on the background call, which keeps running. Its result, now or later, is passed to `close`."""
         self._close.append(close)
         self._close_if_abandoned()
 

@@ -60,7 +60,7 @@ def store_from_env(*, timeout: timedelta = CONNECT_TIMEOUT, environment: Mapping
     """Return the store that the launcher of this process has chosen.
 
     - If COXLESS_STORE is set, as by `coxless run`: the store at that address.
-    - Under torchrun: the store of its agent, which outlives the ranks.
+    - Under torchrun (TORCHELASTIC_USE_AGENT_STORE=True): the store of its agent, which outlives the ranks.
     - Else: one that rank 0 runs in its own process, at MASTER_ADDR:MASTER_PORT.
 
     Raises ValueError if the environment names no store, and what `connect` and `embedded_store` raise.
@@ -127,7 +127,7 @@ def refuse_unfit(store: Store, *, timeout: timedelta = CONNECT_TIMEOUT) -> None:
     """Check that the protocol can run on a store. For a TCPStore this takes a few requests, on a new connection.
 
     Raises:
-        UnfitStoreError: The store lacks a guarantee that the protocol needs.
+        UnfitStoreError: The store lacks a guarantee that the protocol needs, or its class is not registered.
         StoreUnreachableError: The store's server does not answer within `timeout`.
     """
     base, kind = base_of(store), kind_of(store)

@@ -80,7 +80,7 @@ class Connection:
             store: The store to clone.
             limit: How long connecting may take.
             outage: Logs outages of the store. Connections that share it log each one once.
-            world_size: How many ranks use the store.
+            world_size: How many ranks use the store. Above 64, replies may take longer, and reconnects are staggered.
 
         Raises:
             StoreUnreachableError: No server answered within `limit`.
@@ -165,7 +165,7 @@ class Connection:
     def set(self, key: str, value: str) -> None:
         """Set the key, without confirmation: a broken connection shows only in the next operation that has a reply.
 
-        That is so even on a store whose own `set` has a reply: the protocol and its model assume an unconfirmed `set`.
+        That is so even on a store whose own `set` has a reply: the protocol and its formal model assume none.
         """
         with contextlib.suppress(ConnectionBroken):
             self._call(self.store.set, self.prefix + key, value)
@@ -187,7 +187,8 @@ class Connection:
         """Return the value, or None if the key is missing.
 
         It is a compare_set with a value that no key holds: one round trip that neither blocks nor creates the key.
-        While the store refuses writes, it breaks the connection and raises ConnectionBroken, as in an outage.
+        While the store refuses writes, it breaks the connection and raises ConnectionBroken, as in an outage: no
+        heartbeat can be written then, so all ranks would look dead.
         """
         if self._refuses_writes():  # treat it as an outage: without heartbeat writes, all ranks would look dead
             self.broken = True
@@ -236,7 +237,7 @@ class Connection:
 
     @property
     def barrier_kind(self) -> str:
-        """The kind of barrier in use: `keys.COMMAND` if the store's is one operation, else `keys.EMULATED`."""
+        """`keys.COMMAND` if `barrier` is one operation of the store; `keys.EMULATED` if it uses add, wait and set."""
         return keys.COMMAND if self._native_barrier else keys.EMULATED
 
     def agree_on_barrier(self) -> None:
@@ -273,7 +274,7 @@ class Connection:
     def read_surely(self, key: str) -> str | None:
         """Return the key's value, or None only if the key is really missing.
 
-        `read` mistakes the sentinel value `keys.PROBE` for a missing key. Telling them apart costs another round trip.
+        `read` also returns None for a key that holds its sentinel `keys.PROBE`. Ruling that out costs a round trip.
         """
         value = self.read(key)
         if value is None and self._call(self.store.check, [self.prefix + key]):
@@ -338,8 +339,8 @@ class Connection:
         """Break the connection, which unblocks the call in flight. The watchdog calls this from its own thread.
 
         Args:
-            silent: The seconds without an answer, or 0 if the reason is another. Nothing happens if the server is known
-                to be slow and is allowed that long (`Guard.slack`).
+            silent: For how many seconds an overdue call has had no reply; 0 breaks the connection in any case. Nothing
+                happens if a server that is known to be slow is allowed more than that (`Guard.slack`).
         """
         if 0.0 < silent < self._slack():
             return
@@ -415,7 +416,10 @@ class Connection:
         return self
 
     def store_moved(self, where: str) -> None:
-        """Stop logging outages, as the store has moved to the address `where`. A current one is logged as over."""
+        """Stop logging outages, since the store has moved to the address `where`. An ongoing outage is logged as over.
+
+        It does not reconnect.
+        """
         self._outage.moved(where)
 
     def _hold_off(self) -> None:

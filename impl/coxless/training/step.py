@@ -41,8 +41,8 @@ class StepWork(Protocol):
     def failed(self, error: BaseException) -> bool:
         """Returns whether to suppress an exception from `with step:`, and retry the step.
 
-        The script's own `Exception` fails the attempt and is suppressed, unless `on_error` is "leave". A CoxlessError
-        and Ctrl-C are never suppressed.
+        The script's own `Exception` fails the attempt and is suppressed, unless `DataParallel` has `on_error="leave"`.
+        A failed collective's exit from the block is always suppressed, and a CoxlessError or Ctrl-C never.
         """
 
 
@@ -104,7 +104,7 @@ class Step:
         return self.index == 0 if self._work is None else self._work.place[2]
 
     def shard(self, batch: torch.Tensor) -> torch.Tensor:
-        """Returns this rank's slice of a global batch, and weights the rank's gradient by the slice's length."""
+        """Returns this rank's slice of a global batch along dimension 0, and sets `weight` to the slice's length."""
         part = shard(batch, self.index, self.size)
         self.weigh(len(part), len(batch))
         return part
@@ -114,8 +114,9 @@ class Step:
     ) -> Iterator[Any]:
         """Cuts this rank's part of a batch into pieces of at most `max_samples`, for one backward pass each.
 
-        Call `backward` on the mean loss of each piece: the gradients add up to that of the whole part. When ranks are
-        missing and this rank's part grows, it gets more pieces, and so needs no more memory.
+        Call `backward` on the mean loss of each piece, without dividing it: hooks scale each piece's gradient, so that
+        the sum is the gradient of the whole part's mean loss. When ranks are missing and this rank's part grows, it
+        gets more pieces, and so needs no more memory.
 
         Args:
             batch: A tensor, or tuples, lists and dictionaries of tensors. None gives no piece.
@@ -141,11 +142,12 @@ class Step:
             step.report(loss=loss, late=time.time() > deadline)
 
         `trainer.reported` has them once this update is committed: in the next loop body, at the observer's event
-        "applied", and after the loop. Unlike `DataParallel.sum`, this never waits for a dead rank. A body that is
-        retried reads the same totals again, and no body follows the last update.
+        "applied", and after the loop. Unlike `DataParallel.sum`, this never waits for a dead rank. A retried body reads
+        the same totals again. Those of the last update reach no body of this loop.
 
         Call it before `step.average()`. The ranks may report different names. If a rank reports a name several times in
-        a step, its mean is over all these numbers, and a micro-batch counts by its weight.
+        a step, its mean is over all these numbers, each weighted by its micro-batch's share if it was reported within
+        `micro_batches`.
 
         Args:
             numbers: By name: a real number, a bool, or a tensor with one element.
@@ -168,14 +170,15 @@ class Step:
         The parts are in the order of `step.index`, as `shard` cuts them, and may differ in length. Each rank may
         compute the loss of the global batch, or the mean loss of its own samples. Neither needs further scaling.
 
-        All ranks call it at the same places, inside `with step:`, and all call `backward()`, also one without samples.
-        If a rank dies, the block is exited and the step is retried. Set `step.weight` before the backward pass. In such
-        a step the gradient all-reduce does not overlap with the backward pass.
+        All ranks call it at the same places, inside `with step:`, and all call `backward()`, even a rank that has no
+        samples. If a rank dies, the block is exited and the step is retried. Set `step.weight` before the backward
+        pass. In such a step the gradient all-reduce does not overlap with the backward pass.
 
         Raises:
-            RuntimeError: It is called outside of `with step:`, within a micro-batch, or for the first time after a
-                backward pass.
+            RuntimeError: It is called outside of `with step:`, or within a micro-batch; or the step's first call comes
+                between a backward pass and `step.average()`.
             ValueError: The tensor has no dimension.
+            TypeError: The model is sharded.
             StateMismatchError: The tensors of the ranks differ in their other dimensions, dtype or `requires_grad`.
         """
         assert self._work is not None
@@ -184,7 +187,8 @@ class Step:
     def weigh(self, own: int, whole: int) -> None:
         """Sets this rank's weight in the gradient average to `own`, its number of samples.
 
-        `whole` is the number of samples in the global batch.
+        `whole` is the number of samples in the global batch. It predicts the sum of all ranks' weights, which must be
+        known for gradients to be sent during the backward pass.
         """
         self.weight = float(own)
         self._cut = self.weight, float(whole)
@@ -196,7 +200,7 @@ class Step:
 
         Args:
             samples: A description of the dataset, the same on all participants.
-            length: The number of samples in an IterableDataset, as soon as it is known.
+            length: The number of samples in an IterableDataset; 0 while that is unknown, and for other datasets.
         """
         if not self.samples:
             self.samples, self.length = samples, length
@@ -204,7 +208,8 @@ class Step:
     def whole(self) -> float:
         """Returns the sum of all ranks' weights in the gradient average, usually the global batch size; 0 if unknown.
 
-        The sum is predicted without communication, on the assumption that all ranks set `weight` as this one does.
+        This is a prediction, without communication: the global batch size given to `shard` or `weigh`, or else `size`,
+        for a `weight` of 1 on each rank. It is 0 once `weight` is changed otherwise, as by `micro_batches(weight=...)`.
         """
         if self._cut is None:
             return float(self.size) if self.weight == 1 else 0.0
@@ -217,12 +222,14 @@ class Step:
         Before the call, each rank has its own gradients. Afterwards they are the same on all ranks, and can be clipped
         or unscaled. Either all ranks call this, or none. Set `step.weight` (this rank's weight in the average) and
         `step.metric` (for ReduceLROnPlateau) first, and call `step.report` first. If the all-reduce fails, this rank
-        keeps its own gradients, and the step is rolled back and retried after the loop body.
+        keeps its own gradients, and the step is rolled back and retried after the loop body. Inside `with step:` the
+        failure exits the block. Outside of one, the call may first wait for a dead rank: see `DataParallel.sum`.
 
-        The model's buffers stay this rank's own until the loop body ends. The global random generators are seeded anew,
-        so ranks with the same seed draw the same numbers from here on, such as noise for the gradients.
+        The model's buffers stay this rank's own until the loop body ends. With `seed_generators`, the global random
+        generators are seeded anew, so ranks with the same seed draw the same numbers from here on, such as noise for
+        the gradients.
 
-        With `again`, gradients that were averaged before are averaged again, to include later backward passes.
+        A second call in a step does nothing, unless `again` is true: it then averages anew, with later backward passes.
         """
         if self._work is not None:
             self._work.average(again=again)

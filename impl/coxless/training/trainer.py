@@ -140,9 +140,9 @@ class DataParallel:
             scheduler: One scheduler, or a sequence of them. They step after each committed update.
             scaler: Steps the optimizers, for mixed precision with float16.
             backend: "gloo", "nccl", or a function that makes a process group. Any group but Gloo's is handled like
-                NCCL: it is aborted after a failure, and an update is applied only if every rank reports success.
-                The function gets `store, rank, size, timeout`; its group has `allreduce`, `broadcast` and `abort`.
-                A rank that is alone needs no backend, and only logs it if the backend fails.
+                NCCL: it is aborted after a failure, and an update is applied only if every rank reports success. The
+                function gets `store, rank, size, timeout`; its group has `allreduce`, `broadcast` and `abort`. A rank
+                that is alone needs no backend, so it only logs a backend's failure.
             timeout: How long a collective may take. Choose it longer than anything that one rank does while the others
                 wait, such as an evaluation: a rank that takes longer is evicted.
                 `coxless run --collective-timeout` overrides it.
@@ -152,17 +152,17 @@ class DataParallel:
             max_attempts: After this many failed attempts at one update with the same ranks, `steps` raises
                 AttemptsFailedError, unless one rank is at fault and the others can go on without it. The model is
                 still in memory then: a script that catches the error can save it, or call `steps` again.
-            compare_every: Within this many updates the ranks compare every bit of their weights. Weights above 16 MiB
-                are compared an eighth at a time, and in full before the first checkpoint after each multiple of this
+            compare_every: Within this many updates the ranks compare every bit of their weights. A model above 16 MiB
+                is compared an eighth at a time, and in full before the first checkpoint after each multiple of this
                 number.
-            start_over: Begin again from nothing when every rank that held the state is gone, instead of raising
-                StateLostError.
+            start_over: Restart from step 0 if every rank that held the state is gone and no checkpoint exists, instead
+                of raising StateLostError.
             on_error: What follows an error inside of `with step:`. "retry": the attempt fails on all ranks, and is made
-                again. "leave": this rank gets the error, and the others go on. A sharded model always leaves.
+                again. "leave": this rank gets the error, and the others go on. A sharded model always uses "leave".
             checkpoint: A folder or URL, to which one rank writes checkpoints. When all ranks restart, the job resumes
                 from the most advanced one that any rank finds there. `coxless run --checkpoint` overrides it.
             every: The most updates that are repeated after all ranks have died. A checkpoint is started every
-                `every / 2` updates, and the training waits if writing it takes longer than that many updates.
+                `every / 2` updates, and the training waits if writing it takes longer than `every / 2` updates.
             keep: The number of checkpoints to keep.
             observer: Called on the training thread with the name of an event, the iteration and details.
             check_finite: An update whose gradients are NaN or infinite is tried once more, and then skipped. After
@@ -248,7 +248,7 @@ class DataParallel:
 
     @property
     def position(self) -> int:
-        """The global step: the number of committed updates, skipped ones included. Each adds its `step.positions`."""
+        """The global step. Each committed update, even a skipped one, adds its `step.positions`, by default 1."""
         return self._state.position
 
     @property
@@ -267,19 +267,20 @@ class DataParallel:
         value from the loop's end.
 
         Raises:
-            RuntimeError: No training loop has begun yet. To run a function on one rank there, use `trainer.once`.
+            RuntimeError: No loop, `evaluate` or `once` has run yet. To run a function on one rank there, use `once`.
         """
         return self._driver.place()[2]
 
     def steps(self, total: int) -> Loop[Step]:
         """Yields a `Step` for each attempt at an optimizer update, until the global step (`position`) reaches `total`.
 
-        `break` ends the loop for the whole crew, once all the ranks that have been in the job longest have left it. It
-        rolls nothing back. To take only this rank out of the job, call `crew.leave()` before the `break`.
+        `break` ends the loop for the whole crew if one of the ranks that have been in the job longest executes it, and
+        none of those runs past it. It rolls nothing back. To take only this rank out of the job, call `crew.leave()`
+        before the `break`.
 
         In a script with several loops, a restarted rank skips those that the crew has finished, but runs the code
-        between them. In that code, the trainer's `evaluate` and sums return their earlier results, its `once` does not
-        call the function, and its `first` is false.
+        between them. In that code, the trainer's `evaluate`, `sum`, `mean` and `all_reduce` return their earlier
+        results, `once` does not call its function, and `first` is false.
 
         Call `steps` again with a larger total for another phase, or to retry after an error such as a timeout. An
         attempt that an error has ended is rolled back. But if the ranks were still voting on whether to apply an
@@ -294,11 +295,12 @@ class DataParallel:
         return Loop(steps, partial(self._driver.leave, token))
 
     def turns(self, total: int) -> Loop[Step | None]:
-        """Yields a `Step` for each attempt at an optimizer update, and then None once it has been applied or rejected.
+        """Yields a `Step` for each attempt at an optimizer update, and then None once it is applied or rejected.
 
-        Otherwise it is the same training loop as `steps`, which ends after `total` updates. At None, the next attempt
-        has not begun. Changes to the training state made there count as part of the update: ranks that join receive
-        them, and they are rolled back whenever the update is.
+        Otherwise it is the same training loop as `steps`, up to global step `total`. At None, the next attempt has not
+        begun, and `sum`, `evaluate` and the trainer's other collectives raise RuntimeError. Changes to the training
+        state made there count as part of the preceding update: ranks that join receive them, and they are rolled back
+        whenever the update is.
         """
         token = object()
         return Loop(self._turns(total, token), partial(self._driver.leave, token))
@@ -318,7 +320,7 @@ class DataParallel:
             right = trainer.evaluate(lambda b: (model(b[0]).argmax(1) == b[1]).sum(), test_set, batch_size=256)
 
         All ranks call it at the same place: outside of a loop, or in a loop body before the forward pass or after
-        `step.average()`. They share the batches, with the model in eval mode and without gradients.
+        `step.average()`. Each rank evaluates some of the batches, with the model in eval mode and without gradients.
 
         Args:
             function: Gets a batch, and returns sums over its samples: a number, a tensor, or a tuple or dictionary of
@@ -326,6 +328,11 @@ class DataParallel:
             dataset: A map-style dataset, the same on all ranks.
             batch_size: The most samples in one call of the function.
             options: For torch's DataLoader, such as `collate_fn` and `num_workers`.
+
+        Raises:
+            TypeError: The dataset is not map-style, or the function returns something that is no number or tensor.
+            ValueError: The dataset is empty, `batch_size` is below 1, or the shapes of the function's results vary.
+            RuntimeError: The call comes between a backward pass and `step.average()`.
         """
         driver, participants = self._driver, self._driver.participants
         evaluation = Evaluation(self._state, function, dataset, batch_size, partial(driver.seed, "batch"), options)
@@ -364,7 +371,9 @@ class DataParallel:
         at a deadline, use `Step.report`, which never waits.
 
         Raises:
-            IncompleteSumError: The dead rank has not come back in time.
+            IncompleteSumError: The dead rank has not come back in time, or the others have gone on without this rank.
+                It comes without a wait if the loop body has changed state that cannot be rolled back.
+            RuntimeError: The call comes before any loop, `evaluate` or `once`, or in a body before `step.average()`.
         """
         self._warn_of_the_cost("sum")
         return float(self._sum(torch.tensor(float(value), dtype=torch.float64)))
@@ -470,8 +479,8 @@ class DataParallel:
         """Loads a training state that `state_dict` returned.
 
         Load a checkpoint before the training loop. The crew starts from the most advanced state that any rank has
-        loaded. If a hyperparameter was edited in the script after the state was saved, the new value is used. Where
-        that is not possible, the log says so.
+        loaded. If a hyperparameter was edited in the script after the state was saved, the script's value is used
+        instead of the saved one. Where that is not possible, the log says so.
         """
         machine = self._driver.machine
         self._driver.load(state, holds=machine.holds, resumes=machine.rank < 0)
@@ -482,8 +491,8 @@ def _as_shard(
 ) -> tuple[CrewLike, TrainingState, Storage]:
     """Returns the crew, the training state and the checkpoint storage for this rank's shard of a sharded model.
 
-    That crew has the ranks with the same local rank on all hosts. `parts` are the arguments of `TrainingState`, and the
-    arguments after it are those of `DataParallel`, with `folder` for its `checkpoint`.
+    That crew has the ranks with the same local rank on all hosts. `parts` are the arguments of `TrainingState`.
+    `timeout`, `folder` (`checkpoint`), `keep` and `every` are those of `DataParallel`.
     """
     layout, index, size = Layout(parts[0]), crew.local.rank, crew.local.world.world_size
     layout.check(optimizers_of(parts[1]), index, size)

@@ -22,14 +22,14 @@ class Attachment:
     """
 
     def __init__(self, room: Tensor, *, index: int, size: int, width: int, flags: int) -> None:
-        """Allocates host buffers to exchange the ranks' metadata in a gradient bucket, which is not changed yet.
+        """Allocates CPU buffers to all-gather the ranks' metadata in a gradient bucket. It writes nothing there yet.
 
         Args:
             room: The tail of the bucket, with as many elements as `length` returns.
             index: This rank's index in the group.
             size: The number of participants.
             width: The number of floats that each rank sends to all others.
-            flags: The number of yes-or-no values, each of which is counted over all ranks.
+            flags: The number of booleans that each rank sends. Each is combined over all ranks by logical OR.
         """
         self._room = room
         self._row = struct.Struct(f"={width}d")
@@ -48,13 +48,19 @@ class Attachment:
         return size * width * _DOUBLE + flags
 
     def write(self, row: Sequence[float], flags: Sequence[bool]) -> None:
-        """Writes this rank's metadata, a `row` of floats and `flags`, into the bucket's tail, before the all-reduce."""
+        """Writes this rank's metadata into the tail of a gradient bucket, before the bucket's all-reduce.
+
+        The floats in `row` are all-gathered, and each of `flags` is combined over all ranks by logical OR.
+        """
         self._row.pack_into(self._written, self._first, *row)
         self._written[self._rows :] = bytes(flags)
         self._room.copy_(self._sent, non_blocking=True)  # safe: `_sent` is not changed until `read` has synchronized
 
     def read(self) -> tuple[list[tuple[float, ...]], list[bool]]:
-        """After the all-reduce, returns each rank's row of metadata, and for each flag whether any rank has set it."""
+        """Returns the metadata that the ranks gave to `write`. Call it after the gradient bucket's all-reduce.
+
+        That is each rank's floats, in group order, and for each of the booleans whether it was true on any rank.
+        """
         self._came.copy_(self._room)
         rows = list(self._row.iter_unpack(self._read[_LOWEST : 4 * self._rows : 4]))
         return rows, list(map(bool, self._counts))

@@ -82,7 +82,8 @@ class Averager:
             on_bucket: Called with each bucket's index before it is sent.
             overlap: Whether gradients are sent during the backward pass.
             pool: The memory of earlier buckets, for reuse.
-            is_agreed: False if the ranks may train different parameters until the first `average`, which checks that.
+            is_agreed: Whether the ranks' models are known to have the same structure, such as the same frozen layers.
+                If not, the first `average` compares that in an extra collective.
         """
         self._is_agreed = is_agreed
         self._group, self._state, self._device = group, state, device
@@ -112,7 +113,8 @@ class Averager:
     def overlap(self) -> bool:
         """Whether the gradient all-reduce may overlap with the backward pass.
 
-        It turns False for good if the script changes, or may have changed, gradients or a step's weight after sending.
+        It turns False for good once the script changes `step.weight` after gradients were sent, or may have changed
+        sent gradients other than by a backward pass.
         """
         return self._options.overlap
 
@@ -124,8 +126,8 @@ class Averager:
         """Prepares the gradient average of `step`, and arms the hooks that send gradients during the backward pass.
 
         Call it before each `average`, and before the backward pass if the all-reduce is to overlap with it. `digest` is
-        a checksum of the weights, or None if the ranks do not compare them in this step. `buffers` has the model's
-        buffers from before the forward pass.
+        a checksum of the model's weights, or None if the ranks do not compare them in this step. `buffers` has the
+        model's buffers from before the forward pass, to find those that the step changes.
         """
         self._step, self._digest, self._before, self._in_buckets = step, digest, buffers, False
         self.postponed = None
@@ -148,11 +150,13 @@ class Averager:
 
         Args:
             early: Whether the loop body continues afterwards. The gradients are then copies, not views of the buckets.
-            settings: A 32-bit checksum of the hyperparameters and the script's kept values, which the ranks compare.
+            settings: A 32-bit checksum of the hyperparameters and the values of `DataParallel.keep`.
             report: The numbers of `Step.report`, as `OwnReport.row` encodes them.
-            own_buffers: If any rank's loop body continues, keep this rank's model buffers until `sync_buffers`.
-            agree: Called after the collectives and before any gradient is replaced, with whether all `settings` are
-                equal. It returns whether that is so for all shards of this replica, or raises if one has failed.
+            own_buffers: If true, and any rank passes `early`, the broadcast buffers are not copied into the model until
+                `sync_buffers`.
+            agree: For a sharded model. Called after the collectives and before any gradient is replaced, with whether
+                all ranks' `settings` are equal. It returns whether that is so for all shards of this host, which
+                becomes `Update.agreed`, or raises CollectiveError if another shard's average has failed.
 
         Returns:
             An `Update`, with the sum of the ranks' `step.weight`. The mean gradients are in the parameters' `.grad`.
@@ -198,8 +202,10 @@ class Averager:
     def sync_buffers(self, iteration: IterationLike, before: Snapshot, source: int, settings: int) -> bool:
         """Broadcasts from group index `source` the model buffers that have changed on any rank since `before`.
 
-        A buffer that came with the gradients is sent again only if it has changed since. Returns whether all ranks gave
-        the same 32-bit checksum `settings`. Raises StateMismatchError and `CollectiveError`.
+        All ranks call it after an `average` with `own_buffers`. The buffers which that call received are copied into
+        the model now, and sent again only if they have changed since. Returns whether all ranks gave the same
+        `settings`, a 32-bit checksum of the hyperparameters and the values of `DataParallel.keep`. Raises
+        CollectiveError, or StateMismatchError if the models differ in structure; `iteration` names the ranks there.
         """
         if self._group.size == 1:
             return True
@@ -227,9 +233,9 @@ class Averager:
     def means(self) -> list[Tensor | None]:
         """Returns the mean gradients of the last `average(early=True)`, unaffected by later changes such as clipping.
 
-        There is one for each of `state.parameters()`, or None if no rank had a gradient. They are views of the buckets.
-        They outlive `close`, but not the next `average`, nor a backward pass after the next `begin`. In a group of one
-        rank, they are the live gradients.
+        Each of `state.parameters()` has an entry, which is None if no rank had a gradient of it. The tensors may be
+        views of the buckets: they stay valid after `close`, but the next `average`, or a backward pass after the next
+        `begin`, overwrites them. In a group of one rank they are the `.grad` tensors, so later changes do show.
         """
         trained, buckets = self._reducer.trained, self._reducer.buckets
         sums = [each for bucket in buckets for each in bucket.sums()] if buckets else [p.grad for p in trained]
@@ -245,15 +251,17 @@ class Averager:
     def _exchange(
         self, iteration: IterationLike, row: Row, report: Sequence[float], before: Snapshot | None, *, same: bool
     ) -> tuple[list[Row], list[Sequence[float]], list[bool]]:
-        """All-gathers the ranks' metadata, with the gradients if possible, and checks that their models agree.
+        """All-gathers the ranks' metadata for this step, and checks that their models have the same structure.
 
-        It repeats the exchange if a rank's model has changed, its gradients were stale, or its report did not fit.
+        If `Reducer.steady` is true, the metadata goes in the last bucket, so the gradients are all-reduced too. All
+        ranks repeat the exchange, without gradients, if one has changed its model's structure, has to send its
+        gradients again, or has reported more numbers than there was space for.
 
         Args:
             iteration: The present iteration, which names the ranks in error messages.
             row: This rank's metadata.
             report: This rank's encoded numbers of `Step.report`.
-            before: The model's buffers from before the forward pass.
+            before: The model's buffers from before the forward pass, to find the changed ones.
             same: Whether this rank's model structure and parameter objects are unchanged since the ranks last agreed.
 
         Returns:
@@ -299,7 +307,9 @@ class Averager:
     def _reduce(
         self, weights: list[float], total: float, wholes: set[float], flags: list[bool], source: int | None
     ) -> tuple[Delivery | None, float]:
-        """All-reduces the gradients, unless they went with the metadata, and broadcasts the changed model buffers.
+        """All-reduces the gradients, unless `_exchange` has done so, and broadcasts the changed model buffers.
+
+        It sends nothing if `total` is 0. It also sets `Reducer.steady`: whether the next `_exchange` sends gradients.
 
         Args:
             weights: Each rank's weight in the average.
@@ -310,7 +320,7 @@ class Averager:
             source: The group index from which the buffers are broadcast; None for no broadcast.
 
         Returns:
-            The received buffers, not yet applied, or None; and the number by which the weighted sums were divided.
+            The received buffers, not yet in the model, or None; and the divisor of the gradients' weighted sums.
         """
         reducer, count, several = self._reducer, len(self._reducer.trained), self._group.size > 1
         if reducer.steady and len(wholes) > 1:
@@ -333,7 +343,8 @@ class Averager:
         Args:
             whole: The predicted sum of the weights, by which the gradients were divided before the all-reduce.
             total: The actual sum of the weights.
-            flags: Begins with whether any rank has a gradient, for each trained parameter. If not, it gets None.
+            flags: For each trained parameter, whether any rank has a gradient; if none has, its `.grad` becomes None.
+                Further entries are ignored.
             early: Whether the loop body continues. The gradients are then copies, not views of the buckets.
         """
         reducer, count = self._reducer, len(self._reducer.trained)

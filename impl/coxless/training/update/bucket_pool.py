@@ -29,7 +29,7 @@ class BucketPool:
         self._lent: list[torch.UntypedStorage] = []
 
     def reserve(self, parameters: Iterable[Tensor], bucket_bytes: int, dtype: torch.dtype | None) -> None:
-        """Allocate the CPU memory of the parameters' gradient buckets in advance, and touch its pages.
+        """Allocate and touch the CPU memory for the parameters' gradient buckets, so that no step pays the page faults.
 
         `bucket_bytes` is the size of a bucket. `dtype` is that in which gradients are sent, or None for their own.
         """
@@ -59,7 +59,7 @@ class BucketPool:
         return torch.empty(0, dtype=dtype, device=device).set_(self._lent[-1], 0, (length,))
 
     def recall(self) -> None:
-        """Mark all memory that `lend` has handed out as idle. It is reused only once no tensor refers to it."""
+        """Mark all memory that `lend` has handed out as idle: `lend` may reuse it once no tensor refers to it."""
         self._idle, self._lent = [*self._lent, *self._idle], []
 
     def trim(self) -> None:

@@ -40,8 +40,8 @@ class BufferSync:
     def moved(self, before: Snapshot | None, postponed: Postponed | None = None) -> list[bool]:
         """Returns, for each model buffer in `names`, whether this rank has changed it since the snapshot `before`.
 
-        With `before` None, none has changed. The buffers in `postponed`, which were received but not yet applied, are
-        compared with this rank's values at the time of their receipt instead.
+        With `before` None, none has changed. `postponed` has buffers that this rank received from a broadcast, and has
+        not yet copied into its model. Those count only if this rank has changed its own since that broadcast.
         """
         changed = before.changed() if self.names and before is not None else set()
         if postponed is not None:
@@ -51,17 +51,19 @@ class BufferSync:
     def prefetch(self, *, fits: bool) -> None:
         """Starts an asynchronous broadcast of the model buffers that were broadcast last time, from the same rank.
 
-        It predicts what `fetch` will need, to overlap with other collectives. Pass `fits=False` if the buffers' dtypes
-        or shapes have changed on this rank: it then takes part with dummy bytes.
+        All ranks must call it. It guesses what `fetch` will need, so that the broadcast overlaps with other
+        collectives, and does nothing if the last `fetch` had no buffers. Pass `fits=False` if the buffers' dtypes or
+        shapes have changed on this rank: it then takes part with dummy bytes.
         """
         if self._expected is not None:
             self._expected.start(self._group, self._source, fits=fits)
 
     def fetch(self, source: int, moved: list[bool], *, prefetched: bool) -> Delivery | None:
-        """Broadcasts the model buffers flagged in `moved` from group index `source`, and returns them unapplied.
+        """Broadcasts model buffers from group index `source`, and returns them without copying them into the model.
 
-        Returns None if no buffer is flagged. Set `prefetched` if the broadcast that `prefetch` started has completed:
-        its result is then returned instead, if it has the same source and includes all flagged buffers.
+        `moved`, the same on all ranks, says for each buffer in `names` whether to send it. With none, the result is
+        None. Set `prefetched` if the broadcast that `prefetch` started has completed: its result is then returned
+        instead, if it has the same source and includes all these buffers.
         """
         came = self._expected if prefetched and source == self._source else None
         if source != self._source or moved != self._moved:
@@ -79,9 +81,10 @@ class BufferSync:
         return came
 
     def postpone(self, came: Delivery) -> Postponed:
-        """Returns the received model buffers `came`, with a snapshot of this rank's own values of them.
+        """Returns the broadcast model buffers `came`, for the caller to copy into the model after the loop body.
 
-        The caller applies them after the loop body. The result is valid until the next broadcast.
+        The result also has a snapshot of this rank's own values of them, which reveals those that the rest of the body
+        changes. It is valid until the next broadcast.
         """
         values = came.values()
         if self._own is not None and self._own.names == values.keys():

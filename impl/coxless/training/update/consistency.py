@@ -66,7 +66,10 @@ class Consistency:
     """Checks that the ranks' `Row`s agree. After a mismatch, the ranks that are not at fault get CollectiveError."""
 
     def __init__(self, group: EpochGroup, state: TrainingState, device: torch.device) -> None:
-        """Records the present parameters and the model's structure hashes, which all ranks are known to share."""
+        """Records the present parameters and structure hashes, against which `look` detects changes of the model.
+
+        The caller must know that the ranks of `group` have the same structure. `device` is for the backend's tensors.
+        """
         self._group, self._state, self._device = group, state, device
         self._fingerprints, self.parameters = state.fingerprints(), state.parameters()
 
@@ -74,8 +77,8 @@ class Consistency:
         """Returns whether the model is unchanged since this object was created, and the first six fields of a `Row`.
 
         Unchanged means the same structure and the same parameter objects. The fields are the high and low 32 bits of
-        the two structure hashes and of `digest`. That is the checksum of the weights, or None (sent as 0) if they are
-        not compared in this step.
+        the two hashes of the model's and optimizer's structure, and of `digest`. `digest` is the checksum of the
+        weights, or None (sent as 0) if they are not compared in this step.
         """
         fingerprints, now, then = self._state.fingerprints(), self._state.parameters(), self.parameters
         same = (
@@ -88,7 +91,8 @@ class Consistency:
     def check_structure(self, iteration: IterationLike, rows: Sequence[Row]) -> None:
         """Raises StateMismatchError on the ranks whose model or optimizer differs in structure from the majority's.
 
-        The other ranks then get CollectiveError. `rows` has the metadata of each rank.
+        The other ranks then get CollectiveError. `rows` has each rank's structure hashes, and `iteration` names the
+        ranks in the message. All ranks must call it, since a mismatch starts a broadcast.
         """
         trained = [(row.fixed_high, row.fixed_low, row.carried_high, row.carried_low) for row in rows]
         if len(set(trained)) > 1:
@@ -98,8 +102,9 @@ class Consistency:
     def check_samples(self, step: Step, rows: Sequence[Row]) -> None:
         """Raises StateMismatchError on the ranks whose dataset or batch differs from the majority's.
 
-        The other ranks then get CollectiveError. If a streamed dataset differs at global step 0 or without a majority,
-        all get StateMismatchError. `rows` has each rank's metadata. If they agree, the data source is recorded.
+        The other ranks then get CollectiveError. If an IterableDataset differs at global step 0, or no more than half
+        of the ranks agree on it, all get StateMismatchError. `rows` has each rank's `samples_of(step)`. Without a
+        mismatch, the dataset's description goes into the training state, to warn of a resume with another dataset.
         """
         source, _, checksum = step.samples.partition(", checksum ")  # a stream's checksum changes in each step
         if len({(row.samples, row.length, row.batch) for row in rows}) > 1:
@@ -120,10 +125,11 @@ class Consistency:
             refuse_other_samples(self._group, step.iteration, words, said, advice, device=self._device)
 
     def check_weights(self, step: Step, rows: Sequence[Row], buffers: Snapshot) -> None:
-        """Raises DivergedError on all ranks if their weight checksums differ, or else advances the comparison schedule.
+        """Raises DivergedError on all ranks if the checksums of their model weights differ.
 
-        `rows` has each rank's metadata, with its checksum; this does nothing if there are none. `buffers` has the
-        model's buffers as they were when the checksums were computed.
+        `rows` has each rank's checksum, or 0 if none is due. Checksums of different slices of the weights, or by
+        different algorithms, are not compared: a comparison of all weights becomes due instead. `buffers` has the
+        model's buffers from when the checksums were computed, so that the error can name the first differing tensor.
         """
         digests = [int(row.digest_high) << 32 | int(row.digest_low) for row in rows]
         if not any(digests):
@@ -139,10 +145,11 @@ class Consistency:
 
 
 def is_plain_update(rows: Sequence[Row]) -> bool:
-    """Whether the ranks' metadata rows describe an ordinary step, which needs no further action before the commit vote.
+    """Whether the ranks' metadata `rows` describe an ordinary step: one that needs no action before the commit vote.
 
-    That means no mismatch, no implausible number, no resend, no comparison of the weights, and no `step.average()`.
-    Only such rows may skip the check for an aborted collective (`EpochGroup.confirm`), since the vote reveals an abort.
+    The ranks agree on model and data, each `step.weight` and metric is in range, and no rank has to send again,
+    compares model weights or has called `step.average()`. With NCCL, a collective that a peer has aborted can return
+    wrong numbers. Only an ordinary step may skip the check for that (`EpochGroup.confirm`), and leave it to the vote.
     """
     compared = {(*row[:4], row.samples, row.length, row.batch, row.whole) for row in rows}
     special = any(row.digest_high or row.digest_low or row.early or row.again for row in rows)
@@ -151,9 +158,10 @@ def is_plain_update(rows: Sequence[Row]) -> bool:
 
 
 def samples_of(step: Step) -> tuple[int, int, int]:
-    """Returns what identifies the step's data: a hash of its source, a stream's length or 0, and a hash of the batch.
+    """Returns the fields `samples`, `length` and `batch` of a `Row`, by which the ranks compare their step's data.
 
-    These are the fields `samples`, `length` and `batch` of a `Row`, which the ranks compare.
+    They are a hash of the dataset's description, the length of an IterableDataset or 0, and a hash of the batch's
+    description: `step.batch`, or `step.positions` if that is empty.
     """
     return zlib.crc32(step.samples.encode()), step.length, zlib.crc32(_batch_of(step).encode())
 

@@ -88,7 +88,11 @@ class Reducer:
             self._hooks.pop().remove()
 
     def begin(self, step: Step) -> None:
-        """Arms the hooks that send this step's gradients during the backward pass."""
+        """Prepares for the backward pass of `step`, in which gradient hooks start the all-reduce of each bucket.
+
+        At first the hooks only record the order of the gradients, from which a later step predicts when a bucket is
+        complete. A `.grad` that is still a view of a bucket is cloned.
+        """
         self.step, self._next, self._late = step, 0, False
         self._group.voted()  # a group is reused only after a committed step
         for bucket in self.buckets:
@@ -102,7 +106,7 @@ class Reducer:
         self._left = list(map(dict, self._expected))
 
     def reset(self) -> None:
-        """Marks all buckets as not started."""
+        """Marks the all-reduce of every bucket as not started, so that the gradients can be sent again."""
         self._next = 0
         for bucket in self.buckets:
             bucket.reset()
@@ -160,8 +164,9 @@ class Reducer:
     def _start_complete(self, step: Step) -> None:
         """Starts the all-reduce of the buckets in order, up to the first whose gradients are not all computed.
 
-        The first bucket starts only if `steady` and the overlap are on, the sum of the ranks' weights is predicted, and
-        the model's structure is unchanged. A CollectiveError is kept in `failure` instead of being raised.
+        The first bucket starts only if the metadata will go in the last bucket (`steady`), `Options.overlap` is on,
+        `step.whole()` knows the sum of the ranks' weights, and the model's structure is unchanged. A CollectiveError is
+        kept in `failure`, since it must not be raised in the script's backward pass.
         """
         while self.steady and self._next < len(self._left) and not self._left[self._next]:
             if self._next == 0:
@@ -179,8 +184,8 @@ class Reducer:
     def _is_stale(self, row: Row) -> bool:
         """Whether the gradients that the hooks sent during the backward pass, or their scale, may have changed since.
 
-        `row` is this rank's metadata, with its final weight in the average. If a further backward pass can explain the
-        change, the hooks are installed anew in the next step. Any other change turns the overlap off.
+        `row` is this rank's metadata, with its final `step.weight`. If an unexpected further backward pass may be the
+        cause, the next step predicts anew when each bucket is complete. Any other change turns `Options.overlap` off.
         """
         started = self.buckets[: self._next]
         reweighted = bool(started) and self._sent != (row.weight, row.whole)
@@ -214,7 +219,9 @@ class Reducer:
     def start_rest(self, row: Row, report: list[float], moved: list[bool]) -> None:
         """Starts the all-reduce of the buckets that no hook has sent, with this rank's metadata in the last one.
 
-        Call it only while `steady` is true. If this rank has no gradients, or must send them again, it sends zeros.
+        Call it only if the ranks have not exchanged their metadata beforehand (`steady` is true). It sets `Row.again`,
+        which makes all ranks send anew, if sent gradients may have changed since, or if the sum of the ranks' weights
+        is unknown. With `again` set, or without gradients, this rank sends zeros in their place.
 
         Args:
             row: This rank's metadata.
@@ -271,10 +278,10 @@ class Reducer:
         self._group.finish()
 
     def give(self, flags: list[bool], *, copy: bool) -> None:
-        """Sets each trained parameter's `.grad` to its all-reduced sum: a copy with `copy`, or else a view if possible.
+        """Sets each trained parameter's `.grad` to its all-reduced sum: a view of its bucket if possible, or a `copy`.
 
         `flags` says for each parameter in `trained` whether any rank had a gradient. If none had, `.grad` becomes None.
-        Without buckets, as in a group of one rank, the gradients stay as they are, unless all flags are false.
+        Without buckets, as in a group of one rank, each `.grad` stays as it is, or all become None if no flag is true.
         """
         place = 0
         for bucket in self.buckets:
