@@ -189,9 +189,7 @@ class StepSnapshot:
         To avoid a device sync, it skips a hyperparameter that is a tensor, and the contents of kept tensors.
         """
         groups, values = self._state.optimizer.param_groups, self._state.values.state_dict()
-        plain = [
-            value for group in groups for value in map(group.get, HYPERPARAMETERS) if not isinstance(value, Tensor)
-        ]
+        plain = [_without_tensors(group.get(name)) for group in groups for name in HYPERPARAMETERS]
         return zlib.crc32(f"{plain}{pack(values)[0] if values else ''}".encode())
 
     def take_settings(self, settings: dict[str, Any]) -> None:
@@ -303,10 +301,7 @@ class _Hyperparameters:
     def assign(self, values: list[dict[str, Any]]) -> None:
         for group, kept in zip(self._optimizer.param_groups, values, strict=False):  # a group may have been added
             for name, value in kept.items():
-                if isinstance(value, Tensor) and isinstance(group.get(name), Tensor):
-                    group[name].detach().copy_(value)  # a compiled step reads this very tensor
-                else:
-                    group[name] = value
+                group[name] = _assigned(group.get(name), value)
 
     def changed(self) -> bool:
         return any(now != _hyperparameters_of(kept) for now, kept in zip(self.now(), self._entries, strict=False))
@@ -316,9 +311,9 @@ class _Hyperparameters:
         for entries in self._entries:
             entries.pop("params")
             entries.pop("param_names", None)
-            for name in HYPERPARAMETERS:
-                if isinstance(entries.get(name), Tensor):
-                    entries[name] = entries[name].clone()
+            for name, value in entries.items():
+                if name in HYPERPARAMETERS or (isinstance(value, Tensor) and value.numel() == 1):
+                    entries[name] = _cloned(value)
 
     def roll_back(self) -> None:
         self.assign(self._entries)
@@ -551,7 +546,34 @@ def _hyperparameters_of(group: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _cloned(value: Any) -> Any:
+    if type(value) in (tuple, list):  # such as Adam's betas
+        return type(value)(map(_cloned, value))
     return value.clone() if isinstance(value, Tensor) else value
+
+
+def _assigned(present: Any, value: Any) -> Any:
+    """Return `value` for a parameter group, written into the tensors and the list of its `present` entry if they fit.
+
+    A compiled optimizer step reads those very tensors, and the script may hold the list.
+    """
+    if present is value:
+        return present
+    if isinstance(present, Tensor) and isinstance(value, Tensor):
+        present.detach().copy_(value)
+        return present
+    if type(present) is type(value) and type(value) in (tuple, list) and len(present) == len(value):
+        items = list(map(_assigned, present, value, strict=True))
+        if isinstance(present, tuple):
+            return tuple(items)
+        present[:] = items
+        return present
+    return value
+
+
+def _without_tensors(value: Any) -> Any:
+    if type(value) in (tuple, list):
+        return list(map(_without_tensors, value))
+    return None if isinstance(value, Tensor) else value
 
 
 def _tensors(state: object) -> Iterator[Tensor]:

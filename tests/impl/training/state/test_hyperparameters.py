@@ -42,6 +42,33 @@ def test_a_rate_that_is_a_tensor_stays_that_tensor(store: Any) -> None:
     assert rate == 0.5
 
 
+@pytest.mark.parametrize(
+    ("name", "make"),
+    [
+        ("betas", lambda: [0.5, 0.75]),
+        ("betas", lambda: (torch.tensor(0.5), torch.tensor(0.75))),
+        ("eps", lambda: torch.tensor([0.5])),
+    ],
+    ids=["a list", "tensors in a tuple", "another option's tensor"],
+)
+def test_a_step_that_is_repeated_changes_an_option_in_place_once(store, name, make):
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.Adam(model.parameters())
+    (group,), seen = optimizer.param_groups, []
+    group[name] = option = make()
+    for step in DataParallel(Crew(Harbour(store, 1), 0), model, optimizer).steps(1):
+        with step:
+            if isinstance(option, list):
+                group[name][0] /= 2
+            else:
+                group[name][0].div_(2)
+            seen.append(float(group[name][0]))
+            if len(seen) == 1:
+                raise MemoryError
+            model(torch.ones(1)).backward()
+    assert seen == [0.25, 0.25] and option[0] == 0.25
+
+
 def test_a_change_that_only_the_failed_attempt_made_is_told(store: Any, caplog: pytest.LogCaptureFixture) -> None:
     assert rates(store, 1.0, in_each_attempt=False) == [1.0, 1.0, 1.0]
     assert caplog.text.count("did not change it again") == 1
