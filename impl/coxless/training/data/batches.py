@@ -165,7 +165,7 @@ class Batches:
                 return batch
         self._last = None  # free the last batch before the next one is loaded
         batch = self._ahead.load(part)
-        self._last = part, Repeatable(batch)
+        self._last = part, Repeatable(batch, self._ahead.digest)
         return batch
 
 

@@ -11,6 +11,7 @@ from torch.utils.data import Dataset, TensorDataset, default_collate, get_worker
 
 from coxless._internal.pytorch.loaders import ExceptionWrapper
 from coxless.training.data.generators import generators_kept, seed_generators
+from coxless.training.data.repeatable import batch_digest
 from coxless.training.data.sharding import seed_of
 from coxless.training.data.streams import NumberedStream
 
@@ -48,6 +49,8 @@ class Loaded(NamedTuple):
     """The number of samples in an IterableDataset, once it has been read to its end; otherwise 0."""
     checksum: int = 0
     """The checksum of the whole global batch, for an IterableDataset."""
+    digest: int = 0
+    """The `batch_digest` of `batch`, which a worker computes so that the rank need not. With 0, a retry loads again."""
 
 
 class _Outdated(Exception):
@@ -96,10 +99,12 @@ class Loading(Dataset[Any]):  # type: ignore[misc]  # torch's types are not foll
             return Loaded(task.series, failure=ExceptionWrapper(where=where))
 
     def _loaded(self, task: Task) -> Loaded:
-        if not isinstance(self.dataset, NumberedStream):
-            return Loaded(task.series, self._load(task))
-        _, checksum = self.dataset.batch(task.part.position)
-        return Loaded(task.series, self._load(task), length=self.dataset.length, checksum=checksum)
+        length = checksum = 0
+        if isinstance(self.dataset, NumberedStream):
+            checksum = self.dataset.batch(task.part.position)[1]
+            length = self.dataset.length
+        batch = self._load(task)
+        return Loaded(task.series, batch, length=length, checksum=checksum, digest=batch_digest(batch))
 
     def _load(self, task: Task) -> Any:
         seed_generators(seed_of(self._seed, "load", task.part.position, task.part.participant))

@@ -22,6 +22,12 @@ def test_an_attempt_that_failed_gives_the_same_batch_and_loads_nothing_again() -
     assert len(dataset.asked) == 3 * BATCH // 2
 
 
+def test_a_batch_from_a_worker_is_not_loaded_again_either() -> None:
+    batches = Batches(Numbers(), batch_size=BATCH, num_workers=1)
+    first = batches(step_at(0))
+    assert batches(step_at(0)).data_ptr() == first.data_ptr()
+
+
 def test_workers_load_the_next_batches_and_begin_anew_where_the_participants_change() -> None:
     batches = Batches(Numbers(), batch_size=BATCH, num_workers=1)
     for position, index, size in [(0, 0, 2), (1, 0, 2), (2, 0, 1), (3, 0, 1), (3, 2, 3)]:

@@ -119,7 +119,8 @@ def test_the_program_draws_the_same_numbers_with_a_dataset_as_without(
         shared.set_bit_generator(own)
 
 
-def test_a_repeated_step_gets_what_the_loop_body_has_not_changed() -> None:
+@WORKERS
+def test_a_repeated_step_gets_what_the_loop_body_has_not_changed(workers: int) -> None:
     def popped(batch: dict[str, Any]) -> None:
         del batch["number"]
 
@@ -129,9 +130,14 @@ def test_a_repeated_step_gets_what_the_loop_body_has_not_changed() -> None:
     def differentiated(batch: dict[str, Any]) -> None:
         batch["random"].requires_grad_().sum().backward()
 
-    bodies: list[Callable[[dict[str, Any]], None]] = [popped, normalized, differentiated]
-    batches = Batches(Images(), batch_size=BATCH)
-    for position, body in enumerate(bodies):
+    def through_data(batch: dict[str, Any]) -> None:
+        batch["random"].data.mul_(2)
+
+    def through_numpy(batch: dict[str, Any]) -> None:
+        batch["random"].numpy()[-1] += 1
+
+    batches = Batches(Images(), batch_size=BATCH, num_workers=workers)
+    for position, body in enumerate([popped, normalized, differentiated, through_data, through_numpy]):
         first = batches(step_at(position))
         expected = first["number"].clone(), first["random"].clone()
         body(first)

@@ -145,7 +145,7 @@ FAULTS: tuple[Fault, ...] = (
         "a worker ends when it finds a process group in the garbage of its rank",
         (f"{WORKERS}test_a_worker_leaves_the_garbage_of_its_rank_alone",)),
     Fault("training.data.repeatable:Repeatable.again",
-        "self._writes is None or self._writes != self._count()", "False",
+        "not self._digest or self._digest != batch_digest(self._leaves)", "False",
         "a loop body that normalizes its batch in place does it twice when a step is repeated",
         (f"{WORKERS}test_a_repeated_step_gets_what_the_loop_body_has_not_changed",)),
     Fault("training.data.workers:begin_worker",
