@@ -84,7 +84,7 @@ def test_hypothesis_shows_its_progress_and_stops_at_its_limit(model, monkeypatch
         monkeypatch.setattr(f"{module}.time", SimpleNamespace(monotonic=count().__next__))
     output = coxless(f"hypothesis {model} --seconds 10 --max-examples 999 --seed 1")
     examples = 2 * 999 if model in ("hardened", "moving") else 999  # each has two state machines
-    assert f"5 s: 0 of {examples} examples" in output and "came to the limit of 10 s" in output
+    assert f"5 s: 0 of about {examples} examples" in output and "came to the limit of 10 s" in output
     assert ("rejoins:" in output) == (model in ("hardened", "moving", "mirrors"))
 
 

@@ -176,7 +176,8 @@ class Node:
                 self._say(f"{self.store} still does not answer. {_OTHER_MACHINE}")
             time.sleep(0.2)
         first = node * self._me.ranks
-        self._say(f"this is node {node} of {self._me.nodes}, with the ranks {first} to {first + self._me.ranks - 1}")
+        ranks = f"rank {first}" if self._me.ranks == 1 else f"the ranks {first} to {first + self._me.ranks - 1}"
+        self._say(f"this is node {node} of {self._me.nodes}, with {ranks}")
         if self.failover is not None:
             self.failover.fencing.seat = Seat(self._me.nodes, self._me.ranks, node)
         self._left.clear()

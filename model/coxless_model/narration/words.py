@@ -14,7 +14,7 @@ EXPLAINED = (
     (r"\(register", "The register is the key that says which iteration has been decided."),
     (r"compare_set\(", "compare_set changes a key only if it still holds the old value."),
     (r"barrier\(", "barrier counts the caller, and answers once so many ranks have been counted."),
-    (r"\(signatures", "A rank signs ok or failed for its training step, or without the model if it has yet to get it."),
+    (r"\(signatures", "A rank signs 'ok' or 'failed' for its step, or 'without the model' if it has none yet."),
     (r"attention", "The attention flag makes the next decision read the signatures first."),
     (r": parts? \d", "Part 0 is the state of rank 0. A copy is open until its machine knows of the commit."),
     (r"MIN is", "MIN is the fewest machines that may train. A term names the voters, and who runs the store."),

@@ -125,7 +125,8 @@ def _search(runs: RandomRuns, seconds: float | None, options: dict[str, Any]) ->
     def so_far(shrinking: Failure | None) -> str:
         if shrinking:
             return f"a run failed after {len(shrinking.trace.actions)} steps: looking for a shorter one"
-        return f"{reach.examples} of {steps + events + screened} examples, {reach.runs} runs, {reach.steps} steps"
+        total = steps + events + screened  # Hypothesis does not count the examples that it discards
+        return f"{reach.examples} of about {total} examples, {reach.runs} runs, {reach.steps} steps"
 
     code, verdict, explicit = 0, runs.nothing_found(), ""
     try:
