@@ -22,11 +22,11 @@ WATCH_EVERY = 0.2
 
 
 def begin_worker(then: Callable[[int], None] | None, forked: bool, number: int) -> None:
-    """Initializes a DataLoader worker, as its `worker_init_fn`.
+    """Sets a DataLoader worker up to ignore Ctrl-C and to exit when its rank dies. It is the `worker_init_fn`.
 
     Args:
         then: The user's own `worker_init_fn`, which is called last.
-        forked: Whether the worker was forked, and so has copies of all open files of its rank.
+        forked: Whether the worker was forked. It then closes the IP sockets that it has inherited from its rank.
         number: The worker's id.
     """
     # Ctrl-C in a terminal or a notebook reaches all processes. A rank that goes on after it needs its workers.

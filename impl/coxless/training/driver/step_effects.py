@@ -215,11 +215,12 @@ def work(context: Context) -> Event:
 
 
 def complete(context: Context) -> Event:
-    """End a trainer call, such as a loop, and return `Done`.
+    """Finish the script's present `DataParallel` call (a loop, `evaluate`, `once` or a sum), and return `Done`.
 
-    Its result and the training state at its end are kept in memory, so that a restarted rank can skip the call. The
-    process group is released, except after a `break`, and the global RNGs are seeded for the code after the call. After
-    a loop, the gradients are cleared, and the loop's end is published unless a `break` has caused it.
+    This rank records the call's result and, if it is up to date, keeps the training state. A peer that restarts later
+    receives both, and so can skip the call. The process group is released, except after a `break`. If seeding is on,
+    the global RNGs are seeded for the code after the call. After a loop, the gradients are cleared, and its last global
+    step is written to the store, unless a `break` has ended it.
     """
     now = context.machine
     assert now.kind is not None

@@ -177,10 +177,10 @@ class Storage:
             self._unsaved.withdraw()
 
     def _keep(self, position: int, write: Callable[[Checkpoints], bool]) -> None:
-        """Save the state in a rescue folder, since the last checkpoint, of global step `position`, has failed.
+        """Save the state in a fallback folder, since the last checkpoint, of global step `position`, has failed.
 
-        Also log that failure, and leave a marker file for the launcher. `write` writes the state to the folder that it
-        gets, and returns whether that succeeded.
+        That is the launcher's rescue folder, where it also leaves a marker file, or else a temporary folder. `write`
+        saves the state in the folder that it gets, and returns whether that succeeded. An OSError is ignored.
         """
         assert self.saver is not None
         logger.error(

@@ -180,7 +180,7 @@ class StepSnapshot:
             part.copy_large_tensors()
 
     def settings(self) -> dict[str, Any]:
-        """Return the optimizer's hyperparameters and the `DataParallel.keep` values, which must match on all ranks."""
+        """Return the optimizer's `HYPERPARAMETERS` and the `DataParallel.keep` values, which all ranks must share."""
         return {"hyperparameters": self.hyperparameters.now(), "values": self._state.values.state_dict()}
 
     def settings_digest(self) -> int:

@@ -219,9 +219,11 @@ class Reducer:
     def start_rest(self, row: Row, report: list[float], moved: list[bool]) -> None:
         """Starts the all-reduce of the buckets that no hook has sent, with this rank's metadata in the last one.
 
-        Call it only if the ranks have not exchanged their metadata beforehand (`steady` is true). It sets `Row.again`,
-        which makes all ranks send anew, if sent gradients may have changed since, or if the sum of the ranks' weights
-        is unknown. With `again` set, or without gradients, this rank sends zeros in their place.
+        Call it only if `steady` is true. Otherwise the metadata is exchanged first, and `all_reduce` is used.
+
+        It sets `again` in the metadata, so that all ranks send their gradients again, if those that a hook has sent may
+        have changed, or if this rank has gradients but does not know the sum of all ranks' `step.weight`. With `again`,
+        or without gradients, the remaining buckets are sent as zeros.
 
         Args:
             row: This rank's metadata.
