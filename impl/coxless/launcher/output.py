@@ -35,6 +35,8 @@ REMEMBERED_LINES = 100_000
 
 _LOOK_AGAIN = 0.05
 """Seconds between two looks at the streams that hold lines back."""
+_READS_OF_A_FLUSH = 16
+"""They empty a pipe of 1 MiB. A descendant of the rank may go on writing for ever."""
 _HEADER = "Traceback (most recent call last):"
 _CHAINS = (
     "During handling of the above exception, another exception occurred:",
@@ -92,6 +94,10 @@ class OutputForwarder:
         self._selector.register(self._wake, selectors.EVENT_READ)
         self._fresh: deque[Stream] = deque()
         self._lines: deque[tuple[int, str, str]] = deque()
+        self._flushes: deque[tuple[int, threading.Event]] = deque()
+        """The ranks whose pipes the reader has to empty. It then moves their events to `_after_lines`."""
+        self._after_lines: list[threading.Event] = []
+        self._last_flush: threading.Event | None = None
         self._dropped = 0
         self._unwritten = 0
         """How many lines in a row could not be written."""
@@ -127,6 +133,18 @@ class OutputForwarder:
             self._lines.extend((rank, stream, line) for line in text.splitlines())
             self._changed.notify()
 
+    def flush(self, rank: int, patience: float = 1.0) -> None:
+        """Wait until `on_line` has got the lines that a rank has printed so far, for at most `patience` seconds.
+
+        It does not wait while an earlier flush is still stuck, as behind a pager.
+        """
+        if self._closing.is_set() or not (self._last_flush is None or self._last_flush.is_set()):
+            return
+        self._last_flush = done = threading.Event()
+        self._flushes.append((rank, done))
+        self._wake_reader()
+        done.wait(patience)
+
     def close(self, patience: float = 1.0) -> None:
         """Forward what was printed so far, and end both threads.
 
@@ -160,9 +178,21 @@ class OutputForwarder:
                     os.read(self._wake, 4096)
                 else:
                     self._take(key.fd)
+            while self._flushes and not self._fresh:
+                self._flush(*self._flushes.popleft())
         for stream in self._streams.values():
             self._queue(stream, stream.rest())
             stream.pipe.close()
+
+    def _flush(self, rank: int, done: threading.Event) -> None:
+        for descriptor, stream in [each for each in self._streams.items() if each[1].rank == rank]:
+            for _ in range(_READS_OF_A_FLUSH):
+                if not self._take(descriptor):
+                    break
+            self._queue(stream, stream.due(hurry=True) or [])
+        with self._changed:
+            self._after_lines.append(done)
+            self._changed.notify()
 
     def _queue_due(self) -> bool:
         """Returns whether more lines may become due."""
@@ -171,22 +201,24 @@ class OutputForwarder:
             self._queue(stream, lines)
         return bool(pending)
 
-    def _take(self, descriptor: int) -> None:
+    def _take(self, descriptor: int) -> bool:
+        """Read from a pipe once, and return whether that gave data."""
         stream = self._streams[descriptor]
         try:
             data = os.read(descriptor, 1 << 16)
         except BlockingIOError:
-            return
+            return False
         except OSError as error:
             logger.debug("cannot read the %s of rank %d: %s", stream.name, stream.rank, error)
             data = b""
         if data:
             self._queue(stream, stream.lines(data))
-            return
+            return True
         self._queue(stream, stream.rest())
         self._selector.unregister(descriptor)
         del self._streams[descriptor]
         stream.pipe.close()
+        return False
 
     def _queue(self, stream: Stream, lines: list[bytes]) -> None:
         if not lines:
@@ -208,9 +240,10 @@ class OutputForwarder:
     def _write(self) -> None:
         while True:
             with self._changed:
-                self._changed.wait_for(lambda: self._lines or self._read_all)
-                if not self._lines:
+                self._changed.wait_for(lambda: self._lines or self._after_lines or self._read_all)
+                if not (self._lines or self._after_lines):
                     return
+                flushes, self._after_lines = self._after_lines, []
                 batch, self._lines = self._lines, deque()
                 dropped, self._dropped = self._dropped, 0
             try:
@@ -222,6 +255,8 @@ class OutputForwarder:
             except Exception:
                 logger.exception("the on_line callback failed; from now on the output of the ranks is discarded")
                 self._on_line = _discard
+            for done in flushes:
+                done.set()
             if dropped:
                 logger.warning("%d lines of the ranks were dropped, because this output is read too slowly", dropped)
 

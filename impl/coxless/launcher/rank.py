@@ -60,6 +60,8 @@ class Rank:
         self.number = number
         self.process: RankProcess | None = None
         self.marker: DeadMarker | None = None
+        self.flush_output: Callable[[int], object] = lambda rank: None
+        """Waits until `printed` has got what this rank has printed so far."""
         self.restarts = Restarts(number)
         self.restart_at: float | None = None
         """On time.monotonic()."""
@@ -226,6 +228,8 @@ class Rank:
         self._report(Kind.EXITED, self.number, pid=process.pid, code=code, signal=number, detail=detail)
         if self.marker is not None:
             self.marker.mark(self.number, tokens)
+        if code or number == signal.SIGABRT:  # its last lines may name the cause, which decides on the restart
+            self.flush_output(self.number)
         process.forget()
         return True
 

@@ -238,7 +238,7 @@ class Supervisor:
                     starter.start(rank)
             self._marker = DeadMarker(self.store_address, self._marked, run_id=self.run_id, opener=opener)
             for state in self._ranks.values():
-                state.marker = self._marker
+                state.marker, state.flush_output = self._marker, self._forwarder.flush
             if self._own_failover is not None:
                 self._own_failover.fencing.dead = self._marker.ended
         except BaseException:
@@ -246,7 +246,9 @@ class Supervisor:
             raise
 
     def poll(self) -> bool:
-        """Check the ranks and the store server once, and restart those whose restart is due. Does not block.
+        """Check the ranks and the store server once, and restart those whose restart is due.
+
+        It does not block, except for up to a second while the last lines of a failed rank reach `on_line`.
 
         Returns:
             Whether the run is over: all ranks have ended for good, or the store server is lost.

@@ -48,6 +48,25 @@ def test_the_last_line_comes_with_and_without_its_end() -> None:
     assert sorted(lines) == [(1, "stdout", "a"), (1, "stdout", "b"), (2, "stdout", "c"), (2, "stdout", "d")]
 
 
+def test_a_flush_waits_for_the_printed_lines_but_only_once_for_a_stuck_reader():
+    lines, reads = [], threading.Event()
+    forwarder = OutputForwarder(lambda rank, name, line: reads.wait(30) and lines.append(line))
+    writing = piped(forwarder)
+    reads.set()
+    os.write(writing, b"a\n" * 1000)
+    forwarder.flush(0, patience=30)
+    assert len(lines) == 1000
+    reads.clear()
+    os.write(writing, b"stuck\n")
+    forwarder.flush(0, patience=0.01)
+    forwarder.flush(0, patience=3600)
+    assert len(lines) == 1000
+    reads.set()
+    os.close(writing)
+    forwarder.close(patience=10)
+    assert lines[-1] == "stuck"
+
+
 def test_lines_that_nobody_reads_are_dropped_and_counted(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

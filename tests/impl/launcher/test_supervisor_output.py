@@ -4,12 +4,16 @@ import errno
 import io
 import os
 import threading
+import time
+from datetime import timedelta
 
 import pytest
 
+from coxless.launcher.events import Kind, backoff
 from coxless.launcher.output import LONGEST_LINE, OutputForwarder, _Stream
 from coxless.stores.server import StoreServer
 from tests.impl.launcher.test_supervisor import PATIENCE, Watch, supervise
+from tests.project.tiers.polling import until
 
 pytestmark = pytest.mark.processes
 
@@ -38,6 +42,15 @@ def test_a_line_without_an_end_is_cut() -> None:
         assert stream.lines(b"x" * LONGEST_LINE + b"y\r") == [b"x" * LONGEST_LINE]
         assert stream.lines(b"\nz") == [b"y"]
         assert stream.rest() == [b"z"]
+
+
+def test_a_quit_of_the_debugger_is_recognized_although_its_line_comes_after_the_exit(server):
+    watch = Watch()
+    code = "print('first'); print('Quit anyway? [y/n] y'); sys.exit(1)"
+    supervisor = supervise(watch, code, server, ranks=1, restart=backoff(1, first=timedelta(0)))
+    supervisor._on_line = lambda *line: until(lambda: watch.events[1:]) and time.sleep(0.05)  # the forwarder is late
+    assert supervisor.run() == 1
+    assert [each.kind for each in watch.events] == [Kind.STARTED, Kind.EXITED, Kind.GAVE_UP]
 
 
 def test_a_reader_that_never_reads_blocks_no_rank(server: StoreServer) -> None:

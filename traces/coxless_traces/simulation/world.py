@@ -420,5 +420,8 @@ class Forwarder:
     def write(self, rank: int, stream: str, text: str) -> None:
         pass
 
+    def flush(self, rank: int) -> None:
+        pass
+
     def close(self) -> None:
         pass

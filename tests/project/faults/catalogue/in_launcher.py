@@ -68,6 +68,11 @@ FAULTS: tuple[Fault, ...] = (
         "data.endswith(b'\\r')", "False",
         "now and then there is an empty line between two lines that a rank has printed",
         (f"{OUTPUT}test_a_line_is_whole_wherever_it_was_cut_and_a_carriage_return_ends_one",)),
+    Fault("launcher.rank:Rank.has_ended",
+        "self.flush_output(self.number)", "pass",
+        "a rank whose debugger was quit is restarted, if its last line is forwarded after its exit",
+        ("impl/launcher/test_supervisor_output.py::"
+            "test_a_quit_of_the_debugger_is_recognized_although_its_line_comes_after_the_exit",)),
     Fault("launcher.output:OutputForwarder._take",
         "self._queue(stream, stream.rest())", "pass",
         "the last line of a rank is lost if it has no newline",
