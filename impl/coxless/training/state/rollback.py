@@ -294,6 +294,7 @@ class _Hyperparameters:
         self._optimizer = state.optimizer
         # All options of each parameter group, since a schedule-free optimizer notes there what it did to the weights.
         self._entries: list[dict[str, Any]] = []
+        self._originals: list[dict[str, Any]] = []  # the same options, without copies
 
     def now(self) -> list[dict[str, Any]]:
         return list(map(_hyperparameters_of, self._optimizer.param_groups))
@@ -311,11 +312,15 @@ class _Hyperparameters:
         for entries in self._entries:
             entries.pop("params")
             entries.pop("param_names", None)
+        self._originals = list(map(dict, self._entries))
+        for entries in self._entries:
             for name, value in entries.items():
                 if name in HYPERPARAMETERS or (isinstance(value, Tensor) and value.numel() == 1):
                     entries[name] = _cloned(value)
 
     def roll_back(self) -> None:
+        for group, originals in zip(self._optimizer.param_groups, self._originals, strict=False):
+            group.update(originals)  # first, or `assign` would write into a list or tensor that the step has put in
         self.assign(self._entries)
 
     def put_into(self, state: dict[str, Any]) -> None:

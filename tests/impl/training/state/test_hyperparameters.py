@@ -69,6 +69,22 @@ def test_a_step_that_is_repeated_changes_an_option_in_place_once(store, name, ma
     assert seen == [0.25, 0.25] and option[0] == 0.25
 
 
+@pytest.mark.parametrize("make", [list, lambda both: tuple(map(torch.tensor, both))], ids=["a list", "tensors"])
+def test_a_rollback_does_not_write_into_an_option_that_the_failed_step_has_put_in(store, make):
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.Adam(model.parameters())
+    (group,), seen = optimizer.param_groups, []
+    group["betas"], later = make([0.5, 0.75]), make([0.25, 0.5])
+    for step in DataParallel(Crew(Harbour(store, 1), 0), model, optimizer).steps(1):
+        with step:
+            before, group["betas"] = float(group["betas"][0]), later
+            seen.append((before, float(later[0])))
+            if len(seen) == 1:
+                raise MemoryError
+            model(torch.ones(1)).backward()
+    assert seen == [(0.5, 0.25), (0.5, 0.25)]
+
+
 def test_a_change_that_only_the_failed_attempt_made_is_told(store: Any, caplog: pytest.LogCaptureFixture) -> None:
     assert rates(store, 1.0, in_each_attempt=False) == [1.0, 1.0, 1.0]
     assert caplog.text.count("did not change it again") == 1

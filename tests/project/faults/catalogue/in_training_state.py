@@ -168,7 +168,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("training.state.rollback:_Hyperparameters.roll_back",
         "self.assign(self._entries)", "pass",
         "a loop body that halves the learning rate does it twice when its step is repeated",
-        ("impl/training/state/test_hyperparameters.py::test_a_step_that_is_repeated_halves_the_rate_once",)),
+        ("impl/training/state/test_hyperparameters.py::test_a_rate_that_is_a_tensor_stays_that_tensor",)),
     Fault("training.state.rollback:_cloned",
         "type(value) in (tuple, list)", "False",
         "a loop body that changes Adam's betas in place does it twice when its step is repeated",
