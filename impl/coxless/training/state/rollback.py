@@ -15,7 +15,7 @@ from torch import Tensor
 from coxless._internal.trees.packing import pack
 from coxless.training.divergence.writes import WatchedTensor, can_be_watched, key_of
 from coxless.training.state.backup import ParameterBackup, copy_on_write, end_copy_on_write, shares_memory
-from coxless.training.state.several import Optimizers, optimizers_of
+from coxless.training.state.hyperparameters import HyperparameterSnapshot
 from coxless.training.state.structure import loose_parameters
 from coxless.training.state.training_state import Stateful, TrainingState
 
@@ -27,8 +27,6 @@ FROZEN_BODY = 64 << 20
 """In bytes. If the frozen parameters are larger in total, only those are copied to which a write was seen."""
 DEVICE_WEIGHTS = 64 << 20
 """In bytes. If the trained parameters on a GPU are larger in total, they are copied only after a write was seen."""
-HYPERPARAMETERS = ("lr", "weight_decay", "momentum", "betas")
-"""The entries of a parameter group that scripts set, and that the ranks compare."""
 _READ_PER_STEP = 4 << 20
 """The average bytes of uncopied tensors that are hashed per step, to find writes that version counters miss."""
 _FIRST_STEPS, _LONGEST_PERIOD = 4, 256
@@ -69,7 +67,7 @@ class StepSnapshot:
         """
         self._state, self._copies_averages = state, copies_averages
         self.buffers = _Buffers(state)
-        self.hyperparameters = _Hyperparameters(state)
+        self.hyperparameters = HyperparameterSnapshot(state)
         self.weights = _Weights(state)
         self._modes = _Modes(state)
         self._frozen = _FrozenObject(state, self.weights)
@@ -188,8 +186,7 @@ class StepSnapshot:
 
         To avoid a device sync, it skips a hyperparameter that is a tensor, and the contents of kept tensors.
         """
-        groups, values = self._state.optimizer.param_groups, self._state.values.state_dict()
-        plain = [_without_tensors(group.get(name)) for group in groups for name in HYPERPARAMETERS]
+        plain, values = self.hyperparameters.without_tensors(), self._state.values.state_dict()
         return zlib.crc32(f"{plain}{pack(values)[0] if values else ''}".encode())
 
     def take_settings(self, settings: dict[str, Any]) -> None:
@@ -287,49 +284,6 @@ class _Buffers:
 
     def put_into(self, state: dict[str, Any]) -> None:
         self.kept.put_into(state["model"], state["buffers"])
-
-
-class _Hyperparameters:
-    def __init__(self, state: TrainingState) -> None:
-        self._optimizer = state.optimizer
-        # All options of each parameter group, since a schedule-free optimizer notes there what it did to the weights.
-        self._entries: list[dict[str, Any]] = []
-        self._originals: list[dict[str, Any]] = []  # the same options, without copies
-
-    def now(self) -> list[dict[str, Any]]:
-        return list(map(_hyperparameters_of, self._optimizer.param_groups))
-
-    def assign(self, values: list[dict[str, Any]]) -> None:
-        for group, kept in zip(self._optimizer.param_groups, values, strict=False):  # a group may have been added
-            for name, value in kept.items():
-                group[name] = _assigned(group.get(name), value)
-
-    def changed(self) -> bool:
-        return any(now != _hyperparameters_of(kept) for now, kept in zip(self.now(), self._entries, strict=False))
-
-    def snapshot(self) -> None:
-        self._entries = list(map(dict, self._optimizer.param_groups))
-        for entries in self._entries:
-            entries.pop("params")
-            entries.pop("param_names", None)
-        self._originals = list(map(dict, self._entries))
-        for entries in self._entries:
-            for name, value in entries.items():
-                if name in HYPERPARAMETERS or (isinstance(value, Tensor) and value.numel() == 1):
-                    entries[name] = _cloned(value)
-
-    def roll_back(self) -> None:
-        for group, originals in zip(self._optimizer.param_groups, self._originals, strict=False):
-            group.update(originals)  # first, or `assign` would write into a list or tensor that the step has put in
-        self.assign(self._entries)
-
-    def put_into(self, state: dict[str, Any]) -> None:
-        each = state["optimizer"].values() if isinstance(self._optimizer, Optimizers) else [state["optimizer"]]
-        kept = iter(self._entries)
-        for optimizer, saved in zip(optimizers_of(self._optimizer), each, strict=True):
-            own = [next(kept, {}) for _ in optimizer.param_groups]
-            for group, values in zip(saved.get("param_groups", ()), own, strict=False):
-                group.update({name: value for name, value in values.items() if name in group})
 
 
 class _Frozen:
@@ -544,41 +498,6 @@ def _needing_no_copy(tensors: list[Tensor]) -> list[Tensor]:
 def _if_large(state: object, free: int = 0) -> list[Tensor]:
     tensors = list(_tensors(state))
     return tensors if sum(tensor.nbytes for tensor in tensors) > max(SMALL, free) else []
-
-
-def _hyperparameters_of(group: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: _cloned(group[name]) for name in HYPERPARAMETERS if name in group}
-
-
-def _cloned(value: Any) -> Any:
-    if type(value) in (tuple, list):  # such as Adam's betas
-        return type(value)(map(_cloned, value))
-    return value.clone() if isinstance(value, Tensor) else value
-
-
-def _assigned(present: Any, value: Any) -> Any:
-    """Return `value` for a parameter group, written into the tensors and the list of its `present` entry if they fit.
-
-    A compiled optimizer step reads those very tensors, and the script may hold the list.
-    """
-    if present is value:
-        return present
-    if isinstance(present, Tensor) and isinstance(value, Tensor):
-        present.detach().copy_(value)
-        return present
-    if type(present) is type(value) and type(value) in (tuple, list) and len(present) == len(value):
-        items = list(map(_assigned, present, value, strict=True))
-        if isinstance(present, tuple):
-            return tuple(items)
-        present[:] = items
-        return present
-    return value
-
-
-def _without_tensors(value: Any) -> Any:
-    if type(value) in (tuple, list):
-        return list(map(_without_tensors, value))
-    return None if isinstance(value, Tensor) else value
 
 
 def _tensors(state: object) -> Iterator[Tensor]:

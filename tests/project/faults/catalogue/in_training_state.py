@@ -164,15 +164,16 @@ FAULTS: tuple[Fault, ...] = (
         "row.position > plan.source.position", "False",
         "a checkpoint that only a late rank has loaded is dropped without a message",
         (f"{HANDOVER}test_a_state_that_is_further_than_that_of_the_crew_is_not_dropped_without_a_word",)),
-    # --- training.state.rollback
-    Fault("training.state.rollback:_Hyperparameters.roll_back",
+    # --- training.state.hyperparameters
+    Fault("training.state.hyperparameters:HyperparameterSnapshot.roll_back",
         "self.assign(self._entries)", "pass",
         "a loop body that halves the learning rate does it twice when its step is repeated",
         ("impl/training/state/test_hyperparameters.py::test_a_rate_that_is_a_tensor_stays_that_tensor",)),
-    Fault("training.state.rollback:_cloned",
+    Fault("training.state.hyperparameters:_cloned",
         "type(value) in (tuple, list)", "False",
         "a loop body that changes Adam's betas in place does it twice when its step is repeated",
         ("impl/training/state/test_hyperparameters.py::test_a_step_that_is_repeated_changes_an_option_in_place_once",)),
+    # --- training.state.rollback
     Fault("training.state.rollback:_Object.roll_back",
         "self._thing.load_state_dict(kept)", "pass",
         "a registered random number generator keeps the state that a failed step has left",
