@@ -45,10 +45,10 @@ class Ahead:
         """The part that the workers deliver next."""
         self.length = 0
         """The number of samples in an IterableDataset, once it has been read to its end; otherwise 0."""
-        self.checksum = 0
+        self.stream_checksum = 0
         """The checksum of the last global batch from an IterableDataset."""
-        self.digest = 0
-        """The `Loaded.digest` of the last part."""
+        self.batch_digest = 0
+        """The `Loaded.batch_digest` of the last part."""
         options.pop("persistent_workers", None)  # the DataLoader sees one endless epoch
         self._begin: Callable[[int], None] | None = options.pop("worker_init_fn", None)
         # A clone, or the loader would draw from the default generator, and so change the model's initial weights.
@@ -96,7 +96,8 @@ class Ahead:
                 # end.
                 raise error.with_traceback(None) from None
         self._expected = part.following()
-        self.length, self.checksum, self.digest = loaded.length, loaded.checksum, loaded.digest
+        self.length, self.stream_checksum = loaded.length, loaded.stream_checksum
+        self.batch_digest = loaded.batch_digest
         return loaded.batch
 
     def _start(self) -> Iterator[Loaded]:

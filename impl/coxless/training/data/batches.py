@@ -155,7 +155,7 @@ class Batches:
             return None
         batch = self._load(part)
         if self._compares:
-            step.loads(f"{self._source}, checksum {self._ahead.checksum:x}", self._ahead.length)
+            step.loads(f"{self._source}, checksum {self._ahead.stream_checksum:x}", self._ahead.length)
         return batch
 
     def _load(self, part: Part) -> Any:
@@ -165,7 +165,7 @@ class Batches:
                 return batch
         self._last = None  # free the last batch before the next one is loaded
         batch = self._ahead.load(part)
-        self._last = part, Repeatable(batch, self._ahead.digest)
+        self._last = part, Repeatable(batch, self._ahead.batch_digest)
         return batch
 
 

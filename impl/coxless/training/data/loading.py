@@ -47,10 +47,10 @@ class Loaded(NamedTuple):
     failure: ExceptionWrapper | None = None
     length: int = 0
     """The number of samples in an IterableDataset, once it has been read to its end; otherwise 0."""
-    checksum: int = 0
+    stream_checksum: int = 0
     """The checksum of the whole global batch, for an IterableDataset."""
-    digest: int = 0
-    """The `batch_digest` of `batch`, which a worker computes so that the rank need not. With 0, a retry loads again."""
+    batch_digest: int = 0
+    """The checksum of `batch`, which a worker computes so that the rank need not. With 0, a retry loads again."""
 
 
 class _Outdated(Exception):
@@ -104,7 +104,7 @@ class Loading(Dataset[Any]):  # type: ignore[misc]  # torch's types are not foll
             checksum = self.dataset.batch(task.part.position)[1]
             length = self.dataset.length
         batch = self._load(task)
-        return Loaded(task.series, batch, length=length, checksum=checksum, digest=batch_digest(batch))
+        return Loaded(task.series, batch, length=length, stream_checksum=checksum, batch_digest=batch_digest(batch))
 
     def _load(self, task: Task) -> Any:
         seed_generators(seed_of(self._seed, "load", task.part.position, task.part.participant))
