@@ -321,7 +321,7 @@ class Failover:
         present.close()
 
     def _stand_in_for_the_ranks(self, store: Board, term: Term) -> None:
-        """In a job on the protocol, tell the store what a crew of launchers would."""
+        """If the ranks run the protocol, become a member, and report ended ranks and our own leave to the store."""
         me = self.voter.me
         if self.has_ranks_on_the_protocol or (self._may_stand_in() and self.fencing.is_wanted(store, term, me)):
             self._become_member(term)
@@ -330,7 +330,7 @@ class Failover:
                 store.put(board.LEAVER, self.voter.me)
 
     def _may_stand_in(self) -> bool:
-        """Whether this launcher is a member for its ranks, or may become one: it is in no crew, and is not leaving."""
+        """Whether `_become_member` is allowed: it was called before, or this launcher is in no crew and not leaving."""
         return self.has_ranks_on_the_protocol or (self.job_view is None and not self._is_leaving)
 
     def _become_member(self, term: Term) -> None:
