@@ -429,12 +429,15 @@ class DataParallel:
         is not rolled back after a failed step. Change the values in the same way on all ranks. If they differ, all
         ranks take those of the rank that has been in the job longest. Tensors are compared only by their shapes.
 
+        A list, dictionary or tensor that you give here is restored in place, so your own variable for it stays valid.
+        One that you assign to the returned object later comes back as a copy: always read it from that object.
+
         Raises:
             TypeError: A value cannot be serialized for other ranks.
         """
         if self._state.siblings.is_sharded:
             refuse_dtensors(initial, "values")
-        self._state.values._declare(initial)
+        self._state.keep(initial)
         return self._state.values
 
     def register(self, name: str, thing: Stateful) -> None:

@@ -150,6 +150,11 @@ def has_scheduler(optimizer: Optimizer) -> bool:
     return hasattr(optimizer.step, "_wrapped_by_lr_sched")
 
 
+def has_load_hooks(optimizer: Optimizer) -> bool:
+    """Whether hooks on an optimizer's `load_state_dict` can be registered. A wrapper may not have called `__init__`."""
+    return "_optimizer_load_state_dict_post_hooks" in vars(optimizer)
+
+
 def mark_stepped(optimizer: Optimizer) -> None:
     """Mark a restored optimizer as stepped. Else its scheduler warns that it steps first."""
     optimizer._opt_called = True

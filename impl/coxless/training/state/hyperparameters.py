@@ -7,6 +7,8 @@ from typing import Any
 
 from torch import Tensor
 
+from coxless.training.state.originals import IN_PLACE
+from coxless.training.state.param_groups import options_in_place
 from coxless.training.state.several import Optimizers, optimizers_of
 from coxless.training.state.training_state import TrainingState
 
@@ -62,11 +64,14 @@ class HyperparameterSnapshot:
     def put_into(self, state: dict[str, Any]) -> None:
         """Write the snapshot's options into the `param_groups` of a training state dict."""
         each = state["optimizer"].values() if isinstance(self._optimizer, Optimizers) else [state["optimizer"]]
-        kept = iter(self._entries)
+        kept, originals = iter(self._entries), iter(self._originals)
         for optimizer, saved in zip(optimizers_of(self._optimizer), each, strict=True):
             own = [next(kept, {}) for _ in optimizer.param_groups]
             for group, values in zip(saved.get("param_groups", ()), own, strict=False):
                 group.update({name: value for name, value in values.items() if name in group})
+            saved.pop(IN_PLACE, None)
+            if in_place := options_in_place(optimizer, [next(originals, {}) for _ in own]):
+                saved[IN_PLACE] = in_place
 
 
 def _hyperparameters_of(group: Mapping[str, Any]) -> dict[str, Any]:

@@ -14,6 +14,8 @@ from torch import Tensor, optim, strided
 from torch.optim import Optimizer
 
 from coxless.training.group.bucket import with_strides_of
+from coxless.training.state.originals import IN_PLACE
+from coxless.training.state.param_groups import loading_in_place, options_in_place
 from coxless.training.state.several import Optimizers
 
 _ROW_MAJOR = "row_major"
@@ -22,7 +24,7 @@ _preserve_dtypes = getattr(optim, "preserve_state_dtype_on_load", nullcontext)
 
 
 def state_of(thing: Any) -> dict[str, Any]:
-    """Return `thing.state_dict()`. For an optimizer, add what `load_state` needs to restore its tensors' strides."""
+    """Return `thing.state_dict()`. For an optimizer, add what `load_state` needs for its strides and options."""
     if isinstance(thing, Optimizers):
         return {str(number): state_of(each) for number, each in enumerate(thing.each)}
     state: dict[str, Any] = thing.state_dict()
@@ -31,11 +33,12 @@ def state_of(thing: Any) -> dict[str, Any]:
         for index, parameter, key, value in _optimizer_tensors(thing)
         if value.shape == parameter.shape and value.is_contiguous() and not parameter.is_contiguous()
     ]
-    return {**state, _ROW_MAJOR: row_major} if row_major else state
+    added = {key: each for key, each in [(_ROW_MAJOR, row_major), (IN_PLACE, options_in_place(thing))] if each}
+    return {**state, **added} if added else state
 
 
 def load_state(thing: Any, state: dict[str, Any], *, keep_dtypes: bool) -> None:
-    """Call `thing.load_state_dict`, and restore the strides of an optimizer's state.
+    """Call `thing.load_state_dict`, restore the strides of an optimizer's state, and keep its group objects.
 
     Args:
         thing: One or several optimizers, or anything else that has a state dict.
@@ -47,7 +50,9 @@ def load_state(thing: Any, state: dict[str, Any], *, keep_dtypes: bool) -> None:
         for number, each in enumerate(thing.each):
             load_state(each, state[str(number)], keep_dtypes=keep_dtypes)
         return
-    with _preserve_dtypes(False):  # Left to its default, torch warns that it will stop casting.
+    in_place = state.get(IN_PLACE, ()) if isinstance(thing, Optimizer) else ()
+    # Left to its default, torch warns that it will stop casting.
+    with _preserve_dtypes(False), loading_in_place(thing, in_place):
         thing.load_state_dict(state)
     for index, parameter, key, value in _optimizer_tensors(thing):
         saved = state.get("state", {}).get(index, {}).get(key)

@@ -16,6 +16,8 @@ from coxless._internal.trees.packing import pack
 from coxless.training.divergence.writes import WatchedTensor, can_be_watched, key_of
 from coxless.training.state.backup import ParameterBackup, copy_on_write, end_copy_on_write, shares_memory
 from coxless.training.state.hyperparameters import HyperparameterSnapshot
+from coxless.training.state.optimizer_state import load_state, state_of
+from coxless.training.state.originals import IN_PLACE
 from coxless.training.state.structure import loose_parameters
 from coxless.training.state.training_state import Stateful, TrainingState
 
@@ -71,7 +73,7 @@ class StepSnapshot:
         self.weights = _Weights(state)
         self._modes = _Modes(state)
         self._frozen = _FrozenObject(state, self.weights)
-        self._values = _Values("a kept value", state.values, "values")
+        self._values = _Values(state)
         self._registered: dict[str, _Object] = {}
         self._objects: list[_Object] = [self._frozen, self._values]
         self._parts: list[Part] = []
@@ -179,7 +181,8 @@ class StepSnapshot:
 
     def settings(self) -> dict[str, Any]:
         """Return the optimizer's `HYPERPARAMETERS` and the `DataParallel.keep` values, which all ranks must share."""
-        return {"hyperparameters": self.hyperparameters.now(), "values": self._state.values.state_dict()}
+        values = {"values": self._state.values.state_dict(), IN_PLACE: self._state.values_in_place()}
+        return {"hyperparameters": self.hyperparameters.now(), **values}
 
     def settings_digest(self) -> int:
         """Return a 32-bit checksum of the optimizer's `HYPERPARAMETERS` and the `DataParallel.keep` values.
@@ -192,7 +195,7 @@ class StepSnapshot:
     def take_settings(self, settings: dict[str, Any]) -> None:
         """Adopt the optimizer hyperparameters and `DataParallel.keep` values from another rank's `settings()`."""
         self.hyperparameters.assign(settings["hyperparameters"])
-        self._state.values.load_state_dict(settings["values"])
+        self._state.load_values(settings["values"], settings[IN_PLACE])
 
 
 class _Weights:
@@ -328,7 +331,7 @@ class _Object:
         self.release()
         earlier, self._kept, self._shared, self._steps = self._shared, None, {}, self._steps + 1
         try:
-            state = self._thing.state_dict()
+            state = state_of(self._thing)
         except Exception:  # noqa: BLE001  (the user's code; a rank that has to send the state reports the error)
             return
         if earlier:
@@ -430,12 +433,15 @@ class _Object:
         if self._kept is not None and (self.independent or not written):
             kept = self._copied(self._kept)
             self.release()  # or the load would copy the tensors that were not written
-            self._thing.load_state_dict(kept)
+            self._load(kept)
         # Loading a tensor into itself counts as a write.
         for key, each in self._shared.items():
             if each in written or each.has_new_version():
                 self._shared[key] = WatchedTensor(each.tensor)
         self.release()
+
+    def _load(self, kept: dict[str, Any]) -> None:
+        load_state(self._thing, kept, keep_dtypes=True)
 
     def put_into(self, state: dict[str, Any]) -> None:
         if self._kept is None:
@@ -479,6 +485,24 @@ class _Values(_Object):
     """
 
     independent = True
+
+    def __init__(self, state: TrainingState) -> None:
+        super().__init__("a kept value", state.values, "values")
+        self._state = state
+        self._in_place: list[str] = []
+
+    def snapshot(self) -> None:
+        super().snapshot()
+        self._in_place = self._state.values_in_place()
+        self._state.originals.retain(self._in_place)
+
+    def _load(self, kept: dict[str, Any]) -> None:
+        self._state.load_values(kept, self._in_place)
+
+    def put_into(self, state: dict[str, Any]) -> None:
+        super().put_into(state)
+        if IN_PLACE in state:
+            state[IN_PLACE] = self._in_place
 
     def _too_large(self, state: dict[str, Any]) -> list[Tensor]:
         return _needing_no_copy([tensor for value in state.values() for tensor in _if_large(value)])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import cmath
 import logging
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from itertools import islice, zip_longest
 from types import MappingProxyType
 from typing import Any, Protocol
@@ -28,6 +28,8 @@ from coxless.training.group.siblings import Alone
 from coxless.training.state.buffers import Snapshot, all_buffer_slots, not_persistent, put_buffers, unique_buffer_slots
 from coxless.training.state.contents import Contents
 from coxless.training.state.optimizer_state import load_state, state_of
+from coxless.training.state.originals import IN_PLACE, Originals
+from coxless.training.state.param_groups import note_original_options
 from coxless.training.state.several import Optimizers, Schedulers, optimizers_of, step_schedulers
 from coxless.training.state.structure import Structure, cheap_key, loose_parameters, parameter_names, structure_of
 
@@ -74,6 +76,9 @@ class TrainingState:
         """The ID of the last update. A global step that is repeated from an earlier state gets another ID."""
         self.siblings = Alone()
         self.values = Values()
+        self.originals = Originals()
+        """The lists, dictionaries and tensors that the script has given to `keep`."""
+        self._loaded_in_place: Collection[str] = ()
         self.seed: int | None = None
         """The seed of the RNGs during the optimizer's step: torch's initial seed on the rank that began the job."""
         self.reported: Mapping[str, Any] = {}
@@ -88,6 +93,8 @@ class TrainingState:
         self._buffers: Snapshot | None = None
         self.schedule = Schedule()
         """Says when the ranks compare which part of their weights."""
+        for each in optimizers_of(optimizer):
+            note_original_options(each)
 
     def parameters(self) -> list[nn.Parameter]:
         """Returns the optimizer's parameters, including frozen ones. Of a sharded model, returns this rank's shards."""
@@ -109,6 +116,24 @@ class TrainingState:
     def register(self, name: str, thing: Stateful) -> None:
         """Adds `thing` to the training state under `name`, so that it is rolled back, transferred and checkpointed."""
         self.registered[name] = thing
+        note_original_options(thing)
+
+    def keep(self, initial: dict[str, Any]) -> None:
+        """Adds these values to the training state. One that was loaded before wins over its initial value."""
+        self.values._declare(initial)
+        self.originals.add(initial)
+        present = self.values.state_dict()
+        loaded = {name: present[name] for name, each in initial.items() if present[name] is not each}
+        vars(self.values).update(self.originals.filled(loaded, self._loaded_in_place))
+
+    def values_in_place(self) -> list[str]:
+        """Returns `Originals.in_place` for the `DataParallel.keep` values, which `load_values` needs."""
+        return self.originals.in_place(self.values.state_dict())
+
+    def load_values(self, values: Mapping[str, Any], in_place: Collection[str]) -> None:
+        """Loads the `DataParallel.keep` values. Those in `in_place` go into the objects that the script has given."""
+        self._loaded_in_place = in_place
+        self.values.load_state_dict(self.originals.filled(values, in_place))
 
     @property
     def device(self) -> torch.device:
@@ -189,7 +214,7 @@ class TrainingState:
             "registered": {name: state_of(thing) for name, thing in self.registered.items()},
             "samples": self.samples,
             "reported": dict(self.reported),
-            **({"values": values} if values else {}),
+            **({"values": values, IN_PLACE: self.values_in_place()} if values else {}),
         }
         if self.device.type != "cpu":
             state[ON_DEVICE] = paths_on_device(self._placeless(state))
@@ -229,6 +254,7 @@ class TrainingState:
         held = {**state["model"], **state.get("buffers", {})}
         self._add_buffers(state, held)
         placed = self._placed(state)
+        self.load_values(placed["values"], state.get(IN_PLACE, ()))  # first, since one may share a weight's memory
         put_buffers(self.model, placed["buffers"])
         self._add_groups(state)
         self._check_groups(state.get("groups"))
@@ -258,7 +284,6 @@ class TrainingState:
                     "first"
                 )
             load_state(self.registered[name], value, keep_dtypes=keep_dtypes)
-        self.values.load_state_dict(placed["values"])
         self.reported = state.get("reported", {})
         self.samples = self._earlier = state.get("samples", "")
         self.position = int(state["position"])

@@ -61,6 +61,17 @@ def test_a_plain_variable_is_reset_by_a_restart_and_counts_a_repeated_step_twice
     assert restarted == {"plain": 1, "kept": TOTAL}
 
 
+@pytest.mark.parametrize(("reads_anew", "expected"), [(False, [0, 1]), (True, [0, 1, 2, 3])])
+def test_a_list_that_is_assigned_to_a_kept_value_later_comes_back_as_a_copy(store, reads_anew, expected):
+    trainer = trainer_of(Crew(Harbour(store, 1), 0))
+    kept = trainer.keep(history=None)
+    kept.history = history = []
+    for step in steps_with_a_repeat(trainer, repeated=2):
+        (kept.history if reads_anew else history).append(step.position)
+        learn(trainer, step)
+    assert kept.history == expected
+
+
 def test_a_repeated_step_draws_anew_from_a_generator_of_the_script_and_alike_from_one_of_the_position(store):
     trainer = trainer_of(Crew(Harbour(store, 1), 0))
     own, own_draws, draws_by_position = torch.Generator().manual_seed(7), {}, {}

@@ -164,6 +164,38 @@ FAULTS: tuple[Fault, ...] = (
         "row.position > plan.source.position", "False",
         "a checkpoint that only a late rank has loaded is dropped without a message",
         (f"{HANDOVER}test_a_state_that_is_further_than_that_of_the_crew_is_not_dropped_without_a_word",)),
+    # --- training.state.originals
+    Fault("training.state.originals:Originals.in_place",
+        "_at(values, path) is each", "True",
+        "a load overwrites an initial value that the script still uses as a constant",
+        ("impl/training/state/test_originals.py::"
+            "test_an_initial_value_that_the_script_has_replaced_is_never_written",)),
+    Fault("training.state.training_state:TrainingState.keep",
+        "self.originals.add(initial)", "pass",
+        "after a rollback the script appends to a list that is no longer kept",
+        ("impl/training/state/test_originals.py::"
+            "test_a_rollback_restores_the_objects_of_the_script",)),
+    Fault("training.state.originals:Originals.retain",
+        "len(names) < len(self._objects)", "False",
+        "replaced initial values hold their memory for ever",
+        ("impl/training/state/test_originals.py::"
+            "test_the_memory_of_a_replaced_initial_value_is_freed",)),
+    Fault("training.state.rollback:_Values.put_into",
+        "IN_PLACE in state", "False",
+        "a state from within the body cuts a list off that the repeated step still needs",
+        ("impl/training/state/test_originals.py::"
+            "test_a_state_that_is_saved_in_the_body_says_which_objects_were_in_place_before_it",)),
+    # --- training.state.param_groups
+    Fault("training.state.param_groups:loading_in_place",
+        "hooks.enter_context(each.register_load_state_dict_post_hook(hook, prepend=True))", "pass",
+        "after a resume the script sets the learning rate of a group that is no longer used",
+        ("impl/training/state/test_param_groups.py::"
+            "test_a_resumed_training_follows_a_schedule_that_writes_to_what_the_script_holds",)),
+    Fault("training.state.hyperparameters:HyperparameterSnapshot.put_into",
+        "saved.pop(IN_PLACE, None)", "pass",
+        "a resume writes the rate of the warm-up into the tensor of the full rate",
+        ("impl/training/state/test_param_groups.py::"
+            "test_a_resumed_training_follows_a_schedule_that_writes_to_what_the_script_holds",)),
     # --- training.state.hyperparameters
     Fault("training.state.hyperparameters:HyperparameterSnapshot.roll_back",
         "self.assign(self._entries)", "pass",
@@ -175,7 +207,7 @@ FAULTS: tuple[Fault, ...] = (
         ("impl/training/state/test_hyperparameters.py::test_a_step_that_is_repeated_changes_an_option_in_place_once",)),
     # --- training.state.rollback
     Fault("training.state.rollback:_Object.roll_back",
-        "self._thing.load_state_dict(kept)", "pass",
+        "self._load(kept)", "pass",
         "a registered random number generator keeps the state that a failed step has left",
         (f"{STATE_TRANSFER}test_what_is_registered_is_put_back_when_a_step_fails",)),
     Fault("training.state.rollback:_Object._written",

@@ -1,0 +1,145 @@
+"""The script's own variable for a kept list, dictionary or tensor stays valid through a rollback and a load."""
+
+import copy
+import gc
+import weakref
+from collections import Counter
+from contextlib import nullcontext
+
+import pytest
+import torch
+
+from coxless.training import DataParallel
+from coxless.training.state.originals import Originals
+from tests.impl.training.loops.returning import dies, job, rows_at
+from tests.impl.training.ranks import TIMEOUT, build, loss_of
+from tests.impl.training.state.test_kept_values import LARGE, steps_failing_at, trainer_alone
+
+pytestmark = pytest.mark.usefixtures("loopback")
+TOTAL = 4
+EXPECTED = {"history": [0, 1, 2, 3], "counts": {0: 2, 1: 2}, "total": [6.0], "losses": [0, 10, 20, 30]}
+
+
+class Script:
+    """It writes only through its own variables, and never through what `keep` returns."""
+
+    def __init__(self, trainer, size=2):
+        self.history, self.counts, self.total, self.losses = [], Counter(), torch.zeros(size), []
+        curves = ({"losses": self.losses},)
+        self.kept = trainer.keep(history=self.history, counts=self.counts, total=self.total, curves=curves)
+
+    def body(self, position):
+        self.history.append(position)
+        self.counts[position % 2] += 1
+        self.total += position
+        self.losses.append(10 * position)
+
+    def results(self):
+        kept = self.kept
+        assert kept.history is self.history and kept.counts is self.counts and kept.total is self.total
+        assert kept.curves[0]["losses"] is self.losses
+        total = self.total.unique().tolist()
+        return {"history": self.history, "counts": self.counts, "total": total, "losses": self.losses}
+
+
+@pytest.mark.parametrize("size", [2, LARGE], ids=["small", "large"])
+def test_a_rollback_restores_the_objects_of_the_script(store, size):
+    trainer = trainer_alone(store)
+    script = Script(trainer, size)
+    for step in steps_failing_at(trainer, TOTAL, 0, 2, 2):
+        script.body(step.position)
+    assert script.results() == EXPECTED
+
+
+@pytest.mark.parametrize("totals", [[TOTAL], [1, 2, TOTAL]], ids=["one loop", "after skipped loops"])
+def test_a_rank_that_comes_back_gets_the_values_into_the_objects_of_its_script(store, caplog, totals):
+    def rank(crew):
+        trainer = DataParallel(crew, *build(0), timeout=TIMEOUT)
+        script = Script(trainer)
+        for total in totals:
+            for step in trainer.steps(total):
+                script.body(step.position)
+                dies(crew, 0, when=step.position == 3)
+                loss_of(trainer.model, step.shard(rows_at(step.position))).backward()
+            assert script.results()["history"][:total] == EXPECTED["history"][:total]
+        return script.results()
+
+    assert job(store, 2, rank) == [EXPECTED] * 2
+    assert "other hyperparameters or kept values" not in caplog.text
+
+
+def test_a_resume_from_a_checkpoint_fills_the_objects_of_the_script(store, tmp_path):
+    for total in (2, TOTAL):
+        trainer = trainer_alone(store, checkpoint=tmp_path, every=1)
+        script = Script(trainer)
+        for step in steps_failing_at(trainer, total):
+            script.body(step.position)
+    assert script.results() == EXPECTED
+
+
+def test_a_state_that_was_loaded_before_keep_fills_them_too(store):
+    saved = None
+    for total in (2, TOTAL):
+        trainer = trainer_alone(store)
+        if saved is not None:
+            trainer.load_state_dict(saved)
+        script = Script(trainer)
+        for step in steps_failing_at(trainer, total):
+            script.body(step.position)
+        saved = copy.deepcopy(trainer.state_dict())
+    assert script.results() == EXPECTED
+
+
+def test_an_initial_value_that_the_script_has_replaced_is_never_written(store, tmp_path):
+    for total in (2, TOTAL):
+        trainer, zeros, empty = trainer_alone(store, checkpoint=tmp_path, every=1), torch.zeros(()), []
+        kept = trainer.keep(total=zeros, history=empty)
+        for step in steps_failing_at(trainer, total, total - 1):
+            kept.total, kept.history = kept.total + step.position, [*kept.history, step.position]
+        assert (zeros.item(), empty) == (0, [])
+    assert (kept.total.item(), kept.history) == (6, EXPECTED["history"])
+
+
+def test_a_state_that_is_saved_in_the_body_says_which_objects_were_in_place_before_it(store):
+    saved = None
+    for _ in range(2):
+        trainer, history = trainer_alone(store), []
+        kept = trainer.keep(history=history)
+        if saved is not None:
+            trainer.load_state_dict(saved)
+        for step in steps_failing_at(trainer, 2):
+            history.append(step.position)
+            if step.position == 1:
+                kept.history = None
+                saved = copy.deepcopy(trainer.state_dict())
+        assert history == [0, 1]
+
+
+def test_the_memory_of_a_replaced_initial_value_is_freed(store):
+    trainer = trainer_alone(store)
+    kept = trainer.keep(best={"weight": torch.zeros(2)})
+    initial = weakref.ref(kept.best["weight"])
+    for _ in steps_failing_at(trainer, 2):
+        kept.best = {"weight": torch.ones(2)}
+    gc.collect()
+    assert initial() is None
+
+
+@pytest.mark.parametrize(
+    ("shape", "expanded", "mode"), [(3, 3, nullcontext), (1, 2, nullcontext), (2, 2, torch.inference_mode)]
+)
+def test_a_tensor_that_cannot_take_the_value_gives_way_to_it(shape, expanded, mode):
+    with mode():
+        values = {"total": torch.zeros(shape).expand(expanded)}
+    originals = Originals()
+    originals.add(values)
+    assert originals.filled({"total": torch.arange(2.0)}, originals.in_place(values))["total"].tolist() == [0, 1]
+
+
+def test_a_kept_tensor_that_shares_the_memory_of_a_weight_does_not_overwrite_the_loaded_weight(store):
+    trainer = trainer_alone(store)
+    trainer.keep(best=trainer.model.state_dict())
+    saved = copy.deepcopy(trainer.state_dict())
+    saved["model"] = {name: torch.ones_like(each) for name, each in saved["model"].items()}
+    trainer.load_state_dict(saved)
+    assert all((each == 1).all() for each in trainer.model.parameters())
