@@ -429,8 +429,9 @@ class DataParallel:
         is not rolled back after a failed step. Change the values in the same way on all ranks. If they differ, all
         ranks take those of the rank that has been in the job longest. Tensors are compared only by their shapes.
 
-        A list, dictionary or tensor that you give here is restored in place, so your own variable for it stays valid.
-        One that you assign to the returned object later comes back as a copy: always read it from that object.
+        A list, dictionary or tensor that you give here is restored in place for as long as the kept values contain it,
+        so your own variable for it stays valid. One that you add to them later comes back as a copy: always read it
+        from the returned object.
 
         Raises:
             TypeError: A value cannot be serialized for other ranks.

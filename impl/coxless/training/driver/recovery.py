@@ -125,7 +125,7 @@ def catch_up(context: Context) -> Event:
         if not has_final or (state := context.journal.at_last_call()) is None:
             committed = context.state_dict()
             shown = {"model": committed["model"], "values": committed.get("values", {})}
-            state = context.journal.added_to(shown | {IN_PLACE: committed.get(IN_PLACE, [])})
+            state = context.journal.added_to(shown | {IN_PLACE: committed.get(IN_PLACE, {})})
             state.pop(CHANGED, None)  # the state follows when the script has caught up
         if (kept := context.at_break.get(context.state.position)) is not None and kept.copied and now.stopped:
             state["at_break"] = kept.state_dict()  # the sender may die before the job ends, too
@@ -212,7 +212,7 @@ def _show(context: Context, recorded: dict[str, Any], *, again: bool) -> None:
     pending, values = context.journal.pending, context.state.values
     present = pending.get("values", {})
     others = {name: present[name] for name in present.keys() - scalars(present)}
-    context.state.load_values(values.state_dict() | copy.deepcopy(others) | recorded, pending.get(IN_PLACE, ()))
+    context.state.load_values(values.state_dict() | copy.deepcopy(others) | recorded, pending.get(IN_PLACE, {}))
     if again or not pending.get("shown"):
         model, buffers, pending["shown"] = context.state.model, context.state.contents.buffers(), True
         came = {name: each for name, each in pending["model"].items() if name in buffers}

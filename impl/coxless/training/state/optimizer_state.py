@@ -5,7 +5,7 @@ elements of a parameter and its state by their place in memory. Torch also casts
 which rounds such float32 scalars as NAdam's `mu_product`.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import nullcontext
 from itertools import chain
 from typing import Any
@@ -28,6 +28,8 @@ def state_of(thing: Any) -> dict[str, Any]:
     if isinstance(thing, Optimizers):
         return {str(number): state_of(each) for number, each in enumerate(thing.each)}
     state: dict[str, Any] = thing.state_dict()
+    if not _takes_extras(thing, state):
+        return state
     row_major = [
         [index, key]
         for index, parameter, key, value in _optimizer_tensors(thing)
@@ -50,10 +52,12 @@ def load_state(thing: Any, state: dict[str, Any], *, keep_dtypes: bool) -> None:
         for number, each in enumerate(thing.each):
             load_state(each, state[str(number)], keep_dtypes=keep_dtypes)
         return
-    in_place = state.get(IN_PLACE, ()) if isinstance(thing, Optimizer) else ()
+    extras = {key: state[key] for key in (_ROW_MAJOR, IN_PLACE) if key in state} if _takes_extras(thing, state) else {}
     # Left to its default, torch warns that it will stop casting.
-    with _preserve_dtypes(False), loading_in_place(thing, in_place):
-        thing.load_state_dict(state)
+    with _preserve_dtypes(False), loading_in_place(thing, extras.get(IN_PLACE, {})):
+        thing.load_state_dict({key: each for key, each in state.items() if key not in extras} if extras else state)
+    if not _takes_extras(thing, state):
+        return
     for index, parameter, key, value in _optimizer_tensors(thing):
         saved = state.get("state", {}).get(index, {}).get(key)
         if keep_dtypes and isinstance(saved, Tensor) and saved.dtype != value.dtype == parameter.dtype:
@@ -63,13 +67,16 @@ def load_state(thing: Any, state: dict[str, Any], *, keep_dtypes: bool) -> None:
         thing.state[parameter][key] = value
 
 
-def _optimizer_tensors(thing: object) -> Iterator[tuple[int, Tensor, str, Tensor]]:
+def _takes_extras(thing: object, state: object) -> bool:
+    """Whether `state_of` may add keys to this state: `thing` is an optimizer, and its state dict is a mapping."""
+    return isinstance(thing, Optimizer) and isinstance(state, Mapping)
+
+
+def _optimizer_tensors(thing: Optimizer) -> Iterator[tuple[int, Tensor, str, Tensor]]:
     """Yield (parameter index, parameter, key, tensor) for each dense tensor in the state of the optimizer `thing`.
 
-    The index is the one that the optimizer's state dict uses. Yields nothing if `thing` is not an optimizer.
+    The index is the one that the optimizer's state dict uses.
     """
-    if not isinstance(thing, Optimizer):
-        return
     for index, parameter in enumerate(chain.from_iterable(group["params"] for group in thing.param_groups)):
         entries = thing.state.get(parameter)
         for key, value in entries.items() if isinstance(entries, dict) else ():

@@ -2,87 +2,109 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from torch import Tensor
 
 IN_PLACE = "in_place"
-"""The key under which a state dict has the result of `Originals.in_place`."""
+"""The key under which a state dict has the result of `Originals.places`."""
+type Places = Mapping[str, str]
 type Path = tuple[Any, ...]
+_NODES = (Tensor, dict, list, tuple)
 
 
 class Originals:
-    """The lists, dictionaries and tensors that the script has put into a dictionary of values, at any depth.
+    """The lists, dictionaries and tensors that the script has given in a dictionary of values, at any depth.
 
-    A load may write into one only if it was still in its place when the state was saved. After `rate = base * factor`
-    has replaced `base`, a write would change `base`. So a state dict has the result of `in_place`, for `filled`.
+    A load may write into one only if the saved values contained it. After `rate = base * factor` has replaced `base`, a
+    write would change `base`. So a state dict has the result of `places`, which `filled` needs.
     """
 
     def __init__(self) -> None:
-        self._objects: dict[str, tuple[Path, Any]] = {}  # by the path's repr
+        self._objects: dict[str, Any] = {}  # by a name that is the same in each process of the script
+        self._times_given: Counter[Any] = Counter()
+        self._initial_places: dict[Any, dict[str, str]] = {}
 
-    def add(self, values: Mapping[Any, Any], path: Path = ()) -> None:
-        """Record the lists, dictionaries and tensors in `values`. `path` has the keys that lead to `values`."""
-        for key, each in values.items():
-            if isinstance(each, Tensor | list | dict):
-                self._objects[repr((*path, key))] = (*path, key), each
-            if isinstance(each, dict | list | tuple):
-                self.add(each if isinstance(each, dict) else dict(enumerate(each)), (*path, key))
+    def add(self, values: Mapping[Any, Any], leaves_out: Callable[[Any], bool] = lambda _: False) -> None:
+        """Record the lists, dictionaries and tensors in `values`, except those for which `leaves_out` is true."""
+        for key, value in values.items():
+            self._times_given[key] += 1
+            places = self._initial_places[key] = {}
+            for path, each in _nodes([(key, value)]):
+                if not isinstance(each, tuple) and not leaves_out(each):
+                    places[repr(path)] = name = f"{path!r} #{self._times_given[key]}"
+                    self._objects[name] = each
 
-    def in_place(self, values: Mapping[Any, Any]) -> list[str]:
-        """Return the names of the recorded objects that `values` still has in their places."""
-        return [name for name, (path, each) in self._objects.items() if _at(values, path) is each]
+    def initial_places(self, keys: Iterable[Any]) -> dict[str, str]:
+        """Return what `places` was for the values with these keys when they were last given."""
+        return {path: name for key in keys for path, name in self._initial_places.get(key, {}).items()}
 
-    def retain(self, names: Collection[str]) -> None:
-        """Forget all recorded objects but those with these names, so that their memory can be freed."""
-        if len(names) < len(self._objects):
-            self._objects = {name: self._objects[name] for name in names}
+    def places(self, values: Mapping[Any, Any]) -> dict[str, str]:
+        """Return where `values` contains recorded objects: for each such key path, as text, the object's name."""
+        names = {id(each): name for name, each in self._objects.items()}
+        nodes = _nodes(values.items()) if names else ()
+        return {repr(path): names[id(each)] for path, each in nodes if id(each) in names}
 
-    def filled(self, values: Mapping[Any, Any], names: Collection[str]) -> dict[Any, Any]:
-        """Copy loaded `values` into the recorded objects with these `names`, and return `values` with those objects.
+    def retain(self, places: Places) -> None:
+        """Forget the recorded objects that have none of these `places`, so that their memory can be freed."""
+        self._objects = {name: self._objects[name] for name in places.values()}
 
-        An object that cannot take its value, such as a tensor of another shape, stays as it is and is not used.
+    def filled(self, values: Mapping[Any, Any], places: Places) -> dict[Any, Any]:
+        """Copy loaded `values` into the recorded objects that `places` names, and return `values` with those objects.
+
+        An object that cannot take its value, such as an inference tensor, stays as it is and is not used.
         """
-        objects = dict(self._objects[name] for name in names if name in self._objects)
-        on_the_way = {path[:length] for path in objects for length in range(1, len(path) + 1)}
+        results: dict[int, Any] = {}  # by id, so what `values` contains twice stays one object
 
         def visit(node: Any, path: Path) -> Any:
-            if path not in on_the_way:
+            if not isinstance(node, _NODES):
                 return node
-            if isinstance(node, dict):
-                node = type(node)({key: visit(each, (*path, key)) for key, each in node.items()})
-            elif isinstance(node, list | tuple):
-                node = type(node)(visit(each, (*path, index)) for index, each in enumerate(node))
-            return objects[path] if path in objects and _copy_into(objects[path], node) else node
+            if id(node) not in results:
+                value = _with_items(node, {key: visit(each, (*path, key)) for key, each in _items(node)})
+                original = self._objects.get(places.get(repr(path), ""))
+                results[id(node)] = original if original is not None and _copy_into(original, value) else value
+            return results[id(node)]
 
-        return {key: visit(each, (key,)) for key, each in values.items()}
+        return {key: visit(each, (key,)) if places else each for key, each in values.items()}
 
 
-def _at(node: Any, path: Path) -> Any:
-    """Return what the keys in `path` lead to in nested containers, or None."""
-    for key in path:
-        if isinstance(node, dict):
-            node = node.get(key)
-        elif isinstance(node, list | tuple) and isinstance(key, int) and 0 <= key < len(node):
-            node = node[key]
-        else:
-            return None
-    return node
+def _items(node: Any) -> Iterable[tuple[Any, Any]]:
+    return () if isinstance(node, Tensor) else node.items() if isinstance(node, dict) else enumerate(node)
+
+
+def _nodes(items: Iterable[tuple[Any, Any]], path: Path = ()) -> Iterator[tuple[Path, Any]]:
+    """Yield each tensor, dictionary, list and tuple within these (key, value) pairs, with the keys that lead to it."""
+    for key, each in items:
+        if isinstance(each, _NODES):
+            yield (*path, key), each
+            yield from _nodes(_items(each), (*path, key))
+
+
+def _with_items(node: Any, items: dict[Any, Any]) -> Any:
+    """Return a container like `node` with these `items`, by key or index. That is `node` if it has them already."""
+    if all(items[key] is each for key, each in _items(node)):
+        return node
+    return type(node)(items if isinstance(node, dict) else items.values())
 
 
 def _copy_into(original: Any, value: Any) -> bool:
     """Give a list, dictionary or tensor the items of `value`, and return whether that was possible."""
     match original, value:
+        case _ if original is value:
+            pass
         case list(), list():
             original[:] = value
         case dict(), dict():
             original.clear()
             original.update(value)
-        case Tensor(), Tensor() if (original.shape, original.dtype) == (value.shape, value.dtype):
+        case Tensor(), Tensor():
             try:
-                if original is not value:
+                if (original.shape, original.dtype) == (value.shape, value.dtype):
                     original.detach().copy_(value)
+                else:  # the script has resized it
+                    original.data = value.to(original.device, copy=True)
             except RuntimeError:  # it cannot be written, such as an expanded or an inference tensor
                 return False
         case _:

@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 from torch.optim import Optimizer
 
 from coxless._internal.pytorch.private import has_load_hooks
-from coxless.training.state.originals import Originals
+from coxless.training.state.originals import Originals, Places
 
 logger = logging.getLogger(__name__)
 
@@ -30,18 +30,18 @@ def note_original_options(thing: object) -> None:
         _originals[thing].add(_options(thing.param_groups))
 
 
-def options_in_place(thing: object, groups: Sequence[Mapping[str, Any]] | None = None) -> list[str]:
-    """Return `Originals.in_place` for an optimizer's options, or an empty list if `thing` is no optimizer.
+def options_in_place(thing: object, groups: Sequence[Mapping[str, Any]] | None = None) -> Places:
+    """Return `Originals.places` for an optimizer's options. It is empty if `thing` is no optimizer.
 
     `groups` stands in for the optimizer's present parameter groups.
     """
     if not isinstance(thing, Optimizer) or thing not in _originals:
-        return []
-    return _originals[thing].in_place(_options(thing.param_groups if groups is None else groups))
+        return {}
+    return _originals[thing].places(_options(thing.param_groups if groups is None else groups))
 
 
 @contextmanager
-def loading_in_place(thing: object, in_place: Sequence[str]) -> Iterator[None]:
+def loading_in_place(thing: object, in_place: Places) -> Iterator[None]:
     """Make a `thing.load_state_dict` in this block keep the group objects of each optimizer that `thing` is or holds.
 
     The options in `in_place`, the saved `options_in_place`, go into this rank's original tensors and lists. Warns

@@ -17,7 +17,7 @@ from coxless.training.divergence.writes import WatchedTensor, can_be_watched, ke
 from coxless.training.state.backup import ParameterBackup, copy_on_write, end_copy_on_write, shares_memory
 from coxless.training.state.hyperparameters import HyperparameterSnapshot
 from coxless.training.state.optimizer_state import load_state, state_of
-from coxless.training.state.originals import IN_PLACE
+from coxless.training.state.originals import IN_PLACE, Places
 from coxless.training.state.structure import loose_parameters
 from coxless.training.state.training_state import Stateful, TrainingState
 
@@ -489,7 +489,7 @@ class _Values(_Object):
     def __init__(self, state: TrainingState) -> None:
         super().__init__("a kept value", state.values, "values")
         self._state = state
-        self._in_place: list[str] = []
+        self._in_place: Places = {}
 
     def snapshot(self) -> None:
         super().snapshot()

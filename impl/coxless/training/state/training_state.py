@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import cmath
 import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Mapping
+from functools import cache
 from itertools import islice, zip_longest
 from types import MappingProxyType
 from typing import Any, Protocol
@@ -19,6 +20,7 @@ from coxless._internal.pytorch.private import buffers_of
 from coxless._internal.state.placement import ON_DEVICE, moved, paths_on_device
 from coxless._internal.state.scaler import Scaler
 from coxless._internal.state.values import Values
+from coxless._internal.trees.bits import storage_of
 from coxless._internal.trees.digests import WHOLE, is_small, sampled_digest, slices_of, weights_digest
 from coxless._internal.trees.packing import pack
 from coxless._internal.trees.pieces import has_nan
@@ -28,7 +30,7 @@ from coxless.training.group.siblings import Alone
 from coxless.training.state.buffers import Snapshot, all_buffer_slots, not_persistent, put_buffers, unique_buffer_slots
 from coxless.training.state.contents import Contents
 from coxless.training.state.optimizer_state import load_state, state_of
-from coxless.training.state.originals import IN_PLACE, Originals
+from coxless.training.state.originals import IN_PLACE, Originals, Places
 from coxless.training.state.param_groups import note_original_options
 from coxless.training.state.several import Optimizers, Schedulers, optimizers_of, step_schedulers
 from coxless.training.state.structure import Structure, cheap_key, loose_parameters, parameter_names, structure_of
@@ -37,6 +39,10 @@ logger = logging.getLogger(__name__)
 
 SCALER = "scaler"
 """The name under which the gradient scaler is registered."""
+_COPIES = (
+    "the state is of coxless 0.7.0 or earlier, so its kept lists, dictionaries and tensors are now copies of those "
+    "that the script has given: use them only through the object that keep() returns"
+)
 
 
 class Stateful(Protocol):
@@ -78,7 +84,7 @@ class TrainingState:
         self.values = Values()
         self.originals = Originals()
         """The lists, dictionaries and tensors that the script has given to `keep`."""
-        self._loaded_in_place: Collection[str] = ()
+        self._loaded_in_place: Places = {}
         self.seed: int | None = None
         """The seed of the RNGs during the optimizer's step: torch's initial seed on the rank that began the job."""
         self.reported: Mapping[str, Any] = {}
@@ -121,19 +127,31 @@ class TrainingState:
     def keep(self, initial: dict[str, Any]) -> None:
         """Adds these values to the training state. One that was loaded before wins over its initial value."""
         self.values._declare(initial)
-        self.originals.add(initial)
+        self.originals.add(initial, leaves_out=self._shares_a_weight())
         present = self.values.state_dict()
-        loaded = {name: present[name] for name, each in initial.items() if present[name] is not each}
+        self._fill({name: present[name] for name, each in initial.items() if present[name] is not each})
+
+    def values_in_place(self) -> Places:
+        """Returns `Originals.places` for the `DataParallel.keep` values, which `load_values` needs."""
+        return self.originals.places(self.values.state_dict())
+
+    def load_values(self, values: Mapping[str, Any], in_place: Places) -> None:
+        """Loads the `DataParallel.keep` values, into the objects of the script that `in_place` names.
+
+        A value that `values` lacks gets its initial one.
+        """
+        lacking = self.values.state_dict().keys() - values.keys()
+        self._loaded_in_place = {**in_place, **self.originals.initial_places(lacking)}
+        self.values.load_state_dict(dict(values))
+        self._fill(self.values.state_dict())
+
+    def _fill(self, loaded: dict[str, Any]) -> None:
         vars(self.values).update(self.originals.filled(loaded, self._loaded_in_place))
 
-    def values_in_place(self) -> list[str]:
-        """Returns `Originals.in_place` for the `DataParallel.keep` values, which `load_values` needs."""
-        return self.originals.in_place(self.values.state_dict())
-
-    def load_values(self, values: Mapping[str, Any], in_place: Collection[str]) -> None:
-        """Loads the `DataParallel.keep` values. Those in `in_place` go into the objects that the script has given."""
-        self._loaded_in_place = in_place
-        self.values.load_state_dict(self.originals.filled(values, in_place))
+    def _shares_a_weight(self) -> Callable[[object], bool]:
+        """Returns a test for a tensor in the memory of a parameter or buffer, into which no kept value may load."""
+        weights = cache(lambda: {storage_of(each) for each in self.weights()} - {0})
+        return lambda each: isinstance(each, Tensor) and storage_of(each) in weights()
 
     @property
     def device(self) -> torch.device:
@@ -254,7 +272,6 @@ class TrainingState:
         held = {**state["model"], **state.get("buffers", {})}
         self._add_buffers(state, held)
         placed = self._placed(state)
-        self.load_values(placed["values"], state.get(IN_PLACE, ()))  # first, since one may share a weight's memory
         put_buffers(self.model, placed["buffers"])
         self._add_groups(state)
         self._check_groups(state.get("groups"))
@@ -287,6 +304,10 @@ class TrainingState:
         self.reported = state.get("reported", {})
         self.samples = self._earlier = state.get("samples", "")
         self.position = int(state["position"])
+        replaced = {name: each for name, each in self.values.state_dict().items() if name in placed["values"]}
+        if IN_PLACE not in state and self.originals.places(replaced):
+            logger.warning(_COPIES)
+        self.load_values(placed["values"], state.get(IN_PLACE, {}))  # last, since `state` may be a kept value itself
         self._buffers = None  # a new snapshot is made next, so holders of the old one keep its values
         self.invalidate_structure()
 

@@ -125,15 +125,13 @@ def test_the_memory_of_a_replaced_initial_value_is_freed(store):
     assert initial() is None
 
 
-@pytest.mark.parametrize(
-    ("shape", "expanded", "mode"), [(3, 3, nullcontext), (1, 2, nullcontext), (2, 2, torch.inference_mode)]
-)
-def test_a_tensor_that_cannot_take_the_value_gives_way_to_it(shape, expanded, mode):
+@pytest.mark.parametrize(("shape", "mode"), [(1, nullcontext), (2, torch.inference_mode)])
+def test_a_tensor_that_cannot_take_the_value_gives_way_to_it(shape, mode):
     with mode():
-        values = {"total": torch.zeros(shape).expand(expanded)}
+        values = {"total": torch.zeros(shape).expand(2)}
     originals = Originals()
     originals.add(values)
-    assert originals.filled({"total": torch.arange(2.0)}, originals.in_place(values))["total"].tolist() == [0, 1]
+    assert originals.filled({"total": torch.arange(2.0)}, originals.places(values))["total"].tolist() == [0, 1]
 
 
 def test_a_kept_tensor_that_shares_the_memory_of_a_weight_does_not_overwrite_the_loaded_weight(store):
@@ -143,3 +141,65 @@ def test_a_kept_tensor_that_shares_the_memory_of_a_weight_does_not_overwrite_the
     saved["model"] = {name: torch.ones_like(each) for name, each in saved["model"].items()}
     trainer.load_state_dict(saved)
     assert all((each == 1).all() for each in trainer.model.parameters())
+
+
+def test_a_resume_does_not_write_what_a_later_keep_has_given_into_the_object_of_an_earlier_one(store, tmp_path):
+    def run(last):
+        trainer, easy, hard, used = trainer_alone(store, checkpoint=tmp_path, every=1), [1], [2], []
+        for mix, total in [(easy, 2), (hard, 4), (easy, 6)][:last]:
+            kept = trainer.keep(mix=mix)
+            used += [kept.mix[0] for _ in steps_failing_at(trainer, total)]
+        return used, easy, hard
+
+    assert run(2) == ([1, 1, 2, 2], [1], [2])
+    assert run(3) == ([1, 1], [1], [2])
+
+
+def test_an_object_that_is_kept_in_two_places_stays_one(store):
+    trainer = trainer_alone(store)
+    kept = trainer.keep(current=None, logs={"main": []})
+    kept.current = kept.logs["main"]
+    for step in steps_failing_at(trainer, TOTAL, 2):
+        kept.current.append(step.position)
+    assert kept.logs["main"] == EXPECTED["history"]
+
+
+def test_an_object_that_moves_among_the_kept_values_or_is_resized_is_still_restored(store):
+    trainer, one, grown = trainer_alone(store), {"count": 0}, torch.zeros(0)
+    kept = trainer.keep(population=[one, {"count": 0}], grown=grown)
+    for step in steps_failing_at(trainer, TOTAL, 1, 2):
+        kept.population.reverse()
+        one["count"] += 1
+        grown.resize_(len(grown) + 1)[-1] = step.position
+    assert kept.population == [{"count": TOTAL}, {"count": 0}]
+    assert kept.grown.tolist() == EXPECTED["history"]
+
+
+def test_a_training_state_that_is_itself_a_kept_value_loads_whole(store):
+    trainer = trainer_alone(store)
+    kept = trainer.keep(best={})
+    for step in steps_failing_at(trainer, TOTAL):
+        if step.position % 2:
+            kept.best.update(copy.deepcopy(trainer.state_dict()))
+    weights = kept.best["model"]
+    trainer.load_state_dict(kept.best)
+    assert trainer.position == 3
+    torch.testing.assert_close(trainer.model.state_dict(), weights)
+
+
+def test_a_value_that_the_checkpoint_lacks_stays_the_object_of_the_script(store, tmp_path):
+    list(steps_failing_at(trainer_alone(store, checkpoint=tmp_path, every=1), 2))
+    trainer, history = trainer_alone(store, checkpoint=tmp_path, every=1), []
+    kept = trainer.keep(history=history)
+    for step in steps_failing_at(trainer, TOTAL):
+        history.append(step.position)
+    assert kept.history == [2, 3]
+
+
+def test_a_state_of_an_earlier_release_gives_copies_and_the_log_says_so(store, caplog):
+    trainer, history = trainer_alone(store), []
+    kept, saved = trainer.keep(history=history), trainer.state_dict()
+    del saved["in_place"]
+    trainer.load_state_dict(saved | {"values": {"history": [0]}})
+    assert (kept.history, history) == ([0], [])
+    assert "are now copies" in caplog.text

@@ -168,3 +168,27 @@ def test_a_rollback_leaves_a_registered_optimizer_the_group_that_the_script_hold
                 raise MemoryError
             loss_of(trainer.model, rows_at(step.position)).backward()
     assert rates == [0.5, 0.5, 0.25]
+
+
+@pytest.mark.parametrize("container", [dict, list])
+def test_a_registered_optimizer_with_a_format_of_its_own_gets_back_just_what_it_has_saved(store, container):
+    class OwnFormat(SharesItsGroups):
+        def state_dict(self):
+            return container([("inner", self.inner.state_dict())])
+
+        def load_state_dict(self, state):
+            for name, each in dict(state).items():
+                getattr(self, name).load_state_dict(each)
+
+    optimizer, betas = OwnFormat(nn.Linear(1, 1).parameters(), lr=1.0), []
+    optimizer.param_groups[0]["betas"] = [0.5, 0.75]
+    trainer = DataParallel(Crew(Harbour(store, 1), 0), *build(0))
+    trainer.register("own", optimizer)
+    for step in trainer.steps(1):
+        with step:
+            optimizer.param_groups[0]["betas"][0] /= 2
+            betas.append(optimizer.inner.param_groups[0]["betas"][0])
+            if len(betas) == 1:
+                raise MemoryError
+            loss_of(trainer.model, rows_at(step.position)).backward()
+    assert betas == [0.25, 0.25]
