@@ -3,6 +3,7 @@
 With "stepwise" it waits for a line on stdin before each advance: "ok", "fail", or "end" to leave instead.
 """
 
+import faulthandler
 import json
 import sys
 import time
@@ -45,6 +46,7 @@ def main() -> int:
                     crew.vote(command != "fail")
     except coxless.CoxlessError as error:
         say(error=type(error).__name__, message=str(error))
+        faulthandler.dump_traceback_later(8)  # tests wait 10 s for the exit, and this shows what delays it
         return 3
     assert crew.iteration is not None
     say(end=crew.iteration.number)
