@@ -522,7 +522,7 @@ FAULTS: tuple[Fault, ...] = (
         "a counter beside a large kept value counts a failed step",
         (f"{KEPT}test_small_values_are_rolled_back_beside_a_large_one_that_cannot_be",)),
     Fault("training.state.training_state:TrainingState.load_state_dict",
-        'self.values.load_state_dict(placed["values"])', "pass",
+        'self.load_values(placed["values"], state.get(IN_PLACE, {}))', "pass",
         "after a restart the best score is the initial one again",
         (f"{KEPT}test_a_later_run_goes_on_with_the_values_of_the_checkpoint",)),
     Fault("_internal.state.values:Values._declare",
