@@ -8,6 +8,8 @@ from typing import Any
 
 from torch import Tensor
 
+from coxless._internal.trees.pieces import same_bits
+
 IN_PLACE = "in_place"
 """The key under which a state dict has the result of `Originals.places`."""
 type Places = Mapping[str, str]
@@ -101,10 +103,10 @@ def _copy_into(original: Any, value: Any) -> bool:
             original.update(value)
         case Tensor(), Tensor():
             try:
-                if (original.shape, original.dtype) == (value.shape, value.dtype):
-                    original.detach().copy_(value)
-                else:  # the script has resized it
+                if (original.shape, original.dtype) != (value.shape, value.dtype):  # the script has resized it
                     original.data = value.to(original.device, copy=True)
+                elif not same_bits(original, value):  # a constant may lie in a read-only file
+                    original.detach().copy_(value)
             except RuntimeError:  # it cannot be written, such as an expanded or an inference tensor
                 return False
         case _:

@@ -6,6 +6,7 @@ import weakref
 from collections import Counter
 from contextlib import nullcontext
 
+import numpy as np
 import pytest
 import torch
 
@@ -203,3 +204,12 @@ def test_a_state_of_an_earlier_release_gives_copies_and_the_log_says_so(store, c
     trainer.load_state_dict(saved | {"values": {"history": [0]}})
     assert (kept.history, history) == ([0], [])
     assert "are now copies" in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore:The given NumPy array is not writable")
+def test_a_rollback_does_not_write_into_a_kept_constant_that_lies_in_a_read_only_file(store, tmp_path):
+    np.save(tmp_path / "table.npy", np.arange(3.0))
+    trainer, table = trainer_alone(store), torch.from_numpy(np.load(tmp_path / "table.npy", mmap_mode="r"))
+    kept = trainer.keep(table=table)
+    list(steps_failing_at(trainer, 2, 1))
+    assert kept.table is table and table.tolist() == [0, 1, 2]
