@@ -7,6 +7,7 @@ import logging
 from contextlib import suppress
 from typing import Any, NoReturn
 
+from coxless._internal.state.originals import IN_PLACE
 from coxless.errors import (
     CollectiveError,
     CrewEndedError,
@@ -24,7 +25,6 @@ from coxless.training.machine.restore import Ending, applicable_ending, beyond, 
 from coxless.training.machine.state import Event, Failure, Freshness, Kind, Phase
 from coxless.training.machine.steps import heir
 from coxless.training.state.buffers import put_buffers
-from coxless.training.state.originals import IN_PLACE
 
 logger = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
-from coxless.training.state.originals import IN_PLACE
+from coxless._internal.state.originals import IN_PLACE
 from coxless.training.state.param_groups import options_in_place
 from coxless.training.state.several import Optimizers, optimizers_of
 from coxless.training.state.training_state import TrainingState
@@ -67,6 +67,8 @@ class HyperparameterSnapshot:
         kept, originals = iter(self._entries), iter(self._originals)
         for optimizer, saved in zip(optimizers_of(self._optimizer), each, strict=True):
             own = [next(kept, {}) for _ in optimizer.param_groups]
+            if not isinstance(saved, dict):  # a wrapper's own format
+                continue
             for group, values in zip(saved.get("param_groups", ()), own, strict=False):
                 group.update({name: value for name, value in values.items() if name in group})
             saved.pop(IN_PLACE, None)

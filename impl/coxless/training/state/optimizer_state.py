@@ -13,8 +13,8 @@ from typing import Any
 from torch import Tensor, optim, strided
 from torch.optim import Optimizer
 
+from coxless._internal.state.originals import IN_PLACE
 from coxless.training.group.bucket import with_strides_of
-from coxless.training.state.originals import IN_PLACE
 from coxless.training.state.param_groups import loading_in_place, options_in_place
 from coxless.training.state.several import Optimizers
 

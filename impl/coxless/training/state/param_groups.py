@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 from torch.optim import Optimizer
 
 from coxless._internal.pytorch.private import has_load_hooks
-from coxless.training.state.originals import Originals, Places
+from coxless._internal.state.originals import Originals, Places, options_of
 
 logger = logging.getLogger(__name__)
 
@@ -27,17 +27,17 @@ def note_original_options(thing: object) -> None:
     """If `thing` is an optimizer, record which tensors and lists the script has given it as options."""
     if isinstance(thing, Optimizer):
         _originals[thing] = Originals()
-        _originals[thing].add(_options(thing.param_groups))
+        _originals[thing].add(options_of(thing.param_groups))
 
 
 def options_in_place(thing: object, groups: Sequence[Mapping[str, Any]] | None = None) -> Places:
-    """Return `Originals.places` for an optimizer's options. It is empty if `thing` is no optimizer.
+    """Return which options of the optimizer `thing` are still tensors or lists that the script has given it.
 
-    `groups` stands in for the optimizer's present parameter groups.
+    The result is empty if `thing` is no optimizer. `groups` stands in for its present parameter groups.
     """
     if not isinstance(thing, Optimizer) or thing not in _originals:
         return {}
-    return _originals[thing].places(_options(thing.param_groups if groups is None else groups))
+    return _originals[thing].places(options_of(thing.param_groups if groups is None else groups))
 
 
 @contextmanager
@@ -59,20 +59,10 @@ def loading_in_place(thing: object, in_place: Places) -> Iterator[None]:
         return
     groups = thing.param_groups
     if in_place and thing in _originals:
-        for (number, name), value in _originals[thing].filled(_options(groups), in_place).items():
+        for (number, name), value in _originals[thing].filled(options_of(groups), in_place).items():
             groups[number][name] = value
     if any(old is not new for old, new in zip(held, groups, strict=False)):
         _warn_of_new_groups(type(thing).__name__)
-
-
-def _options(groups: Sequence[Mapping[str, Any]]) -> dict[tuple[int, str], Any]:
-    """Return the options of all parameter groups by (group index, name)."""
-    return {
-        (number, name): value
-        for number, group in enumerate(groups)
-        for name, value in group.items()
-        if name not in ("params", "param_names")
-    }
 
 
 def _optimizers_in(thing: object, seen: set[int]) -> Iterator[Optimizer]:

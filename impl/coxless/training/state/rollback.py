@@ -12,12 +12,12 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
+from coxless._internal.state.originals import IN_PLACE, Places
 from coxless._internal.trees.packing import pack
 from coxless.training.divergence.writes import WatchedTensor, can_be_watched, key_of
 from coxless.training.state.backup import ParameterBackup, copy_on_write, end_copy_on_write, shares_memory
 from coxless.training.state.hyperparameters import HyperparameterSnapshot
 from coxless.training.state.optimizer_state import load_state, state_of
-from coxless.training.state.originals import IN_PLACE, Places
 from coxless.training.state.structure import loose_parameters
 from coxless.training.state.training_state import Stateful, TrainingState
 

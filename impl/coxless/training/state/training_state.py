@@ -17,6 +17,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from coxless._internal.pytorch.dtensors import local
 from coxless._internal.pytorch.private import buffers_of
+from coxless._internal.state.originals import IN_PLACE, Originals, Places
 from coxless._internal.state.placement import ON_DEVICE, moved, paths_on_device
 from coxless._internal.state.scaler import Scaler
 from coxless._internal.state.values import Values
@@ -30,7 +31,6 @@ from coxless.training.group.siblings import Alone
 from coxless.training.state.buffers import Snapshot, all_buffer_slots, not_persistent, put_buffers, unique_buffer_slots
 from coxless.training.state.contents import Contents
 from coxless.training.state.optimizer_state import load_state, state_of
-from coxless.training.state.originals import IN_PLACE, Originals, Places
 from coxless.training.state.param_groups import note_original_options
 from coxless.training.state.several import Optimizers, Schedulers, optimizers_of, step_schedulers
 from coxless.training.state.structure import Structure, cheap_key, loose_parameters, parameter_names, structure_of
@@ -127,12 +127,12 @@ class TrainingState:
     def keep(self, initial: dict[str, Any]) -> None:
         """Adds these values to the training state. One that was loaded before wins over its initial value."""
         self.values._declare(initial)
-        self.originals.add(initial, leaves_out=self._shares_a_weight())
+        self.originals.add(initial)
         present = self.values.state_dict()
         self._fill({name: present[name] for name, each in initial.items() if present[name] is not each})
 
     def values_in_place(self) -> Places:
-        """Returns `Originals.places` for the `DataParallel.keep` values, which `load_values` needs."""
+        """Returns where the kept values still contain objects that the script has given to `keep`."""
         return self.originals.places(self.values.state_dict())
 
     def load_values(self, values: Mapping[str, Any], in_place: Places) -> None:
@@ -146,7 +146,7 @@ class TrainingState:
         self._fill(self.values.state_dict())
 
     def _fill(self, loaded: dict[str, Any]) -> None:
-        vars(self.values).update(self.originals.filled(loaded, self._loaded_in_place))
+        vars(self.values).update(self.originals.filled(loaded, self._loaded_in_place, self._shares_a_weight()))
 
     def _shares_a_weight(self) -> Callable[[object], bool]:
         """Returns a test for a tensor in the memory of a parameter or buffer, into which no kept value may load."""
@@ -335,7 +335,8 @@ class TrainingState:
         several = isinstance(self.optimizer, Optimizers)
         for number, optimizer in enumerate(optimizers_of(self.optimizer)):
             held = state["optimizer"][str(number)] if several else state["optimizer"]
-            for names in list(islice(groups, len(held["param_groups"])))[len(optimizer.param_groups) :]:
+            saved = held.get("param_groups") if isinstance(held, Mapping) else None  # a wrapper may have its own format
+            for names in list(islice(groups, len(saved or optimizer.param_groups)))[len(optimizer.param_groups) :]:
                 if all(name in named for name in names):
                     optimizer.add_param_group({"params": [named[name] for name in names]})
 

@@ -4,14 +4,13 @@ import copy
 import gc
 import weakref
 from collections import Counter
-from contextlib import nullcontext
 
 import numpy as np
 import pytest
 import torch
 
+from coxless._internal.state.originals import Originals
 from coxless.training import DataParallel
-from coxless.training.state.originals import Originals
 from tests.impl.training.loops.returning import dies, job, rows_at
 from tests.impl.training.ranks import TIMEOUT, build, loss_of
 from tests.impl.training.state.test_kept_values import LARGE, steps_failing_at, trainer_alone
@@ -126,22 +125,57 @@ def test_the_memory_of_a_replaced_initial_value_is_freed(store):
     assert initial() is None
 
 
-@pytest.mark.parametrize(("shape", "mode"), [(1, nullcontext), (2, torch.inference_mode)])
-def test_a_tensor_that_cannot_take_the_value_gives_way_to_it(shape, mode):
-    with mode():
-        values = {"total": torch.zeros(shape).expand(2)}
-    originals = Originals()
+def of_inference_mode(_):
+    with torch.inference_mode():
+        return torch.zeros(2)
+
+
+def expanded(_):
+    return torch.zeros(1).expand(2)
+
+
+def in_a_read_only_file(folder):
+    np.save(folder / "table.npy", np.zeros(2, np.float32))
+    return torch.from_numpy(np.load(folder / "table.npy", mmap_mode="r"))
+
+
+@pytest.mark.filterwarnings("ignore:The given NumPy array is not writable")
+@pytest.mark.parametrize("saved", [[0.0, 0.0], [3.0, 3.0], [1.0, 2.0]])
+@pytest.mark.parametrize("make", [of_inference_mode, expanded, in_a_read_only_file])
+def test_a_tensor_that_refuses_a_plain_write_gets_its_value_all_the_same(make, saved, tmp_path):
+    values, originals = {"total": make(tmp_path)}, Originals()
     originals.add(values)
-    assert originals.filled({"total": torch.arange(2.0)}, originals.places(values))["total"].tolist() == [0, 1]
+    assert originals.filled({"total": torch.tensor(saved)}, originals.places(values))["total"] is values["total"]
+    assert values["total"].tolist() == saved
 
 
-def test_a_kept_tensor_that_shares_the_memory_of_a_weight_does_not_overwrite_the_loaded_weight(store):
+def test_a_tensor_on_an_array_of_numpy_is_restored_into_that_array():
+    array, originals = np.zeros(2, np.float32), Originals()
+    originals.add(values := {"total": torch.from_numpy(array)})
+    originals.filled({"total": torch.ones(2)}, originals.places(values))
+    assert array.tolist() == [1, 1]
+    assert values["total"]._version == 1
+
+
+def test_a_kept_view_of_a_weight_still_follows_it_after_a_rollback_and_a_resume(store, tmp_path, caplog):
+    for total in (2, TOTAL):
+        trainer = trainer_alone(store, checkpoint=tmp_path, every=1)
+        kept = trainer.keep(row=trainer.model[0].weight.detach()[0])
+        for step in steps_failing_at(trainer, total, total - 1):
+            with torch.no_grad():
+                trainer.model[0].weight += step.position
+        assert torch.equal(kept.row, trainer.model[0].weight[0])
+    assert "now a copy" not in caplog.text
+
+
+def test_a_kept_tensor_that_shares_the_memory_of_a_weight_does_not_overwrite_the_loaded_weight(store, caplog):
     trainer = trainer_alone(store)
     trainer.keep(best=trainer.model.state_dict())
     saved = copy.deepcopy(trainer.state_dict())
     saved["model"] = {name: torch.ones_like(each) for name, each in saved["model"].items()}
     trainer.load_state_dict(saved)
     assert all((each == 1).all() for each in trainer.model.parameters())
+    assert "the value at ['best', '0.weight'] cannot be restored" in caplog.text
 
 
 def test_a_resume_does_not_write_what_a_later_keep_has_given_into_the_object_of_an_earlier_one(store, tmp_path):
@@ -204,12 +238,3 @@ def test_a_state_of_an_earlier_release_gives_copies_and_the_log_says_so(store, c
     trainer.load_state_dict(saved | {"values": {"history": [0]}})
     assert (kept.history, history) == ([0], [])
     assert "are now copies" in caplog.text
-
-
-@pytest.mark.filterwarnings("ignore:The given NumPy array is not writable")
-def test_a_rollback_does_not_write_into_a_kept_constant_that_lies_in_a_read_only_file(store, tmp_path):
-    np.save(tmp_path / "table.npy", np.arange(3.0))
-    trainer, table = trainer_alone(store), torch.from_numpy(np.load(tmp_path / "table.npy", mmap_mode="r"))
-    kept = trainer.keep(table=table)
-    list(steps_failing_at(trainer, 2, 1))
-    assert kept.table is table and table.tolist() == [0, 1, 2]

@@ -170,17 +170,29 @@ def test_a_rollback_leaves_a_registered_optimizer_the_group_that_the_script_hold
     assert rates == [0.5, 0.5, 0.25]
 
 
-@pytest.mark.parametrize("container", [dict, list])
-def test_a_registered_optimizer_with_a_format_of_its_own_gets_back_just_what_it_has_saved(store, container):
-    class OwnFormat(SharesItsGroups):
-        def state_dict(self):
-            return container([("inner", self.inner.state_dict())])
+class OwnFormat(SharesItsGroups):
+    def state_dict(self):
+        return {"inner": self.inner.state_dict()}
 
-        def load_state_dict(self, state):
-            for name, each in dict(state).items():
-                getattr(self, name).load_state_dict(each)
+    def load_state_dict(self, state):
+        for name, each in dict(state).items():
+            getattr(self, name).load_state_dict(each)
+        self.param_groups, self.state = self.inner.param_groups, self.inner.state
 
-    optimizer, betas = OwnFormat(nn.Linear(1, 1).parameters(), lr=1.0), []
+
+class ListFormat(OwnFormat):
+    def state_dict(self):
+        return list(super().state_dict().items())
+
+
+@pytest.mark.parametrize("kind", [OwnFormat, ListFormat])
+def test_an_optimizer_with_a_format_of_its_own_resumes(store, kind):
+    assert_close([resumed(store, by_a_group, kind)], with_plain_torch(by_a_group))
+
+
+@pytest.mark.parametrize("kind", [OwnFormat, ListFormat])
+def test_a_registered_optimizer_with_a_format_of_its_own_gets_back_just_what_it_has_saved(store, kind):
+    optimizer, betas = kind(nn.Linear(1, 1).parameters(), lr=1.0), []
     optimizer.param_groups[0]["betas"] = [0.5, 0.75]
     trainer = DataParallel(Crew(Harbour(store, 1), 0), *build(0))
     trainer.register("own", optimizer)

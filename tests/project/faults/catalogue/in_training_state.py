@@ -164,18 +164,18 @@ FAULTS: tuple[Fault, ...] = (
         "row.position > plan.source.position", "False",
         "a checkpoint that only a late rank has loaded is dropped without a message",
         (f"{HANDOVER}test_a_state_that_is_further_than_that_of_the_crew_is_not_dropped_without_a_word",)),
-    # --- training.state.originals
-    Fault("training.state.originals:Originals.add",
+    # --- _internal.state.originals
+    Fault("_internal.state.originals:Originals.add",
         "self._times_given[key] += 1", "pass",
         "a resume writes the value of a later phase into the constant of an earlier one",
         ("impl/training/state/test_originals.py::"
             "test_a_resume_does_not_write_what_a_later_keep_has_given_into_the_object_of_an_earlier_one",)),
     Fault("training.state.training_state:TrainingState.keep",
-        "self.originals.add(initial, leaves_out=self._shares_a_weight())", "pass",
+        "self.originals.add(initial)", "pass",
         "after a rollback the script appends to a list that is no longer kept",
         ("impl/training/state/test_originals.py::"
             "test_a_rollback_restores_the_objects_of_the_script",)),
-    Fault("training.state.originals:Originals.retain",
+    Fault("_internal.state.originals:Originals.retain",
         "self._objects = {name: self._objects[name] for name in places.values()}", "pass",
         "replaced initial values hold their memory for ever",
         ("impl/training/state/test_originals.py::"

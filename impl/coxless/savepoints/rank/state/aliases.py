@@ -22,10 +22,11 @@ from coxless._internal.pytorch.dtensors import local
 from coxless._internal.state.values import Values
 from coxless._internal.trees.bits import storage_of
 from coxless._internal.trees.checksum import checksum
+from coxless._internal.trees.in_place import overwrite
 from coxless._internal.trees.mapping import ATOMS, mapped
 from coxless._internal.trees.pieces import same_trees
 from coxless.savepoints.rank.extensions.variables import Variables
-from coxless.savepoints.rank.state.views import overwrite, restore_views, shared_storages
+from coxless.savepoints.rank.state.views import restore_views, shared_storages
 
 _TRACK, _SET_UP, _VARIABLE = "track", "set-up", "variable"
 _MUTABLE = (list, dict, Tensor)

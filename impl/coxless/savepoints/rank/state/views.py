@@ -8,8 +8,8 @@ from torch import Tensor, UntypedStorage
 
 from coxless._internal.pytorch.dtensors import local
 from coxless._internal.trees.bits import storage_of
+from coxless._internal.trees.in_place import overwrite
 from coxless._internal.trees.mapping import mapped_with_paths
-from coxless._internal.trees.pieces import same_bits
 
 _NO_VIEW = (
     "`state.%s` was a view of another tensor, which has another layout now. After this resume it is a separate copy. "
@@ -77,17 +77,6 @@ def restore_views(
             continue
         for path in views:
             _move(local(copies[path]), storage, layouts[path], with_values=base not in tracked)
-
-
-def overwrite(tensor: Tensor, saved: Tensor) -> None:
-    """Give a tensor the saved contents in place, so that its views see them too."""
-    with torch.inference_mode(tensor.is_inference()), torch.no_grad():
-        target, source = local(tensor).data, local(saved)
-        if (target.shape, target.dtype) != (source.shape, source.dtype):
-            tensor.data = saved.to(tensor.device)
-        elif not same_bits(target, source):  # a constant may lie in a read-only file
-            once = tuple(slice(None if stride else 1) for stride in target.stride())  # after `expand`
-            target[once] = source[once]
 
 
 def _move(tensor: Tensor, storage: UntypedStorage, layout: _Layout, *, with_values: bool) -> None:
