@@ -44,6 +44,10 @@ class ModelPart(Part):
         for optimizer in self._things.optimizers.values() if resume else ():
             mark_stepped(optimizer)
 
+    def end_set_up(self, resume: Resume | None) -> None:
+        """Note the optimizers' options that the script has assigned since `track`."""
+        self._settings.note_options()
+
     def begin_loop(self, loop: LoopStart, resume: Resume | None) -> None:
         """Name the wrappers of libraries that the script has not tracked."""
         if not loop.depth:

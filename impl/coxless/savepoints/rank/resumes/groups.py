@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
+from coxless._internal.state.originals import IN_PLACE
 from coxless.savepoints.rank.loops.engine import Tree
 
 _MEMBERS = ("params", "param_names")
@@ -42,7 +43,8 @@ def regrouped(settings: Tree, name: str, now: Tree) -> Tree:
         for source, group in zip(sources, new, strict=True)
     ]
     schedulers = _stretched(settings["schedulers"], now["schedulers"], len(old), sources)
-    return settings | {"groups": settings["groups"] | {name: groups}, "schedulers": schedulers}
+    in_place = {other: each for other, each in settings.get(IN_PLACE, {}).items() if other != name}  # by old indices
+    return settings | {"groups": settings["groups"] | {name: groups}, "schedulers": schedulers, IN_PLACE: in_place}
 
 
 def _stretched(state: Any, now: Any, count: int, sources: Sequence[int]) -> Any:
