@@ -210,9 +210,6 @@ def _show(context: Context, recorded: dict[str, Any], *, again: bool) -> None:
     completed calls. The weights are loaded only at the first skipped call, and whenever `again` is true.
     """
     pending, values = context.journal.pending, context.state.values
-    present = pending.get("values", {})
-    others = {name: present[name] for name in present.keys() - scalars(present)}
-    context.state.load_values(values.state_dict() | copy.deepcopy(others) | recorded, pending.get(IN_PLACE, {}))
     if again or not pending.get("shown"):
         model, buffers, pending["shown"] = context.state.model, context.state.contents.buffers(), True
         came = {name: each for name, each in pending["model"].items() if name in buffers}
@@ -220,6 +217,9 @@ def _show(context: Context, recorded: dict[str, Any], *, again: bool) -> None:
         own = context.state.model_state()
         fitting = {name: each for name, each in pending["model"].items() if _shape(own.get(name)) == _shape(each)}
         context.state.load_model(fitting, strict=False)
+    present = pending.get("values", {})
+    others = {name: present[name] for name in present.keys() - scalars(present)}
+    context.state.load_values(values.state_dict() | copy.deepcopy(others) | recorded, pending.get(IN_PLACE, {}))
 
 
 def fail(context: Context) -> NoReturn:

@@ -168,6 +168,21 @@ def test_a_kept_view_of_a_weight_still_follows_it_after_a_rollback_and_a_resume(
     assert "now a copy" not in caplog.text
 
 
+def test_a_kept_view_of_a_weight_follows_it_through_the_loops_that_a_returning_rank_skips(store, caplog):
+    def rank(crew):
+        trainer, follows = DataParallel(crew, *build(0), timeout=TIMEOUT), []
+        kept = trainer.keep(row=(row := trainer.model[0].weight.detach()[0]))
+        for total in (1, 2, TOTAL):
+            for step in trainer.steps(total):
+                dies(crew, 0, when=step.position == 3)
+                loss_of(trainer.model, step.shard(rows_at(step.position))).backward()
+            follows.append(kept.row is row)
+        return follows
+
+    assert job(store, 2, rank) == [[True] * 3] * 2
+    assert "now a copy" not in caplog.text
+
+
 def test_a_kept_tensor_that_shares_the_memory_of_a_weight_does_not_overwrite_the_loaded_weight(store, caplog):
     trainer = trainer_alone(store)
     trainer.keep(best=trainer.model.state_dict())

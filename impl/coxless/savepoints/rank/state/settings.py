@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Container, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from coxless._internal.state.originals import IN_PLACE, Originals, options_of
 from coxless._internal.state.scaler import Scaler
 from coxless._internal.trees.mapping import copied
 from coxless.errors import StateMismatchError
@@ -26,9 +24,7 @@ class Settings:
         self._things, self._weights = things, weights
         self.modules: dict[str, nn.Module] = {}
         self._hooks = ScriptHooks()
-        self._originals = defaultdict[str, Originals](Originals)
         self.find()
-        self.note_options()
         self._built_groups = [(each, len(each.param_groups)) for each in things.optimizers.values()]
         self._built_trained = [(each, each.requires_grad) for each in weights.parameters.values()]
         self._built_modes = [(each, each.training) for each in self.modules.values()]
@@ -39,19 +35,11 @@ class Settings:
         """Look again which modules there are."""
         self.modules = dict(self._things.named_modules())
 
-    def note_options(self) -> None:
-        """Record the tensors and lists that the script has newly given to the optimizers as options."""
-        for name, optimizer in self._things.optimizers.items():
-            originals, options = self._originals[name], options_of(optimizer.param_groups)
-            originals.add({key: each for key, each in options.items() if each not in originals})
-
     def state_dict(self) -> dict[str, Any]:
         """A copy."""
         things = self._things
-        options = {name: options_of(each.param_groups) for name, each in things.optimizers.items()}
         return {
             "groups": self.groups(),
-            IN_PLACE: {name: self._originals[name].places(each) for name, each in options.items()},
             "schedulers": {name: _without_code(copied(read_state(each))) for name, each in things.schedulers.items()},
             "scalers": {name: each.state_dict() for name, each in things.scalers.items()},
             **self.flags(),
@@ -80,17 +68,10 @@ class Settings:
         return own | {"params": [names.get(id(each)) for each in group["params"]]}
 
     def load_groups(self, state: Mapping[str, Any]) -> None:
-        """Restore the hyperparameters of the groups that the script has made so far.
-
-        A tensor or list of the script is written only if it was the option at the savepoint: it may be a base rate.
-        """
+        """Restore the hyperparameters of the groups that the script has made so far."""
         for name, optimizer in self._things.optimizers.items():
-            groups, originals = optimizer.param_groups, self._originals[name]
-            saved, places = copied(state["groups"][name][: len(groups)]), state.get(IN_PLACE, {}).get(name)
-            for (number, key), value in originals.filled(options_of(saved), places or {}).items():
-                saved[number][key] = value
-            for group, options in zip(groups, saved, strict=False):
-                _assign(group, options, () if places is None else originals)  # None: of 0.7.0 or earlier, or regrouped
+            for group, saved in zip(optimizer.param_groups, state["groups"][name], strict=False):
+                _assign(group, saved)
 
     def load_numbers(self, state: Mapping[str, Any]) -> None:
         """Restore those, the schedulers and the scalers."""
@@ -150,13 +131,12 @@ class Settings:
                 module.train(training)
 
 
-def _assign(group: dict[str, Any], saved: Mapping[str, Any], originals: Container[object]) -> None:
-    """Set the group's options. A tensor is written in place, unless it or the saved one is among the `originals`."""
+def _assign(group: dict[str, Any], saved: Mapping[str, Any]) -> None:
     for key, value in saved.items():
-        if all(isinstance(each, Tensor) and each not in originals for each in (group.get(key), value)):
+        if isinstance(value, Tensor) and isinstance(group.get(key), Tensor):
             group[key].detach().copy_(value)  # a compiled step reads this very tensor
         elif key != "params":
-            group[key] = value
+            group[key] = copied(value)
 
 
 def _without_code(state: Any) -> Any:
