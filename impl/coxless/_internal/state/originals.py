@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.autograd.graph import increment_version
 
 from coxless._internal.trees.in_place import overwrite
-from coxless._internal.trees.pieces import same_bits
+from coxless._internal.trees.pieces import same_bits, same_trees
 
 logger = logging.getLogger(__name__)
 
@@ -80,6 +80,7 @@ class Originals:
         its value is left out, with a warning.
         """
         results: dict[int, Any] = {}  # by id, so what `values` contains twice stays one object
+        used: set[int] = set()
 
         def visit(node: Any, path: Path) -> Any:
             if not isinstance(node, _NODES):
@@ -87,8 +88,10 @@ class Originals:
             if id(node) not in results:
                 value = _with_items(node, {key: visit(each, (*path, key)) for key, each in _items(node)})
                 original = self._objects.get(places.get(repr(path), ""), value)
-                if original is value or _copy_into(original, value, is_weight):
-                    value = original
+                if id(original) in used:  # after an edit, its places may have different values
+                    value = original if same_trees(original, value) else value
+                elif original is value or _copy_into(original, value, is_weight):
+                    used.add(id(value := original))
                 else:
                     logger.warning(_NOW_A_COPY, list(path))
                 results[id(node)] = value

@@ -150,8 +150,8 @@ FAULTS: tuple[Fault, ...] = (
         "self._tensors.load_optimizers(resume.saved, resume.shared)", "pass",
         "the optimizer's moments begin anew after a resume",
         (f"{SHAPES}test_a_fault_at_each_place_changes_no_bit",)),
-    Fault("savepoints.rank.state.settings:Settings.load_groups",
-        "() if places is None else originals", "()",
+    Fault("savepoints.rank.state.options:OptionObjects.load",
+        "self._originals if state else ()", "()",
         "a resume writes the saved rate into the base rate from which the script computes it",
         ("impl/savepoints/rank/tracked/test_options.py::"
             "test_a_resume_follows_a_schedule_that_uses_what_the_script_holds",)),

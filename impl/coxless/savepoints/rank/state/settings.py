@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 
+from coxless._internal.state.originals import IN_PLACE
 from coxless._internal.state.scaler import Scaler
 from coxless._internal.trees.mapping import copied
 from coxless.errors import StateMismatchError
 from coxless.savepoints._internal.pytorch.script_hooks import ScriptHooks
 from coxless.savepoints._internal.pytorch.state_dicts import read_state, write_state
+from coxless.savepoints.rank.state.options import OptionObjects
 from coxless.savepoints.rank.state.parameters import Parameters
 from coxless.savepoints.rank.state.things import Things
 
@@ -25,6 +27,7 @@ class Settings:
         self.modules: dict[str, nn.Module] = {}
         self._hooks = ScriptHooks()
         self.find()
+        self.note_options()
         self._built_groups = [(each, len(each.param_groups)) for each in things.optimizers.values()]
         self._built_trained = [(each, each.requires_grad) for each in weights.parameters.values()]
         self._built_modes = [(each, each.training) for each in self.modules.values()]
@@ -35,11 +38,16 @@ class Settings:
         """Look again which modules there are."""
         self.modules = dict(self._things.named_modules())
 
+    def note_options(self) -> None:
+        """Record which tensors and lists the optimizers have as options now."""
+        self._options = {name: OptionObjects(each) for name, each in self._things.optimizers.items()}
+
     def state_dict(self) -> dict[str, Any]:
         """A copy."""
         things = self._things
         return {
             "groups": self.groups(),
+            IN_PLACE: {name: each.state_dict() for name, each in self._options.items()},
             "schedulers": {name: _without_code(copied(read_state(each))) for name, each in things.schedulers.items()},
             "scalers": {name: each.state_dict() for name, each in things.scalers.items()},
             **self.flags(),
@@ -69,9 +77,8 @@ class Settings:
 
     def load_groups(self, state: Mapping[str, Any]) -> None:
         """Restore the hyperparameters of the groups that the script has made so far."""
-        for name, optimizer in self._things.optimizers.items():
-            for group, saved in zip(optimizer.param_groups, state["groups"][name], strict=False):
-                _assign(group, saved)
+        for name, options in self._options.items():
+            options.load(state["groups"][name], state.get(IN_PLACE, {}).get(name))  # 0.7.0 and earlier lack the key
 
     def load_numbers(self, state: Mapping[str, Any]) -> None:
         """Restore those, the schedulers and the scalers."""
@@ -129,14 +136,6 @@ class Settings:
         for module, training in self._built_modes:
             if module.training != training:
                 module.train(training)
-
-
-def _assign(group: dict[str, Any], saved: Mapping[str, Any]) -> None:
-    for key, value in saved.items():
-        if isinstance(value, Tensor) and isinstance(group.get(key), Tensor):
-            group[key].detach().copy_(value)  # a compiled step reads this very tensor
-        elif key != "params":
-            group[key] = copied(value)
 
 
 def _without_code(state: Any) -> Any:

@@ -12,6 +12,12 @@ from tests.impl.training.state.test_param_groups import SAVED, SCHEDULES, TOTAL,
 pytestmark = pytest.mark.slow
 
 
+def by_a_new_tensor_that_the_groups_share(held, position):
+    if position == 0:
+        held.groups[0]["lr"] = held.groups[1]["lr"] = torch.tensor(0.05)
+    held.first["lr"].mul_(0.5)
+
+
 def train(track, fault, schedule, is_assigned_late):
     model, optimizer, held = set_up()
     state = track(model, optimizer)
@@ -31,7 +37,7 @@ def train(track, fault, schedule, is_assigned_late):
 
 @pytest.mark.parametrize("is_assigned_late", [False, True], ids=["given", "assigned after track"])
 @pytest.mark.parametrize("mode", ["inferred", "explicit"])
-@pytest.mark.parametrize("schedule", SCHEDULES)
+@pytest.mark.parametrize("schedule", [*SCHEDULES, by_a_new_tensor_that_the_groups_share])
 def test_a_resume_follows_a_schedule_that_uses_what_the_script_holds(schedule, mode, is_assigned_late, monkeypatch):
     monkeypatch.setenv("COXLESS_STATE", mode)
     assert disturbed(train, schedule, is_assigned_late) == train(untracked, calm, schedule, is_assigned_late)
@@ -68,3 +74,38 @@ def test_a_checkpoint_of_an_earlier_release_still_leaves_the_script_its_tensor(m
         released.setattr(Settings, "state_dict", without_places)
         disturbed(rates_in_use, 2, [4.0, 1.0], checkpoint=tmp_path)
     assert disturbed(rates_in_use, 4, [4.0, 1.0], checkpoint=tmp_path) == [[4, 1], [2, 1]]
+
+
+def test_a_set_up_that_loads_the_optimizer_only_in_a_later_start_keeps_the_tensor_that_it_takes_then(tmp_path):
+    def script(track, fault, path):
+        state = track(model := build(0)[0], optimizer := torch.optim.SGD(model.parameters(), lr=torch.tensor(1.0)))
+        if path.exists():
+            optimizer.load_state_dict(torch.load(path))
+        rate = optimizer.param_groups[0]["lr"]
+        for position in state.range(4):
+            fault(position // 2)
+            rate.fill_(position)
+            optimizer.step()
+            torch.save(optimizer.state_dict(), path)
+        return optimizer.param_groups[0]["lr"].item()
+
+    assert disturbed(script, tmp_path / "own.pt") == 3
+
+
+def test_edits_of_a_list_and_of_a_dtype_outlast_a_group_that_the_loop_has_added(tmp_path):
+    def script(track, _fault, steps, betas, dtype):
+        model = build(0)[0]
+        optimizer = torch.optim.RAdam(model[0].parameters(), torch.tensor(0.5, dtype=dtype), betas)
+        for position in track(model, optimizer).range(steps):
+            if position == 0:
+                optimizer.add_param_group({"params": model[2].parameters()})
+            optimizer.step()
+        return optimizer.param_groups[0]["betas"], betas, optimizer.param_groups[0]["lr"].dtype
+
+    disturbed(script, 2, [0.9, 0.99], torch.bfloat16, checkpoint=tmp_path)
+    assert disturbed(script, 4, [0.5, 0.75], torch.float, checkpoint=tmp_path) == (*[[0.5, 0.75]] * 2, torch.float)
+
+
+def test_a_resume_says_that_a_tensor_which_the_loop_has_put_in_is_new(caplog):
+    disturbed(train, by_a_new_tensor_that_the_groups_share, False)
+    assert caplog.text.count("had replaced the tensor param_groups[0]['lr']") == 1
