@@ -46,6 +46,7 @@ def within() -> list[Case]:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(2400)  # the largest search passes the campaign's 900 s on a busy machine
 @pytest.mark.parametrize("case", within(), ids=str)
 def test_with_every_guard_the_same_bounds_hold(case: Case) -> None:
     """So the mutant dies of what it lacks, and not of its bounds."""
