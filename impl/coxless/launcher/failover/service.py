@@ -330,7 +330,7 @@ class Failover:
                 store.put(board.LEAVER, self.voter.me)
 
     def _may_stand_in(self) -> bool:
-        """Whether this launcher may vote for ranks on the protocol: it does already, or is in no crew and stays."""
+        """Whether this launcher may be a member on its ranks' behalf: it is already, or is in no crew and stays."""
         return self.has_ranks_on_the_protocol or (self.job_view is None and not self._is_leaving)
 
     def _become_member(self, term: Term) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from typing import Any
 
@@ -12,6 +13,12 @@ from coxless.training.state.param_groups import options_in_place
 from coxless.training.state.several import Optimizers, optimizers_of
 from coxless.training.state.training_state import TrainingState
 
+logger = logging.getLogger(__name__)
+
+_OWN_FORMAT = (
+    "%s.state_dict has no param_groups, so the saved state has the hyperparameters that this unfinished step has set. "
+    "A rank that loads it repeats the step: set them by the position, and not from their last values"
+)
 HYPERPARAMETERS = ("lr", "weight_decay", "momentum", "betas")
 """The entries of a parameter group that scripts set, and that the ranks compare."""
 
@@ -67,7 +74,10 @@ class HyperparameterSnapshot:
         kept, originals = iter(self._entries), iter(self._originals)
         for optimizer, saved in zip(optimizers_of(self._optimizer), each, strict=True):
             own = [next(kept, {}) for _ in optimizer.param_groups]
-            if not isinstance(saved, dict):  # a wrapper's own format
+            has_groups = isinstance(saved, dict) and "param_groups" in saved
+            if not has_groups and self.changed():
+                logger.warning(_OWN_FORMAT, type(optimizer).__name__)
+            if not isinstance(saved, dict):
                 continue
             for group, values in zip(saved.get("param_groups", ()), own, strict=False):
                 group.update({name: value for name, value in values.items() if name in group})

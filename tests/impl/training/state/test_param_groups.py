@@ -186,8 +186,9 @@ class ListFormat(OwnFormat):
 
 
 @pytest.mark.parametrize("kind", [OwnFormat, ListFormat])
-def test_an_optimizer_with_a_format_of_its_own_resumes(store, kind):
+def test_an_optimizer_with_a_format_of_its_own_resumes_and_warns_of_a_save_after_a_change(store, caplog, kind):
     assert_close([resumed(store, by_a_group, kind)], with_plain_torch(by_a_group))
+    assert f"{kind.__name__}.state_dict has no param_groups" in caplog.text
 
 
 @pytest.mark.parametrize("kind", [OwnFormat, ListFormat])
