@@ -152,7 +152,8 @@ FAULTS: tuple[Fault, ...] = (
     Fault("training.state.rollback:_needing_no_copy",
         "each.untyped_storage().resizable()", "True",
         "after a resume, the first write into a large kept tensor is not rolled back",
-        (f"{GENERATED}test_a_large_kept_tensor_from_a_checkpoint_is_rolled_back",)),
+        ("impl/training/state/test_kept_values.py::"
+            "test_a_large_tensor_that_a_resume_has_made_is_rolled_back_at_its_first_write",)),
     Fault("training.state.training_state:TrainingState.apply",
         "self.scaler.skip()", "pass",
         "after a skipped batch, the scaler takes the next gradients for unscaled",
