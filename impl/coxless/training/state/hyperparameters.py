@@ -2,23 +2,17 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from typing import Any
 
 from torch import Tensor
 
 from coxless._internal.state.originals import IN_PLACE
+from coxless.training.state.optimizer_state import state_of
 from coxless.training.state.param_groups import options_in_place
 from coxless.training.state.several import Optimizers, optimizers_of
 from coxless.training.state.training_state import TrainingState
 
-logger = logging.getLogger(__name__)
-
-_OWN_FORMAT = (
-    "%s.state_dict has no param_groups, so the saved state has the hyperparameters that this unfinished step has set. "
-    "A rank that loads it repeats the step: set them by the position, and not from their last values"
-)
 HYPERPARAMETERS = ("lr", "weight_decay", "momentum", "betas")
 """The entries of a parameter group that scripts set, and that the ranks compare."""
 
@@ -69,21 +63,34 @@ class HyperparameterSnapshot:
         self.assign(self._entries)
 
     def put_into(self, state: dict[str, Any]) -> None:
-        """Write the snapshot's options into the `param_groups` of a training state dict."""
-        each = state["optimizer"].values() if isinstance(self._optimizer, Optimizers) else [state["optimizer"]]
+        """Write the snapshot's options into the optimizer's part of a training state dict."""
+        if not all(isinstance(each, dict) and "param_groups" in each for each in self._saved_optimizers(state)):
+            state["optimizer"] = self._state_with_snapshot()  # only the optimizer knows where its format has them
         kept, originals = iter(self._entries), iter(self._originals)
-        for optimizer, saved in zip(optimizers_of(self._optimizer), each, strict=True):
+        for optimizer, saved in zip(optimizers_of(self._optimizer), self._saved_optimizers(state), strict=True):
             own = [next(kept, {}) for _ in optimizer.param_groups]
-            has_groups = isinstance(saved, dict) and "param_groups" in saved
-            if not has_groups and self.changed():
-                logger.warning(_OWN_FORMAT, type(optimizer).__name__)
-            if not isinstance(saved, dict):
+            if not isinstance(saved, dict):  # a wrapper's own format
                 continue
             for group, values in zip(saved.get("param_groups", ()), own, strict=False):
                 group.update({name: value for name, value in values.items() if name in group})
             saved.pop(IN_PLACE, None)
             if in_place := options_in_place(optimizer, [next(originals, {}) for _ in own]):
                 saved[IN_PLACE] = in_place
+
+    def _saved_optimizers(self, state: dict[str, Any]) -> list[Any]:
+        return [*state["optimizer"].values()] if isinstance(self._optimizer, Optimizers) else [state["optimizer"]]
+
+    def _state_with_snapshot(self) -> Any:
+        """Return the optimizer's state dict, taken while its groups have the snapshot's options."""
+        pairs = list(zip(self._optimizer.param_groups, self._entries, strict=False))
+        present = [dict(group) for group, _ in pairs]
+        try:
+            for group, entries in pairs:
+                group.update({name: value for name, value in entries.items() if name in group})
+            return state_of(self._optimizer)
+        finally:
+            for (group, _), options in zip(pairs, present, strict=True):
+                group.update(options)
 
 
 def _hyperparameters_of(group: Mapping[str, Any]) -> dict[str, Any]:

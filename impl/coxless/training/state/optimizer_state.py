@@ -5,6 +5,7 @@ elements of a parameter and its state by their place in memory. Torch also casts
 which rounds such float32 scalars as NAdam's `mu_product`.
 """
 
+import logging
 from collections.abc import Iterator, Mapping
 from contextlib import nullcontext
 from itertools import chain
@@ -18,6 +19,12 @@ from coxless.training.group.bucket import with_strides_of
 from coxless.training.state.param_groups import loading_in_place, options_in_place
 from coxless.training.state.several import Optimizers
 
+logger = logging.getLogger(__name__)
+
+_NO_MAPPING = (
+    "%s.state_dict is no dictionary, so this load replaces the tensors and lists among its options with copies: set "
+    "them through optimizer.param_groups, and not through a variable"
+)
 _ROW_MAJOR = "row_major"
 """The key that lists the state tensors which are row-major although their parameter is not, as in Adafactor."""
 _preserve_dtypes = getattr(optim, "preserve_state_dtype_on_load", nullcontext)
@@ -53,6 +60,8 @@ def load_state(thing: Any, state: dict[str, Any], *, keep_dtypes: bool) -> None:
             load_state(each, state[str(number)], keep_dtypes=keep_dtypes)
         return
     extras = {key: state[key] for key in (_ROW_MAJOR, IN_PLACE) if key in state} if _takes_extras(thing, state) else {}
+    if not isinstance(state, Mapping) and options_in_place(thing):
+        logger.warning(_NO_MAPPING, type(thing).__name__)
     # Left to its default, torch warns that it will stop casting.
     with _preserve_dtypes(False), loading_in_place(thing, extras.get(IN_PLACE, {})):
         thing.load_state_dict({key: each for key, each in state.items() if key not in extras} if extras else state)

@@ -186,9 +186,20 @@ class ListFormat(OwnFormat):
 
 
 @pytest.mark.parametrize("kind", [OwnFormat, ListFormat])
-def test_an_optimizer_with_a_format_of_its_own_resumes_and_warns_of_a_save_after_a_change(store, caplog, kind):
-    assert_close([resumed(store, by_a_group, kind)], with_plain_torch(by_a_group))
-    assert f"{kind.__name__}.state_dict has no param_groups" in caplog.text
+@pytest.mark.parametrize(("name", "factor"), [("lr", 0.5), ("eps", 30)])
+def test_an_optimizer_with_a_format_of_its_own_resumes_with_the_options_from_before_the_step(store, kind, name, factor):
+    def schedule(held, _position):
+        held.first[name] = float(held.first[name]) * factor
+
+    assert_close([resumed(store, schedule, kind)], with_plain_torch(schedule))
+
+
+def test_a_dictionary_of_its_own_keeps_a_held_tensor_and_a_list_warns(store, caplog):
+    schedule = by_a_tensor_that_two_groups_share
+    assert_close([resumed(store, schedule, OwnFormat)], with_plain_torch(schedule))
+    assert "is no dictionary" not in caplog.text
+    resumed(store, schedule, ListFormat)
+    assert "ListFormat.state_dict is no dictionary" in caplog.text
 
 
 @pytest.mark.parametrize("kind", [OwnFormat, ListFormat])
