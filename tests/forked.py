@@ -38,7 +38,9 @@ _FOR_EXAMPLES = (
     "coxless.savepoints.launcher.extension",
 )
 _server = ForkServer()
-_server._path = _PATH
+_examples_server = _server.preloading(_FOR_EXAMPLES)
+"""Apart, since those imports make the exit of each later fork cost seconds of CPU."""
+_server._path = _examples_server._path = _PATH
 _asking = threading.Lock()
 
 
@@ -58,10 +60,11 @@ class Forked(subprocess.Popen[Any]):
             super()._execute_child(args, *rest)  # type: ignore[misc]
             return
         streams = [given["p2cread"], given["c2pwrite"], given["errwrite"]]
+        server = _examples_server if subprocess.Popen is Forked else _server
         with _asking:
             _adopt(True)
             try:
-                self.pid = _server._ask(wanted, [usual if own == -1 else own for usual, own in enumerate(streams)])
+                self.pid = server._ask(wanted, [usual if own == -1 else own for usual, own in enumerate(streams)])
             finally:
                 _adopt(False)
         self._child_created = True
@@ -156,11 +159,11 @@ def _run(command: Sequence[str], others: bool) -> None:
 
 def serve_this_process() -> None:
     """Fork the server from this process, which saves its imports. Only as long as this one has no threads."""
-    _server._socket, other = socket.socketpair()
+    _examples_server._socket, other = socket.socketpair()
     if os.fork():
         other.close()
         return
-    _server.close()
+    _examples_server.close()
     os.setsid()  # signals to the group of this process are not for it
     nothing = os.open(os.devnull, os.O_RDWR)
     for number in range(3):
