@@ -183,6 +183,12 @@ class Saver:
     def loaded(self, position: int) -> None:
         """Record that the checkpoint of this global step was loaded, so that it is not saved again."""
         self._saved = self._written = position
+        self._drop_last_before(position)
+
+    def _drop_last_before(self, position: int) -> None:
+        """Forget the checkpoint given to `write_last` if it is of an earlier global step: it is no longer the last."""
+        if self._wanted is not None and position > self._wanted:
+            self._wanted = self.last = None
 
     def takes_over(self, position: int, *, first: bool) -> bool:
         """Whether this rank has become the writer of checkpoints since the last `due`, and has to write one at once.
@@ -203,8 +209,7 @@ class Saver:
             first: Whether this rank is the one that writes checkpoints.
         """
         was_first, self._first = self._first, first
-        if self._wanted is not None and position > self._wanted:
-            self._wanted = self.last = None
+        self._drop_last_before(position)
         if not first:
             self._spare = []
         elif not was_first:

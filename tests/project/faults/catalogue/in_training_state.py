@@ -465,6 +465,11 @@ FAULTS: tuple[Fault, ...] = (
         "reached - self._whole <= self._every", "True",
         "when all ranks are killed while a slow disk writes a checkpoint, more updates are lost than was asked for",
         (f"{RESTART}test_the_death_of_all_ranks_costs_at_most_so_many_updates_also_while_a_checkpoint_is_written",)),
+    Fault("training.restart.saver:Saver.loaded",
+        "self._drop_last_before(position)", "pass",
+        "a rank that comes after the job's end fails for a checkpoint that it has written",
+        ("impl/training/restart/test_saver.py::"
+            "test_a_written_last_checkpoint_stays_saved_when_the_rank_loads_a_later_one",)),
     Fault("training.restart.saver:Saver.due",
         "(self._due or again or not was_first)", "(self._due or again)",
         "when the first rank dies with its disk, nothing is saved for a long time",
