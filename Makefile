@@ -9,7 +9,7 @@
 # make test-gate   the other tests of .ci/run: one real test for each mechanism
 # make test-long   the campaigns, for hours; AREA="models processes/launcher" runs some
 # make campaigns   lists them and their parts, with the last pass of each
-# make test-gpu    tests/gpu on real GPUs, with a short report; `make test-long AREA=platforms/gpu` needs none
+# make test-gpu    tests/gpu on one real GPU or more, with a short report; `make test-long AREA=platforms/gpu` needs none
 # make check  `make test` without the tests that are slow or start processes
 # Each installs what it needs into .venv; `make install` installs all. Besides:
 # make verify       the model at its large bounds, the proof, every transition on a real store
@@ -18,6 +18,7 @@
 # make bench-goodput   goodput beside torchrun, torchft and DLRover, for over an hour: TORCHFT= and DLROVER= name their Pythons
 # make bench-network   vanished machines and slow networks, beside DDP and torchft: TORCHFT= names its Python
 # make bench-sharded   sharded replicas beside plain HSDP and torchft: TORCHFT= names its Python
+# make bench-gpu    a step, a kill and a checkpoint on real GPUs, beside plain torch, DDP and torchft: OPTIONS= selects parts
 # make pages        publishes the new results in out/bench, and writes the generated parts of the manual
 # make docs         the documentation as a site: out/site/index.html
 # make bench-model  the checker, the simulation and the validation of recordings, measured
@@ -47,7 +48,7 @@ GATE := PYTHONHASHSEED=0 $(PYTEST) -o faulthandler_timeout=330 -o faulthandler_e
 # The tests start about a thousand processes. Without the bytecode cache each would compile coxless anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo demo-savepoints demo-digits demo-etcd demo-text demo-sharded demo-finetune test test-short test-gate test-long campaigns install install-quick test-gpu check lint pages docs verify soak bench bench-goodput bench-network bench-sharded bench-model clean
+.PHONY: demo demo-savepoints demo-digits demo-etcd demo-text demo-sharded demo-finetune test test-short test-gate test-long campaigns install install-quick test-gpu check lint pages docs verify soak bench bench-goodput bench-network bench-sharded bench-gpu bench-model clean
 
 demo: $(VENV)/for-demo
 	$(BIN)/python -m examples.demo
@@ -150,6 +151,9 @@ bench-network: $(STAMP)
 
 bench-sharded: $(STAMP)
 	$(BIN)/python -m bench.sharded --torchft $(TORCHFT)
+
+bench-gpu: $(STAMP)
+	$(BIN)/python -m bench.gpu $(OPTIONS)
 
 bench-model: $(STAMP)
 	$(BIN)/python -m bench.model

@@ -1,12 +1,21 @@
-"""Tests of torch's CUDA build, on real GPUs or on a stand-in for them. They have never run on real ones.
+"""Tests of torch's CUDA build, on one real GPU or more, or on a stand-in for them.
 
-    make test-gpu                                              on this machine's GPUs
+    make test-gpu                                              on this machine's GPUs, within 8 minutes
+    make test-gpu OPTIONS="-k 'frozen or test_waits'"          a part of that
     make test-long AREA=platforms/gpu                          on the stand-in, with torch 2.15.0 and 2.16.0
     make test-gpu OPTIONS="--stand-in 2.16.0 -k lightning"     a part of that
 
-The process of pytest does not use CUDA. Each test starts an ordinary CUDA script from `scripts`. Most tests need two
-GPUs. To test another torch, install it into `.venv` after `make install`. On real GPUs the tests that depend on the
-stand-in are skipped, and only torch's sync debug mode looks for added synchronizations, in one loop.
+The report, pytest's JUnit file and the log of each job go to `out/gpu`. The log of a job that hangs ends with the
+stacks of its ranks. To test another torch, install it into `.venv` after `make install`.
+
+The process of pytest does not use CUDA. Each test starts an ordinary CUDA script from `scripts`, or shares such a job
+with other tests. On real GPUs the jobs run side by side, so no test there asserts a speed.
+
+A job with more ranks than GPUs shares them. Each rank then has its own `NCCL_HOSTID`, so NCCL takes the ranks for hosts
+and connects them by sockets. That covers neither NVLink, shared memory nor InfiniBand. Only a test in which one process
+uses two devices is skipped. Tests with the mark `stand_in` are deselected on real GPUs: injected faults of a device,
+races, DeepSpeed and `@coxless.elastic`. Those with `real_gpu` are deselected on the stand-in. Savepoints have inferred
+state where the interpreter supports it, and explicit state elsewhere.
 
 The stand-in is a preloaded library, `stand_in`, that replaces the CUDA runtime, NVML and NCCL. torch's own allocator,
 generators, argument checks, process groups, watchdogs and flight recorder run, and its CPU kernels supply the values.
@@ -25,8 +34,8 @@ It injects these faults, which follow NVIDIA's headers:
 It cannot show:
 
 - Any timing: the pause of a savepoint, the cost of page-locking, or lost overlap.
-- Real kernels, with their rounding and nondeterminism. cuDNN, fused attention, Triton, `torch.compile`, CUDA graphs and
-  DeepSpeed's own kernels do not run at all.
+- Real kernels, with their rounding, nondeterminism and asserts. cuDNN, fused attention, Triton, `torch.compile`, CUDA
+  graphs and DeepSpeed's own kernels do not run at all.
 - Every race between streams. It tries only the latest schedule, and a watchdog's polling can start work early.
 - The driver: how soon a killed process frees its memory, the files and threads that it leaves in the standby, peer
   access, expandable segments, MIG, and ranks that compete for one device's memory.

@@ -8,6 +8,7 @@ def verdicts(junit):
     """Each test's file, name and verdict, and the reason of a skip. An error of a fixture is a failure."""
     for case in ElementTree.fromstring(junit).iter("testcase"):
         file, name = (case.get("classname") or case.get("name")).rpartition(".")[2], case.get("name")
+        name = name.partition("@")[0]  # xdist appends the group
         if {child.tag for child in case} & {"failure", "error"}:
             yield file, name, "failed", ""
         elif (skipped := case.find("skipped")) is not None:

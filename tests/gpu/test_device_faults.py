@@ -4,6 +4,7 @@ import pytest
 
 from tests.gpu.jobs import DDP_AND_FSDP2, assert_same_bits
 
+pytestmark = pytest.mark.stand_in
 FAULTS = "await-standby:0:5,await-standby:1:5,out-of-memory:1:5,ecc:1:9,endless-collective:0:13,lose-device:1:17"
 
 
@@ -14,7 +15,6 @@ def launch(gpus, machine, *flags, **variables):
 
 @pytest.fixture(scope="module")
 def job(machine):
-    machine.need_stand_in()
     flags = ("--collective-timeout", 20, "--restarts", 10, "--backoff", 0)
     # It has the last two devices, so that no other takes the number of the lost one.
     return launch(machine.at(machine.folder / "faulty"), machine, *flags, FAULTS=FAULTS, CUDA_VISIBLE_DEVICES="2,3")
@@ -47,7 +47,6 @@ def test_a_lost_device_ends_the_job_loudly_and_another_machine_finishes_it(job, 
 
 
 def test_a_script_that_falls_back_to_the_cpu_after_a_lost_device_is_warned(gpus):
-    gpus.need_stand_in()
     flags = ("--savepoint-every", 4, "--no-standby")
     job = gpus.run("any_device.py", 1, *flags, FAULTS="lose-device:0:6", CUDA_VISIBLE_DEVICES=3)
     assert (job.code, job.results) == (0, {0: {"device": "cpu", "steps": 10}})

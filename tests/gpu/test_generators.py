@@ -2,6 +2,9 @@
 
 import pytest
 
+from tests.gpu.jobs import STATES, shares_job
+
+pytestmark = shares_job("generators", 90)
 FLAGS = ("--savepoints", "--savepoint-every", 4, "--no-standby")
 
 
@@ -11,7 +14,7 @@ def reference(machine):
     return machine.at(machine.folder / "draws").run_plain("draws.py", LOADER=1)
 
 
-@pytest.mark.parametrize("state", ["inferred", "explicit"])
+@pytest.mark.parametrize("state", STATES)
 def test_the_loop_and_its_sampler_draw_the_same_after_a_kill(gpus, reference, state):
     outcome = gpus.run("draws.py", 1, *FLAGS, "--exact", "--state", state, LOADER=1, FAULTS="kill:0:10")
     assert outcome.told("savepoint_resumed", "position") == [8]

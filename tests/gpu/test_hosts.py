@@ -4,6 +4,9 @@ import os
 
 import pytest
 
+from tests.gpu.jobs import shares_job
+
+pytestmark = shares_job("hosts", 50)
 SYSFS = """
 import builtins, io
 def read(path, *arguments, usual=open, **named):
@@ -20,14 +23,16 @@ def outcome(machine):
     for index, cpu in enumerate(CPUS if gpus.libraries else ()):
         files[f"/sys/bus/pci/devices/0000:0{index}:00.0/numa_node"] = str(index)
         files[f"/sys/devices/system/node/node{index}/cpulist"] = str(cpu)
-    (gpus.folder / "sitecustomize.py").write_text(f"FILES = {files}{SYSFS}")
-    return gpus.run("pace.py", 2, "--savepoints", "--no-standby", "--numa-binding", "node", PYTHONPATH=gpus.folder)
+    if files:
+        (gpus.folder / "sitecustomize.py").write_text(f"FILES = {files}{SYSFS}")
+    binding = ("--numa-binding", "node") if gpus.count >= 2 else ()  # it refuses ranks that share a GPU
+    return gpus.run("pace.py", 2, "--savepoints", "--no-standby", *binding, PYTHONPATH=gpus.folder)
 
 
 def test_a_rank_that_waits_for_its_own_gpu_is_no_straggler(outcome):
     assert (outcome.code, outcome.told("straggler", "suspect")) == (0, [])
 
 
-def test_numa_binding_gives_each_rank_the_cpus_near_its_gpu(outcome, gpus):
-    gpus.need_stand_in()
+@pytest.mark.stand_in
+def test_numa_binding_gives_each_rank_the_cpus_near_its_gpu(outcome):
     assert outcome.results == {rank: {"cpus": [cpu]} for rank, cpu in enumerate(CPUS)}

@@ -2,6 +2,10 @@
 
 import pytest
 
+from tests.gpu.jobs import shares_job
+
+pytestmark = shares_job("probes", 25)
+
 
 @pytest.fixture(scope="module")
 def probed(machine):

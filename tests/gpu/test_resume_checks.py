@@ -5,10 +5,14 @@ import random
 
 import pytest
 
+from tests.gpu.jobs import shares_job
 
-@pytest.fixture
+pytestmark = shares_job("resume-checks", 15)
+
+
+@pytest.fixture(scope="module")
 def seen(machine):
-    return machine.run_plain("resume_checks.py", 2)
+    return machine.at(machine.folder / "resume-checks").run_plain("resume_checks.py", 2)
 
 
 def test_all_ranks_take_the_order_of_the_first(seen):

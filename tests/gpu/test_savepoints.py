@@ -3,6 +3,10 @@
 import pytest
 import torch
 
+from tests.gpu.jobs import shares_job
+
+pytestmark = shares_job("savepoints", 25)
+
 
 def run(gpus, **variables):
     job = gpus.run("two_streams.py", 1, "--savepoint-every", 8, "--no-standby", **variables)
@@ -37,27 +41,28 @@ def test_a_step_of_a_range_gets_no_synchronization_and_no_allocation(crowded):
     assert any(crowded.cost_of(0, 15).values())  # that of the savepoint
 
 
+@pytest.mark.stand_in  # on a GPU it is a race
 @pytest.mark.parametrize(
     ("module", "stale"),
     [("client", {"on_the_side"}), ("writer", {"dense", "on_the_side"}), ("devices", {"on_the_side"})],
     ids=["before the copies", "after the copies", "around the restore"],
 )
 def test_a_savepoint_without_its_synchronization_is_wrong(gpus, module, stale):
-    gpus.need_stand_in()  # on a GPU it is a race
     assert wrong_sums(run(gpus, FAULTS="kill:0:8", UNSYNCHRONIZED=f"coxless.savepoints.rank.client.{module}")) == stale
 
 
 @pytest.fixture(scope="module")
 def sick(machine):
-    machine.need_stand_in()
     return run(machine.at(machine.folder / "sick"), FAULTS="ecc:0:15", STAND_IN_LOCKABLE_BYTES=100 << 10)
 
 
+@pytest.mark.stand_in
 def test_a_savepoint_whose_own_wait_meets_an_ecc_error_is_not_used(sick):
     assert "uncorrectable ECC error" in sick.told("rank_failed", "reason")[0]
     assert not wrong_sums(sick)
 
 
+@pytest.mark.stand_in
 def test_memory_that_can_be_page_locked_only_in_part_gives_a_warning(sick, crowded):
     assert "cudaHostRegister gives error 2" in sick.log and "cudaHostRegister" not in crowded.log
     assert crowded.results[0]["pinned"] >= 2 * 2 * 160_000  # two dense tensors, twice since the kill

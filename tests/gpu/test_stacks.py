@@ -4,11 +4,11 @@ A start costs more than the training, so one launch meets all faults, and the te
 """
 
 import shutil
-from functools import cached_property
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.gpu.jobs import DDP_AND_FSDP2, assert_same_bits
+from tests.gpu.jobs import DDP_AND_FSDP2, assert_same_bits, shares_job
 
 STACKS = {
     "ddp+fsdp2": ("loop.py", DDP_AND_FSDP2),
@@ -26,12 +26,18 @@ ORDINARY_STEPS = range(26, 29)
 class Stack:
     def __init__(self, name, gpus, script, variables):
         self.name, self._gpus, self._script, self._variables = name, gpus, script, variables
-        self.reference = gpus.reference(script, 2, **variables)
         flags = (*FLAGS, "--savepoint-every", 4, "--collective-timeout", 20, "--grace", 120)
-        self.stopped = gpus.run(script, 2, *flags, FAULTS=FAULTS, **variables)
+        with ThreadPoolExecutor(1 if gpus.libraries else 2) as pool:  # the stand-in computes on the CPU
+            plain = pool.submit(self._beside("plain").reference, script, 2, **variables)
+            stopped = pool.submit(gpus.for_long_jobs().run, script, 2, *flags, FAULTS=FAULTS, **variables)
+            self.reference, self.stopped = plain.result(), stopped.result()
+            self._resumes = {ranks: pool.submit(self._resume, ranks) for ranks in (2, 1)}
 
-    def resume(self, ranks):
-        gpus = self._gpus.at(self._gpus.folder / f"resumed-on-{ranks}")
+    def _beside(self, name):
+        return self._gpus.at(self._gpus.folder.with_name(f"{self.name}-{name}"))
+
+    def _resume(self, ranks):
+        gpus = self._beside(f"resumed-on-{ranks}")
         shutil.copytree(self._gpus.folder / "saved", gpus.folder / "saved")
         flags = (*FLAGS, "--savepoint-every", 1000, "--no-standby", "--restarts", 0)
         outcome = gpus.run(self._script, ranks, *flags, **self._variables)
@@ -39,14 +45,23 @@ class Stack:
         assert outcome.told("checkpoint_loaded", "position") == [stopped_at]
         return outcome
 
-    @cached_property
+    def resume(self, ranks):
+        return self._resumes[ranks].result()
+
+    @property
     def resumed(self):
         return self.resume(2)
 
 
-@pytest.fixture(scope="module", params=STACKS)
+def case(name):
+    only_here = [pytest.mark.stand_in] if name == "deepspeed" else []  # it would have to be installed first
+    return pytest.param(name, marks=[shares_job(name, 120), *only_here])
+
+
+@pytest.fixture(scope="module", params=list(map(case, STACKS)))
 def stack(request, machine):
-    machine.need(2)
+    if request.param == "two-devices":
+        machine.need(2)
     script, variables = STACKS[request.param]
     if request.param == "deepspeed":
         variables = variables | {"PYTHONPATH": request.getfixturevalue("deepspeed_path")}

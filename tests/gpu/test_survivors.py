@@ -8,17 +8,18 @@ from tests.gpu.jobs import DDP_AND_FSDP2, assert_same_bits
 FLAGS = ("--min-ranks", 2, "--rejoin-timeout", 300, "--no-standby")
 
 
+@pytest.mark.stand_in
 def test_an_elastic_function_survives_a_kill_with_the_bits_of_a_run_without(gpus):
     job = gpus.run("elastic.py", 2, *FLAGS, "--savepoint-every", 4, FAULTS="kill:1:9", **DDP_AND_FSDP2)
     assert (job.code, job.told("rank_restarted", "rank")) == (0, [1])
     assert_same_bits(job.results, gpus.reference("loop.py", 2, **DDP_AND_FSDP2).results)
 
 
-def check_weights(job, ranks):
+def check_weights(gpus, job, ranks):
     assert job.code == 0 and "its backend would not work" not in job.log
     for rank in range(ranks):
         assert_same_bits(job.results[rank]["learned"], job.results[0]["learned"])
-        assert job.results[rank]["contexts"] == [rank]
+        assert job.results[rank]["contexts"] == [rank % gpus.count]
     torch.testing.assert_close(job.results[0]["learned"], job.results[0]["expected"], rtol=0, atol=1e-5)
 
 
@@ -26,14 +27,14 @@ def check_weights(job, ranks):
 def test_data_parallel_survives_a_kill_with_the_weights_of_plain_torch(gpus, backend):
     job = gpus.run("data_parallel.py", 2, *FLAGS, FAULTS="kill:1:6", BACKEND=backend)
     assert job.told("rank_restarted", "rank") == [1]
-    check_weights(job, 2)
+    check_weights(gpus, job, 2)
 
 
 def test_the_survivors_keep_their_gpus_when_their_places_in_the_group_change(gpus):
     job = gpus.run("data_parallel.py", 3, *FLAGS, FAULTS="kill:0:6", BACKEND="nccl")
     assert job.told("rank_restarted", "rank") == [0]
-    check_weights(job, 3)
+    check_weights(gpus, job, 3)
 
 
 def test_data_parallel_trains_on_one_gpu(gpus):
-    check_weights(gpus.run("data_parallel.py", 1, BACKEND="nccl"), 1)
+    check_weights(gpus, gpus.run("data_parallel.py", 1, BACKEND="nccl"), 1)

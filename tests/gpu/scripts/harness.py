@@ -4,6 +4,7 @@ FAULTS is a list such as `kill:1:7,stop:0:12`: the kind, the rank and the step.
 """
 
 import ctypes
+import json
 import os
 import signal
 import time
@@ -36,6 +37,19 @@ def track(*things, **named):
 def report(**results):
     """Hand values and CPU tensors to the test."""
     torch.save((results, _counters), f"result-{os.environ['RANK']}.pt")
+
+
+def note(what, **details):
+    """Tell the test and the other ranks something, at once, so that it outlasts a kill."""
+    line = {"what": what, "rank": int(os.environ["RANK"]), "pid": os.getpid(), "time": time.time(), **details}
+    with open("notes.jsonl", "a") as file:
+        file.write(f"{json.dumps(line)}\n")
+
+
+def noted(what, **details):
+    """The notes of all processes that have these details."""
+    lines = map(json.loads, Path("notes.jsonl").read_text().split("\n")[:-1])
+    return [each for each in lines if ({"what": what} | details).items() <= each.items()]
 
 
 def _read_counters():

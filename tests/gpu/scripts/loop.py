@@ -8,11 +8,11 @@ from harness import report, strike, track
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
-from workload import EPOCHS, Autoencoder, batch_size, samples, set_up, summary
+from workload import EPOCHS, Autoencoder, batch_size, device, samples, set_up, summary
 
 
 def build(name):
-    model = Autoencoder().cuda()
+    model = Autoencoder().to(device())
     if name == "two-devices":
         model.decoder.cuda(1 - torch.cuda.current_device())
     if not name.startswith("fsdp2"):
@@ -24,27 +24,28 @@ def build(name):
 
 def train():
     set_up()
-    dist.init_process_group(os.environ.get("BACKEND", "nccl"))
+    dist.init_process_group(os.environ.get("BACKEND") or dist.get_default_backend_for_device(device()))
     models = {name: build(name) for name in os.environ["MODELS"].split()}
     optimizers = [torch.optim.AdamW(model.parameters(), fused="16" in name or None) for name, model in models.items()]
-    scalers = [torch.amp.GradScaler(init_scale=2.0**8, growth_interval=4, enabled="fp16" in name) for name in models]
+    scalers = [torch.amp.GradScaler(device(), 2.0**8, growth_interval=4, enabled="fp16" in name) for name in models]
     data = samples()
     loader = DataLoader(data, batch_size(), sampler=DistributedSampler(data), num_workers=1, pin_memory=True)
-    total, step = torch.zeros((), device="cuda"), 0
-    state = track(*models.values(), *optimizers, *scalers, loader)
+    total = torch.zeros((), device=device())
+    not_inferred = {"total": total} if os.environ.get("COXLESS_STATE") == "explicit" else {}
+    state = track(*models.values(), *optimizers, *scalers, loader, step=0, **not_inferred)
     for epoch in state.range(EPOCHS):
         loader.sampler.set_epoch(epoch)
         for batch in loader:
-            strike(step)
+            strike(state.step)
             for (name, model), optimizer, scaler in zip(models.items(), optimizers, scalers, strict=True):
-                with torch.autocast("cuda", torch.float16, enabled="fp16" in name):
-                    loss = model(batch.cuda(non_blocking=True), step)
+                with torch.autocast(device(), torch.float16, enabled="fp16" in name):
+                    loss = model(batch.to(device(), non_blocking=True), state.step)
                 scaler.scale(loss).backward()
                 scaler.step(optimizer)
                 scaler.update()
                 optimizer.zero_grad()
                 total += loss.detach().to(total.device)
-            step += 1
+            state.step += 1
     result = summary(models) | {"total": total.item(), "scales": [each.get_scale() for each in scalers]}
     dist.destroy_process_group()
     return result

@@ -8,6 +8,7 @@ import torch
 import torch.distributed as dist
 from harness import report
 from torch.utils.data import DataLoader
+from workload import set_up
 
 from coxless.savepoints.rank.resumes import fingerprint
 from coxless.savepoints.trainers.samplers import agree_on_order
@@ -22,7 +23,8 @@ def fingerprints(scale):
     return update, fingerprint.of_state("sgd", optimizer), fingerprint.of_weights({"w": weight})
 
 
-torch.cuda.set_device(rank := int(os.environ["RANK"]))
+set_up()
+rank = int(os.environ["RANK"])
 dist.init_process_group("nccl")
 loader = DataLoader(range(20), 20, shuffle=True)
 torch.manual_seed(rank)

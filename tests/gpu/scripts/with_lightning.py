@@ -5,8 +5,9 @@ import os
 import lightning
 import torch
 from harness import report, strike
+from lightning.pytorch.strategies import DDPStrategy
 from torch.utils.data import DataLoader
-from workload import EPOCHS, Autoencoder, batch_size, samples, set_up, summary
+from workload import EPOCHS, Autoencoder, batch_size, device, gpu_of, samples, set_up, summary
 
 
 class Module(lightning.LightningModule):
@@ -25,10 +26,14 @@ class Module(lightning.LightningModule):
 
 
 set_up()
+ranks = int(os.environ["WORLD_SIZE"])
+placement = {"devices": ranks, "strategy": "ddp"}
+if "SHARED_GPUS" in os.environ:  # `devices` refuses to name a GPU twice
+    shared = [torch.device(device(), gpu_of(rank)) for rank in range(ranks)]
+    placement = {"strategy": DDPStrategy(parallel_devices=shared)}
 trainer = lightning.Trainer(
-    accelerator="cuda",
-    devices=int(os.environ["WORLD_SIZE"]),
-    strategy="ddp",
+    accelerator=device(),
+    **placement,
     precision="16-mixed",
     max_epochs=EPOCHS,
     logger=False,

@@ -1,9 +1,11 @@
 """The Trainer of transformers in DDP and bf16. It knows nothing of coxless."""
 
+import os
+
 import torch
 from harness import report, strike
 from transformers import Trainer, TrainingArguments
-from workload import EPOCHS, Autoencoder, batch_size, samples, set_up, summary
+from workload import EPOCHS, Autoencoder, batch_size, device, gpu_of, samples, set_up, summary
 
 
 class AutoencoderTrainer(Trainer):
@@ -13,12 +15,14 @@ class AutoencoderTrainer(Trainer):
 
 
 set_up()
+os.environ["LOCAL_RANK"] = str(gpu_of(int(os.environ["LOCAL_RANK"])))  # accelerate takes it for the number of the GPU
 arguments = TrainingArguments(
     "out",
     num_train_epochs=EPOCHS,
     per_device_train_batch_size=batch_size(),
     learning_rate=1e-3,
     bf16=True,
+    use_cpu=device() == "cpu",
     logging_steps=6,
     save_strategy="no",
     disable_tqdm=True,

@@ -10,8 +10,21 @@ STEPS_WITH_DROPOUT = 11
 """The later steps draw nothing, so that another number of ranks changes only their rounding."""
 
 
+def device():
+    """The kind of device. It is "cpu" only to try a script where there is no GPU."""
+    return os.environ.get("DEVICE", "cuda")
+
+
+def gpu_of(local_rank):
+    shared = os.environ.get("SHARED_GPUS")
+    return local_rank % int(shared) if shared else local_rank
+
+
 def set_up():
-    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    if "SHARED_GPUS" in os.environ:  # NCCL refuses two ranks of one host on one GPU. Between hosts it uses sockets.
+        os.environ["NCCL_HOSTID"] = f"host-of-rank-{os.environ['RANK']}"
+    if device() == "cuda":
+        torch.cuda.set_device(gpu_of(int(os.environ["LOCAL_RANK"])))
     torch.manual_seed(0)
     torch.cuda.manual_seed_all(int(os.environ["RANK"]))
 
