@@ -17,4 +17,4 @@ libstand_in_operators.so: operators.o libcuda.so.1
 	$(CXX) -shared -o $@ $^ -L$(SITE)/torch/lib -ltorch_cpu -lc10 -lc10_cuda
 
 $(RUNTIME) operators.o: process.h stream.h
-collectives.o communicator.o: communicator.h
+collectives.o communicator.o control.o: communicator.h

@@ -67,6 +67,7 @@ void concatenate(const Inputs& inputs, size_t first, size_t bytes, void* output)
 }
 
 ncclResult_t enqueue(ncclComm_t comm, Stream& stream, std::function<void()> work, std::function<bool()> peer_waits) {
+  comm->check_use("a launch");
   if (process().sticky_error) return ncclUnhandledCudaError;
   if (comm->status != ncclSuccess) return ncclInvalidArgument;
   auto until_aborted = [=] {

@@ -12,6 +12,12 @@ using namespace stand_in;
 using namespace std::chrono_literals;
 using std::to_string;
 
+void ncclComm::check_use(const char* function) const {
+  if (!is_freed) return;
+  std::fprintf(stderr, "CUDA stand-in: %s on a communicator that ncclCommAbort has freed\n", function);
+  std::abort();
+}
+
 std::string ncclComm::next_tag(const std::string& series) { return series + "-" + to_string(counts[series]++); }
 
 std::filesystem::path ncclComm::file_of(const std::string& tag, int sender, int receiver) const {
@@ -19,6 +25,7 @@ std::filesystem::path ncclComm::file_of(const std::string& tag, int sender, int 
 }
 
 void ncclComm::send(const std::string& tag, int peer, std::string_view bytes) const {
+  wait_until([&] { return !is_cut; });
   if (is_aborted) throw Aborted();
   std::string file = file_of(tag, rank, peer);
   std::ofstream(file + ".partial") << bytes;
@@ -27,7 +34,7 @@ void ncclComm::send(const std::string& tag, int peer, std::string_view bytes) co
 
 std::string ncclComm::receive(const std::string& tag, int peer) const {
   auto file = file_of(tag, peer, rank);
-  wait_until([&] { return exists(file); });
+  wait_until([&] { return !is_cut && exists(file); });
   std::string bytes(file_size(file), '\0');
   std::ifstream(file).read(bytes.data(), bytes.size());
   remove(file);
@@ -59,6 +66,15 @@ void ncclComm::wait_until(const std::function<bool()>& condition) const {
 
 namespace {
 
+constexpr auto ABORT_TIME = 300ms;
+std::atomic<ncclComm_t> latest;
+
+// As NCCL does, it reads the variable with the first communicator.
+bool connects_at_runtime() {
+  static const bool value = !getenv("NCCL_RUNTIME_CONNECT") || atoi(getenv("NCCL_RUNTIME_CONNECT"));
+  return value;
+}
+
 void meet_peers(ncclComm_t comm, int device) {
   try {
     auto devices = comm->all_gather("device", to_string(device));
@@ -69,11 +85,12 @@ void meet_peers(ncclComm_t comm, int device) {
   }
 }
 
-// A communicator is never freed, since queued work may refer to it.
+// Its memory is never released, since queued work may refer to it.
 ncclResult_t connect(ncclComm_t* comm, const std::filesystem::path& folder, int rank, int size, ncclConfig_t* config) {
   if (context_call([] {}) != cudaSuccess) return ncclUnhandledCudaError;
   create_directory(folder);
-  *comm = new ncclComm{folder, rank, size};
+  connects_at_runtime();
+  latest = *comm = new ncclComm{folder, rank, size};
   std::thread meeting(meet_peers, *comm, visible_devices()[thread().device]);
   if (config && config->blocking == 0) {
     meeting.detach();
@@ -85,7 +102,11 @@ ncclResult_t connect(ncclComm_t* comm, const std::filesystem::path& folder, int 
 
 }  // namespace
 
+void cut_latest_communicator() { latest.load()->is_cut = true; }
+
 extern "C" {
+
+int stand_in_connects_at_runtime() { return connects_at_runtime(); }
 
 ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
   std::string folder = machine_folder() / "nccl-XXXXXX";
@@ -122,7 +143,8 @@ ncclResult_t ncclCommSplit(ncclComm_t parent, int color, int key, ncclComm_t* co
 }
 
 ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* status) {
-  *status = comm->status;
+  comm->check_use(__func__);
+  *status = comm->is_cut ? ncclRemoteError : comm->status.load();
   return ncclSuccess;
 }
 
@@ -138,14 +160,22 @@ ncclResult_t ncclCommUserRank(ncclComm_t comm, int* rank) {
 
 // Pending operations end without an error, and leave their outputs as they were.
 ncclResult_t ncclCommAbort(ncclComm_t comm) {
+  if (!comm) return ncclSuccess;
+  comm->check_use(__func__);
+  comm->is_freed = comm->is_aborted = true;
+  std::this_thread::sleep_for(ABORT_TIME);
+  return ncclSuccess;
+}
+
+ncclResult_t ncclCommRevoke(ncclComm_t comm, int) {
   if (comm) comm->is_aborted = true;
   return ncclSuccess;
 }
 
-ncclResult_t ncclCommRevoke(ncclComm_t comm, int) { return ncclCommAbort(comm); }
-
 ncclResult_t ncclCommFinalize(ncclComm_t comm) {
-  if (comm) comm->last_operation.wait();
+  if (!comm) return ncclSuccess;
+  comm->check_use(__func__);
+  comm->last_operation.wait();
   return ncclSuccess;
 }
 

@@ -1,5 +1,5 @@
 // An NCCL communicator. Each message between two ranks is a file in a folder that they share.
-// A dead peer causes no error: the others wait until they abort.
+// A dead peer causes no error: the others wait until they abort. An abort takes time, and frees the communicator.
 #pragma once
 
 #include <nccl.h>
@@ -17,9 +17,12 @@ struct ncclComm {
   const std::filesystem::path folder;
   const int rank, size;
   std::atomic<ncclResult_t> status = ncclInProgress;
-  std::atomic<bool> is_aborted = false;
+  std::atomic<bool> is_aborted = false, is_freed = false, is_cut = false;
   stand_in::Position last_operation = {};
   std::map<std::string, long> counts = {};
+
+  // Ends the process if ncclCommAbort was called. NCCL would read memory that it frees.
+  void check_use(const char* function) const;
 
   // The name of the next operation of a series. It is the same on all ranks that take part.
   std::string next_tag(const std::string& series);
@@ -33,3 +36,6 @@ struct ncclComm {
 
   std::filesystem::path file_of(const std::string& tag, int sender, int receiver) const;
 };
+
+// Breaks the links of the communicator that this process has made last. Only ncclCommGetAsyncError tells of it.
+void cut_latest_communicator();

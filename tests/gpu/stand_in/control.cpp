@@ -1,7 +1,7 @@
 // What a test's script can call through ctypes: faults and counters.
 #include <fstream>
 
-#include "process.h"
+#include "communicator.h"
 
 using namespace stand_in;
 
@@ -29,6 +29,9 @@ void stand_in_lose_device() {
 
 // It sends nothing and reports no error. Only ncclCommAbort ends it, as nccl.h describes.
 void stand_in_hang_next_collective() { process().next_collective_hangs = true; }
+
+// Pending and later collectives hang, and only ncclCommGetAsyncError reports the error.
+void stand_in_cut_links() { cut_latest_communicator(); }
 
 long stand_in_synchronizations() { return process().synchronizations; }
 long stand_in_bytes_copied_to_pinned() { return process().bytes_copied_to_pinned; }
