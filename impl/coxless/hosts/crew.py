@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import sys
 import threading
 import time
@@ -19,6 +20,7 @@ from coxless.hosts import steps
 from coxless.hosts.decision import KEY, decode
 from coxless.hosts.lane import Lane
 from coxless.hosts.membership import Membership, evict_after, left_until
+from coxless.launcher.torch_environment import prepare_nccl
 from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.values import parse_published, published_text
 from coxless.runtime.abandoned_ranks import still_away
@@ -103,6 +105,8 @@ class CrewOfHosts:
         sizes = (self._size,) if shape is None else tuple(shape)
         if math.prod(sizes) != self._size:
             raise ValueError(f"the shape {sizes} has {math.prod(sizes)} ranks: give one with this host's {self._size}")
+        if device_type == "cuda":
+            prepare_nccl(os.environ)
         if not dist.is_initialized():
             store = dist.PrefixStore(_OF_TORCH, fresh_clone(self._local.store))
             store.set("replica", "")  # before any rank can wait for another

@@ -1,12 +1,16 @@
 """Environment variables for the processes of a job. They must be set before a process imports torch or gRPC.
 
 Variables:
-    A rank's children inherit these. Your own values win, except for `PYTHONUNBUFFERED` and `TORCH_NCCL_BLOCKING_WAIT`.
+    A rank's children inherit these. Your own values win, except where this list says otherwise.
 
     - `TORCH_CPP_LOG_LEVEL=ERROR`, by `import coxless` if that comes before torch: torch would log every wait that times
       out. At this level `coxless run`, `status` and `doctor` also hide their own C++ errors.
     - `GRPC_VERBOSITY=ERROR`, by `import coxless`: gRPC, which etcd needs, would print a line at each fork.
-    - `TORCH_NCCL_*` and `NCCL_*`, by `DataParallel` and the decorator: a communicator has to be abortable.
+    - `NCCL_RUNTIME_CONNECT=0`, `NCCL_NVLS_ENABLE=0` and `TORCH_NCCL_NONBLOCKING_TIMEOUT=30`, by `DataParallel`, the
+      decorator, `device_mesh` and `coxless run --sharded`: a communicator has to be abortable. They are read once in
+      a process, so set them yourself if the script uses NCCL before that.
+    - `TORCH_NCCL_USE_COMM_NONBLOCKING=1` and, whatever you have set, `TORCH_NCCL_BLOCKING_WAIT=1` and
+      `TORCH_NCCL_ASYNC_ERROR_HANDLING=0`, only while coxless makes a backend. Your own groups keep torch's watchdog.
     - `RES_OPTIONS`, only in a process that serves the store: a silent name server would stall it.
 
     `coxless run` sets these for its ranks:
@@ -18,7 +22,7 @@ Variables:
     - `MALLOC_MMAP_THRESHOLD_=33554432` and `MALLOC_TRIM_THRESHOLD_=67108864`, unless you have tuned glibc's allocator:
       it would give back the gradients of a model on the CPU after each step.
     - `PYTHONHASHSEED`: a set has the same order in each start.
-    - `PYTHONUNBUFFERED=1`: a killed rank loses no output.
+    - `PYTHONUNBUFFERED=1`, whatever you have set: a killed rank loses no output.
     - `OMP_NUM_THREADS=1`, with several ranks on a machine: each would use all cores.
     - `GLOO_SOCKET_IFNAME=lo`, if the store is on a loopback address: the host name may have no address. Set it yourself
       if the script's Gloo has to reach another machine.
@@ -45,6 +49,21 @@ MALLOC = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str
 """Where glibc's own thresholds end up after a large block is freed (mallopt(3)). Below them it gives back the gradients
 that each step frees, and the next backward pass faults their pages in again."""
 _MALLOC_SETTINGS = (*MALLOC, "MALLOC_TOP_PAD_", "MALLOC_MMAP_MAX_")
+NCCL = {
+    # Connect all links in the rendezvous, and none in a later launch, which cannot be aborted safely.
+    "NCCL_RUNTIME_CONNECT": "0",
+    # NVIDIA's own in-process restart requires this, and sums computed in the NVLink switch may differ from run to run.
+    "NCCL_NVLS_ENABLE": "0",
+    # While torch 2.11 waits for a communicator it holds a lock that an abort needs, by default for half an hour.
+    "TORCH_NCCL_NONBLOCKING_TIMEOUT": "30",
+}
+"""What an abortable communicator needs, and NCCL or torch reads only once in a process."""
+
+
+def prepare_nccl(environment: MutableMapping[str, str]) -> None:
+    """Set `NCCL` in `environment`, unless the user has set them already. Call it before the first communicator."""
+    for name, value in NCCL.items():
+        set_default(environment, name, value)
 
 
 def quiet_torch(environment: MutableMapping[str, str] = os.environ) -> None:

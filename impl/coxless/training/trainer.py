@@ -34,6 +34,7 @@ from coxless.training.driver.storage import Storage
 from coxless.training.group.bucket import BUCKET_BYTES
 from coxless.training.group.crew_interface import CrewLike, IterationLike
 from coxless.training.group.epoch_group import MakeBackend
+from coxless.training.group.nccl import default_backend
 from coxless.training.group.recovery_times import RecoveryTimes
 from coxless.training.machine.state import Kind
 from coxless.training.recorded_steps import RecordedSteps
@@ -116,7 +117,7 @@ class DataParallel:
         scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
         *,
         scaler: GradScaler | None = None,
-        backend: str | MakeBackend = "gloo",
+        backend: str | MakeBackend | None = None,
         timeout: timedelta = timedelta(minutes=5),
         bucket_bytes: int = BUCKET_BYTES,
         reduce_dtype: torch.dtype | None = None,
@@ -139,10 +140,12 @@ class DataParallel:
             optimizer: One optimizer, or a sequence of them.
             scheduler: One scheduler, or a sequence of them. They step after each committed update.
             scaler: Steps the optimizers, for mixed precision with float16.
-            backend: "gloo", "nccl", or a function that makes a process group. Any group but Gloo's is handled like
-                NCCL: it is aborted after a failure, and an update is applied only if every rank reports success. The
-                function gets `store, rank, size, timeout`; its group has `allreduce`, `broadcast` and `abort`. A rank
-                that is alone needs no backend, so it only logs a backend's failure.
+            backend: "gloo", "nccl", or a function that makes a process group. By default it is "nccl" if all parameters
+                are on one GPU now, and "gloo" otherwise. NCCL needs a GPU for each rank; tensors that are elsewhere
+                travel as copies on it. Any group but Gloo's is handled like NCCL: it is aborted after a failure, and an
+                update is applied only if every rank reports success. The function gets `store, rank, size, timeout`;
+                its group has `allreduce`, `broadcast` and `abort`. A rank that is alone needs no backend, so it only
+                logs a backend's failure.
             timeout: How long a collective may take. Choose it longer than anything that one rank does while the others
                 wait, such as an evaluation: a rank that takes longer is evicted.
                 `coxless run --collective-timeout` overrides it.
@@ -221,7 +224,7 @@ class DataParallel:
         self._driver = Driver(
             crew,
             self._state,
-            Transport(backend, timeout, bucket_bytes, reduce_dtype),
+            Transport(default_backend(whole) if backend is None else backend, timeout, bucket_bytes, reduce_dtype),
             Policy(max_attempts, compare_every, until, on_error, check_finite, seed_generators),
             storage,
             LoopBodyGuard(optimizers, schedulers, scaler),

@@ -68,7 +68,7 @@ def check_torch() -> None:
 def _untested(missing: str) -> RuntimeError:
     return RuntimeError(
         f"coxless.elastic needs {missing}, which torch {torch.__version__} does not have: install torch {TESTED}, "
-        "with which it is tested, or leave out the decorator: coxless.track works from torch 2.6 on"
+        "with which it is tested, or leave out the decorator: coxless.track works from torch 2.11 on"
     )
 
 
@@ -196,6 +196,11 @@ def interfaces_of(gloo: Any) -> int:
 def set_timeout(options: Any, timeout: timedelta) -> None:
     """Set the timeout in the options of a backend."""
     options._timeout = timeout
+
+
+def communicator_of(nccl: Any) -> int:
+    """The address of an NCCL backend's `ncclComm_t` on this thread's GPU, or 0 if it has none."""
+    return int(nccl._comm_ptr())
 
 
 def dispatching(backend: Any, kind: Any, devices: Sequence[str], rank: int, size: int) -> Any:

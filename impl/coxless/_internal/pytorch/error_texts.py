@@ -52,6 +52,11 @@ def is_bad_argument(message: str) -> bool:
     return "invalid argument" in message.lower()
 
 
+def is_invalid_usage(message: str) -> bool:
+    """Whether NCCL has refused to connect, as it does if two ranks have the same GPU."""
+    return "NCCL" in message and "invalid usage" in message
+
+
 def is_own_error(message: str) -> bool:
     """Whether a backend's error is about this rank's device or arguments, so that no peer has caused it."""
     return _OWN.search(message) is not None and "peer GPU" not in message

@@ -61,6 +61,7 @@ class CurrentGroup:
         self._tried = False  # whether the backend was used once
         self._lookout, self._is_calm = lookout, is_calm
         self._spares = Spares()
+        self._silence = crew.timing.heartbeat_timeout.total_seconds() if hasattr(crew, "timing") else 0.0
 
     def meet(self, iteration: IterationLike, device: torch.device | None = None) -> EpochGroup:
         """Runs the rendezvous of an iteration's participants, and returns their new process group.
@@ -84,6 +85,7 @@ class CurrentGroup:
             lookout=self._lookout,
             spares=self._spares,
             is_calm=self._is_calm,
+            silence=self._silence,
         )
         return self.group
 

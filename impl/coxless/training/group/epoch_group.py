@@ -11,14 +11,14 @@ all-reduce has shown that no rank aborted (`EpochGroup.confirm`), or after all r
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import threading
 import time
 import weakref
+import zlib
 from collections import deque
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
@@ -27,18 +27,18 @@ import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import Store
 
-from coxless._internal.pytorch.error_texts import reason_of
+from coxless._internal.pytorch.error_texts import is_invalid_usage, reason_of
 from coxless._internal.reasons import Death, Elsewhere, reason_in
 from coxless.errors import CollectiveError, CoxlessError
 from coxless.stores.blocking_calls import leak_in_forks, start_in_torch
 from coxless.stores.torch_stores import close_store, fresh_clone, interrupt_waits, is_transient
+from coxless.training.group import nccl
 from coxless.training.group.direct_sum import DirectSum, suits
 from coxless.training.group.gloo_sockets import keep_gloo_alive
-from coxless.training.group.nccl import ALIASES, current_accelerator, make_current, make_nccl, prepare_environment
-from coxless.training.group.pending_work import Background, drop_gloo, poll, wait_in_gloo
+from coxless.training.group.pending_work import Background, drop_gloo, poll_until, wait_in_gloo
 from coxless.training.group.scheduling import batch_threads
 from coxless.training.group.sealed_store import NamedPrefix, SealedStore
-from coxless.training.group.sentinel import Sentinel, overdue
+from coxless.training.group.sentinel import Sentinel, await_aborts, overdue
 from coxless.training.group.spare_connections import Spares
 from coxless.training.group.watch_schedule import WATCH_AFTER, WATCH_EVERY, WatchSchedule
 
@@ -50,17 +50,30 @@ IsCalm = Callable[[float, float], bool]
 MakeBackend = Callable[[Store, int, int, timedelta], Any]
 
 
-def make_gloo(store: Store, rank: int, size: int, timeout: timedelta) -> Any:
+class _GlooStore(SealedStore):
+    """Refuses what a participant with NCCL writes in place of an address, which would crash Gloo."""
+
+    def get(self, key: str) -> bytes:
+        if (value := super().get(key)).startswith(nccl.GREETING):
+            raise ValueError(
+                "a participant uses NCCL, and this rank Gloo. The default backend follows the model's device: put the "
+                'model on a GPU on every rank, or pass backend="gloo" on all'
+            )
+        return value
+
+
+def make_gloo(store: Store, rank: int, size: int, timeout: timedelta, silence: float = 0.0) -> Any:
     """Creates a Gloo process group with TCP keep-alive, whose addresses in the store carry a checksum.
 
-    The interface is chosen as everywhere in torch: GLOO_SOCKET_IFNAME, else the one of the host name.
+    The interface is chosen as everywhere in torch: GLOO_SOCKET_IFNAME, else the one of the host name. A peer may
+    read nothing for `silence` seconds.
     """
-    sealed = SealedStore(store, size)
+    sealed = _GlooStore(store, size)
     with batch_threads():
         group = dist.ProcessGroupGloo(sealed, rank, size, timeout)
     weakref.finalize(group, _forget, sealed).atexit = False  # keeps `sealed` alive as long as the group
     if size > 1:
-        keep_gloo_alive(sealed.addresses.values())
+        keep_gloo_alive(sealed.addresses.values(), silence)
     return group
 
 
@@ -68,11 +81,15 @@ def _never(waited: float, usual: float) -> bool:
     return False
 
 
+def _nothing() -> None:
+    pass
+
+
 def _forget(store: SealedStore) -> None:
     pass
 
 
-BACKENDS: dict[str, MakeBackend] = {"gloo": make_gloo, "nccl": make_nccl}
+BACKENDS: dict[str, MakeBackend] = {"gloo": make_gloo, "nccl": nccl.make_nccl}
 
 
 class EpochGroup:
@@ -122,11 +139,12 @@ class EpochGroup:
         self._is_calm: IsCalm = _never
         self._backend = backend  # None when closed, or in a group of one
         self._watch, self._schedule, self._background = watch, WatchSchedule(size), background
-        self._timeout, self._device, self._name = timeout.total_seconds(), device, name
+        self._timeout, self._device = timeout.total_seconds(), device
         self._closed = False
         self._pending: deque[_Pending] = deque()
         self._sentinel: Sentinel | None = None
-        self._confirmations = 0
+        self._token = zlib.crc32(name.encode())  # the number that the latest `confirm` has sent
+        self._tokens: dict[torch.device, torch.Tensor] = {}
         self._unconfirmed = False
         self._used = torch.device("cpu")  # the device of the latest collective
         if backend is not None and type(backend) is not dist.ProcessGroupGloo:
@@ -226,6 +244,32 @@ class EpochGroup:
         )
         self.finish()
 
+    def order_stream(self) -> bool:
+        """Makes the current stream wait for all started collectives, without blocking this thread.
+
+        Kernels that are queued afterwards see the results, which may be wrong until `finish` has returned.
+
+        Returns:
+            Whether it has done so, or the rank is alone. It does nothing with Gloo, with a backend whose work cannot
+            order a stream, or if a tensor travels as a copy.
+
+        Raises:
+            CollectiveError: The group is closed, or was aborted.
+        """
+        if self._closed:
+            raise CollectiveError(Elsewhere("the process group of this epoch is closed"))
+        if self._sentinel is None:
+            return self.size == 1
+        if not all(each.then is _nothing and _orders_streams(each) for each in self._pending):
+            return False
+        try:
+            self._sentinel.use(lambda: [each.work.block_current_stream() for each in self._pending])
+        except RuntimeError as error:
+            reason = self._aborted() or reason_of(error)
+            self.close()
+            raise CollectiveError(reason) from None
+        return True
+
     def finish(self) -> None:
         """Waits for all started collectives. Raises CollectiveError if one fails, or if any rank has aborted one."""
         self.finish_unconfirmed()
@@ -256,7 +300,7 @@ class EpochGroup:
     def confirm(self) -> None:
         """Checks that no rank has aborted a completed collective, whose result may then be wrong.
 
-        All participants must call it, since it all-reduces a fresh pseudo-random number, which each rank sends only
+        All participants must call it, since it all-reduces a number that is new each time, which each rank sends only
         after its own collectives have completed. A wrong sum reveals an abort: it closes the group, and raises
         CollectiveError.
 
@@ -264,10 +308,12 @@ class EpochGroup:
         """
         if not self._unconfirmed:
             return
-        self._unconfirmed, self._confirmations = False, self._confirmations + 1
-        digest = hashlib.sha256(f"{self._name} {self._confirmations}".encode()).digest()
-        token = 1 + int.from_bytes(digest[:4], "big")
-        total = torch.full((1,), token, dtype=torch.float64, device=self._used)
+        self._unconfirmed = False
+        self._token = token = self._token + 1
+        if (total := self._tokens.get(self._used)) is None:
+            with torch.inference_mode(False):
+                total = self._tokens[self._used] = torch.empty(1, dtype=torch.float64, device=self._used)
+        total.fill_(token)
         self._launch(lambda backend: backend.allreduce([total]), total)
         self.finish_unconfirmed()
         self._unconfirmed = False
@@ -295,7 +341,8 @@ class EpochGroup:
         Set `last` if the process may exit next. An idle group is then freed at once, since a background thread that is
         inside torch at the exit would crash the process.
         """
-        self._closed, abort = True, not all(each.work.is_completed() for each in self._pending)
+        self._closed = True
+        abort = self._sentinel is None and not all(each.work.is_completed() for each in self._pending)
         self._park()
         owned, self._backend = [self._backend], None
         if type(owned[0]) is dist.ProcessGroupGloo and (abort or not last):
@@ -309,10 +356,9 @@ class EpochGroup:
         """
         if self._sentinel is None:
             return
-        device, cpu = self._device, torch.device("cpu")
+        device, cpu, token = self._device, torch.device("cpu"), self._token
         for self._used in dict.fromkeys([cpu, device or cpu] if guess else [device or cpu]):
-            self._unconfirmed, self._confirmations = True, 0
-            self._device = self._used
+            self._unconfirmed, self._token, self._device = True, token, self._used
             try:
                 return self.confirm()
             except ValueError as error:
@@ -326,19 +372,19 @@ class EpochGroup:
     def _start_in_place(self, launch: Callable[[Any, torch.Tensor], Any], tensor: torch.Tensor) -> None:
         """Starts an in-place collective on `tensor` by calling `launch(backend, tensor)`, which returns torch's `Work`.
 
-        Any backend but Gloo gets a copy of a tensor that is not contiguous, or that is on the CPU while the backend
-        needs another device. The result is copied back on completion.
+        Any backend but Gloo gets a copy of a tensor that is not contiguous, or not on the backend's device. The result
+        is copied back on completion.
         """
-        device = (self._device or tensor.device) if tensor.is_cpu else tensor.device
+        device = self._device or tensor.device
+        if device.index is None and not tensor.is_cpu:  # the backend's device is not known for sure
+            device = tensor.device
         if self._sentinel is None or (tensor.is_contiguous() and tensor.device == device):
             self._start(lambda backend: launch(backend, tensor), tensor)
         else:
             copy = tensor.detach().to(device, copy=True, memory_format=torch.contiguous_format)
             self._start(lambda backend: launch(backend, copy), copy, partial(tensor.detach().copy_, copy))
 
-    def _start(
-        self, launch: Callable[[Any], Any], tensor: torch.Tensor, then: Callable[[], object] = lambda: None
-    ) -> None:
+    def _start(self, launch: Callable[[Any], Any], tensor: torch.Tensor, then: Callable[[], object] = _nothing) -> None:
         if self._closed:
             raise CollectiveError(Elsewhere("the process group of this epoch is closed"))
         if self.size == 1:
@@ -347,24 +393,23 @@ class EpochGroup:
         self._launch(launch, tensor, then)
 
     def _launch(
-        self, launch: Callable[[Any], Any], tensor: torch.Tensor, then: Callable[[], object] = lambda: None
+        self, launch: Callable[[Any], Any], tensor: torch.Tensor, then: Callable[[], object] = _nothing
     ) -> None:
         sentinel = self._sentinel
-        if sentinel is not None:
-            sentinel.expect(None)
-        if (reason := self._aborted()) is None:
-            try:
+        try:
+            if sentinel is None:
                 work = launch(self._backend)
-            except CoxlessError:
-                raise
-            except RuntimeError as error:
-                reason = self._aborted() or reason_of(error)
             else:
-                self._pending.append(_Pending(work, self._backend, tensor, then))
-                if sentinel is not None:
-                    self._used = tensor.device
-                    sentinel.expect(work)
-                return
+                sentinel.expect(None)
+                work = sentinel.use(launch, self._backend)
+                sentinel.expect(work)
+                self._used = tensor.device
+        except CoxlessError:
+            raise
+        except RuntimeError as error:
+            reason = self._aborted() or reason_of(error)
+        else:
+            return self._pending.append(_Pending(work, self._backend, tensor, then))
         self.close()
         raise CollectiveError(reason)
 
@@ -390,23 +435,27 @@ class EpochGroup:
         """Waits for a collective. Returns None if it succeeds, or the reason why it has failed or cannot complete."""
         # Gloo's own timed wait returns at once on completion, and its timeout is harmless. Other backends abort the
         # work at a timeout, so they are polled.
-        wait = wait_in_gloo if self._sentinel is None else poll
-        began = time.monotonic()
+        sentinel, began = self._sentinel, time.monotonic()
+        has_ended = work.is_completed if sentinel is None else partial(sentinel.has_ended, work)
         deadline = began + self._timeout
         for seconds, early in self._schedule.pauses():
-            if wait(work, seconds):
+            if wait_in_gloo(work, seconds) if sentinel is None else poll_until(has_ended, seconds, began):
                 break
             is_calm = self._is_calm(time.monotonic() - began, self._schedule.usual)
             trouble = self._aborted() or (None if is_calm else self._watch())
             if early and trouble is not None and not isinstance(trouble, Death):
                 trouble = self._aborted()
-            if self._sentinel is not None:
-                self._sentinel.looked()
+            if sentinel is not None:
+                sentinel.looked()
+                trouble = trouble or sentinel.link_error()
                 trouble = trouble or (overdue(self._timeout) if time.monotonic() > deadline else None)
-            if trouble is not None and not work.is_completed():
+            if trouble is not None and not has_ended():
                 return trouble
         try:
-            work.wait()  # returns, or raises, at once
+            if sentinel is None:
+                work.wait()  # returns, or raises, at once
+            else:
+                sentinel.collect(work)
         except CoxlessError:
             raise
         except RuntimeError as error:
@@ -424,13 +473,33 @@ class _Pending(NamedTuple):
     """Called once the collective has completed."""
 
 
+def _orders_streams(pending: _Pending) -> bool:
+    """Whether `block_current_stream` is the backend's own. Torch's general one keeps a kernel spinning on the GPU."""
+    work = pending.work
+    return nccl.is_nccl(pending.backend) or (hasattr(work, "block_current_stream") and not isinstance(work, dist.Work))
+
+
+class _Aborted(NamedTuple):
+    """A collective whose backend is being aborted. Until that has ended, it may write to its tensor."""
+
+    work: Any
+    sentinel: Sentinel
+
+    def is_completed(self) -> bool:
+        try:
+            return not self.sentinel.is_running and bool(self.work.is_completed())
+        except RuntimeError:  # a dead CUDA context, in which nothing runs any more
+            return True
+
+
 def _park(pending: deque[_Pending], background: Background, sentinel: Sentinel | None) -> None:
     if sentinel is not None:
         sentinel.close()
     while pending:
-        entry = pending.popleft()
-        if not entry.work.is_completed():
-            background.hold(*entry)
+        work, *things = pending.popleft()
+        work = work if sentinel is None else _Aborted(work, sentinel)
+        if not work.is_completed():
+            background.hold(work, *things)
 
 
 def open_group(
@@ -447,12 +516,13 @@ def open_group(
     lookout: Watch | None = None,
     spares: Spares | None = None,
     is_calm: IsCalm = _never,
+    silence: float = 0.0,
 ) -> EpochGroup:
     """Creates an abortable process group of `size` ranks, which rendezvous in `store` under the name `epoch`.
 
     The rendezvous blocks inside the backend until all ranks have come, and, on a store that is stopped, until the store
     resumes. So it runs on a thread and a connection of its own, and is abandoned when `watch` reports a problem, or
-    after `timeout`.
+    after `timeout`. It begins only when the aborts of earlier groups have ended.
 
     A group of one rank needs no backend. A backend other than "gloo" is tried all the same, and a failure is logged.
 
@@ -466,56 +536,72 @@ def open_group(
         backend: "gloo", "nccl", or a function that creates a backend from store, rank, size and timeout.
         timeout: How long the rendezvous, and each collective, may take.
         device: The device on which a backend other than Gloo takes tensors. None tries the CPU, then the current GPU.
+            For the CPU or None, "nccl" takes the current GPU. Tensors on another device travel as copies.
         lookout: As `watch`, but polled by a watchdog thread while nobody waits for a collective. Unused with Gloo.
         spares: A cache of idle store connections. The rendezvous takes one, and puts it back once Gloo has connected.
         is_calm: Takes the seconds waited and the seconds of a usual wait. While it returns True, `watch` is not called.
+        silence: The seconds for which a frozen peer may read nothing before Gloo's connection fails; at least 10.
 
     Raises:
         CollectiveError: The rendezvous has failed, or was abandoned.
         CorruptStoreError: A key of the rendezvous has a value that no participant wrote.
-        ValueError: The backend is unknown, or refuses the device.
+        ValueError: The backend is unknown or refuses the device, or two ranks have given NCCL the same GPU.
     """
-    backend = ALIASES.get(backend, backend) if isinstance(backend, str) else backend
+    backend = nccl.ALIASES.get(backend, backend) if isinstance(backend, str) else backend
     if isinstance(backend, str) and backend not in BACKENDS:
         raise ValueError(
             f"backend {backend!r} is not one of {', '.join(BACKENDS)}; pass a function that makes the group instead"
         )
     make = BACKENDS[backend] if isinstance(backend, str) else backend
-    if backend != "gloo":
-        prepare_environment(timeout)
-    elif size == 1:
+    if backend == "gloo" and size == 1:
+        await_aborts(timeout.total_seconds())
         return EpochGroup(None, index, size, watch=watch, background=background)
-    own_device = None if backend == "gloo" else device or current_accelerator()
+    if make is make_gloo:
+        make = partial(make_gloo, silence=silence)
+    if is_nccl := make is nccl.make_nccl:
+        device = nccl.gpu_for(device)
+    own_device = None if backend == "gloo" else device or nccl.current_accelerator()
     met, left = threading.Event(), threading.Event()
     made: list[EpochGroup] = []
     failures: list[BaseException] = []
     waited_in: list[Store] = []  # while the backend is being made
 
+    options: dict[str, Any] = {"timeout": timeout, "device": own_device, "lookout": lookout, "name": epoch}
+    wrap = partial(EpochGroup, index=index, size=size, watch=lambda: None, background=background, **options)
+
+    def create(own: Store) -> Any:
+        waited_in.append(own)
+        if left.is_set():
+            interrupt_waits(own)
+        own.set_timeout(timeout)  # else a `get` of a deleted address waits for five minutes
+        new = leak_in_forks(make(NamedPrefix(prefix_of_meeting(epoch), own), index, size, timeout))
+        waited_in.clear()
+        return new
+
     def meet() -> None:
         try:
-            make_current(own_device)
-            with ExitStack() as opened:
+            nccl.make_current(own_device)
+            with ExitStack() as opened, ExitStack() as settings:
                 own = fresh_clone(store) if spares is None else spares.take(store)
                 opened.callback(close_store, own)
-                waited_in.append(own)
-                if left.is_set():
-                    interrupt_waits(own)
-                own.set_timeout(timeout)  # else a `get` of a deleted address waits for five minutes
-                new = leak_in_forks(make(NamedPrefix(prefix_of_meeting(epoch), own), index, size, timeout))
-                waited_in.clear()
-                if spares is not None and backend == "gloo" and not left.is_set() and spares.keep(store, own):
-                    opened.pop_all()
-                # The backend may use its store as long as it lives. An EtcdStore does not close itself.
-                weakref.finalize(new, background.call, opened.pop_all().close).atexit = False
-            options: dict[str, Any] = {"timeout": timeout, "device": own_device, "lookout": lookout, "name": epoch}
-            made.append(group := EpochGroup(new, index, size, watch=lambda: None, background=background, **options))
-            if left.is_set():
-                group.close()
-            else:
-                group._connect(guess=device is None)
+                if backend != "gloo":
+                    settings.enter_context(nccl.abortable())
+                with nccl.connecting[own_device] if is_nccl else nullcontext():
+                    if backend != "gloo" and not await_aborts(timeout.total_seconds()):
+                        raise CollectiveError("the abort of the previous process group does not end")
+                    new = create(own)
+                    if spares is not None and backend == "gloo" and not left.is_set() and spares.keep(store, own):
+                        opened.pop_all()
+                    # The backend may use its store as long as it lives. An EtcdStore does not close itself.
+                    weakref.finalize(new, background.call, opened.pop_all().close).atexit = False
+                    made.append(group := wrap(new))
+                    if left.is_set():
+                        group.close()
+                if not group.closed:
+                    group._connect(guess=device is None)
         except BaseException as error:  # noqa: BLE001  (raised below, in the caller's thread)
             if not left.is_set():
-                failures.append(error)
+                failures.append(_shared_gpu(own_device, error) if is_invalid_usage(str(error)) else error)
         waited_in.clear()
         met.set()
 
@@ -539,6 +625,13 @@ def open_group(
         return EpochGroup(None, index, size, watch=watch, background=background)
     made[0]._watch, made[0]._is_calm = watch, is_calm  # set late: the rendezvous thread must not call them
     return made.pop()
+
+
+def _shared_gpu(device: torch.device | None, error: BaseException) -> ValueError:
+    return ValueError(
+        f"NCCL refuses to connect on {device} ({reason_of(error)}). It needs a GPU for each rank: select the device "
+        'by LOCAL_RANK, with torch.cuda.set_device. Ranks that share a GPU need backend="gloo"'
+    )
 
 
 def _interrupt(stores: list[Store]) -> None:
@@ -572,8 +665,5 @@ def prefix_of_meeting(epoch: str) -> str:
 
 
 def _as_real(tensor: torch.Tensor) -> torch.Tensor:
-    """Returns a real view of a complex tensor. A real tensor, or a lazily conjugated one, is returned as it is.
-
-    The Gloo of torch 2.6 takes no complex numbers.
-    """
+    """Returns a real view of a complex tensor. A real tensor, or a lazily conjugated one, is returned as it is."""
     return torch.view_as_real(tensor) if tensor.is_complex() and not tensor.is_conj() else tensor

@@ -20,11 +20,14 @@ logger = logging.getLogger(__name__)
 IDLE = 4
 """Seconds without a packet before a connection is probed."""
 TIMEOUT = 10.0
-"""Seconds without an acknowledgement before a connection fails. After an outage of 3 s, TCP may resend only at 6 s."""
+"""The fewest seconds without progress before a connection fails. After an outage of 3 s, TCP may resend only at 6 s."""
 
 
-def keep_gloo_alive(published: Iterable[bytes]) -> None:
+def keep_gloo_alive(published: Iterable[bytes], silence: float) -> None:
     """Turn on TCP keep-alive for each of this process's sockets with an end at one of Gloo's `published` addresses.
+
+    A connection fails after `silence` seconds without progress, or TIMEOUT if that is longer. Linux also counts the
+    time in which a living peer reads nothing, so `silence` must be as long as a rank may be frozen.
 
     Warn once if there is no such socket. It does nothing except on Linux.
     """
@@ -37,7 +40,7 @@ def keep_gloo_alive(published: Iterable[bytes]) -> None:
                 if _packed(each.family, each.getsockname()) in addresses or (
                     _packed(each.family, each.getpeername()) in addresses
                 ):
-                    tcp.keep_alive(each, IDLE, timeout=TIMEOUT)
+                    tcp.keep_alive(each, IDLE, timeout=max(silence, TIMEOUT))
                     found = True
     if not found:
         _warn_once()

@@ -26,7 +26,8 @@ POLL_INTERVAL = 0.02
 """Seconds between polls of abandoned collectives. Peers may stay blocked until the process group is dropped."""
 IDLE = 1.0
 """The background thread's longest wait for a job, in seconds, while it keeps no abandoned collective."""
-FIRST_NAP, LONGEST_NAP = 50e-6, 1e-3  # seconds between two polls of a collective; grows by half each time
+FIRST_NAP, LONGEST_NAP, NAP_SHARE = 30e-6, 1e-3, 1 / 400
+"""The seconds between two polls of a collective: that share of the wait so far, within those bounds."""
 LAST_WORK = 1.0
 """Seconds to wait for aborted collectives to end."""
 _UNUSED_TAG = 0x7FFF0000
@@ -170,11 +171,14 @@ def wait_in_gloo(work: Any, seconds: float) -> bool:
 
 def poll(work: Any, seconds: float) -> bool:
     """Polls a collective of any backend for up to `seconds`. Returns whether it has ended."""
+    return poll_until(work.is_completed, seconds, time.monotonic())
+
+
+def poll_until(has_ended: Callable[[], bool], seconds: float, began: float) -> bool:
+    """Polls for up to `seconds`, in a wait that `began` then on `time.monotonic()`. Returns the last answer."""
     deadline = time.monotonic() + seconds
-    nap = FIRST_NAP
-    while not work.is_completed():
-        if time.monotonic() >= deadline:
+    while not has_ended():
+        if (now := time.monotonic()) >= deadline:
             return False
-        time.sleep(nap)
-        nap = min(1.5 * nap, LONGEST_NAP)
+        time.sleep(min(max(FIRST_NAP, NAP_SHARE * (now - began)), LONGEST_NAP))
     return True

@@ -2,6 +2,9 @@
 
 The training thread cannot be relied on for that. Its loop body may be in `torch.cuda.synchronize()`, which waits for
 the gradients' pending all-reduce. And an abort may block.
+
+An abort frees the communicator, and torch does not keep other threads from using it meanwhile. Its `wait` on failed
+work even aborts once more. So each call into the backend goes through the sentinel, which refuses it after a failure.
 """
 
 from __future__ import annotations
@@ -11,13 +14,15 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import torch
 
+from coxless._internal.pytorch.error_texts import reason_of
 from coxless._internal.reasons import Elsewhere
 from coxless.stores.blocking_calls import at_end
-from coxless.training.group.nccl import make_current
+from coxless.training.group.nccl import link_error, make_current
 
 logger = logging.getLogger(__name__)
 
@@ -27,6 +32,8 @@ LOOK_EVERY = 0.25
 """Seconds between the sentinel's checks."""
 ABORT_PATIENCE = 1.0
 """Seconds for which `close` waits for the abort, which goes on after that."""
+CALL_PATIENCE = 0.5
+"""Seconds for which an abort waits for a call into the backend. A longer one is blocked by a hung collective."""
 
 _sentinels: weakref.WeakSet[Sentinel] = weakref.WeakSet()
 
@@ -50,10 +57,45 @@ class Sentinel:
         self._timeout, self._lookout = timeout, lookout
         self._pending: tuple[float, Any] | None = None  # the latest launch's time, and its work (None while launching)
         self._looked = 0.0
-        self._tripped, self._closed = threading.Event(), threading.Event()
-        self._thread = threading.Thread(target=self._run, args=(backend, device), name="coxless-sentinel", daemon=True)
+        self._backend, self._in_use, self._is_collecting, self._is_closed = backend, threading.Lock(), False, False
+        self._tripped = threading.Event()
+        self._thread = threading.Thread(target=self._run, args=(device,), name="coxless-sentinel", daemon=True)
         self._thread.start()
         _sentinels.add(self)
+
+    def use[T](self, call: Callable[..., T], *arguments: Any) -> T:
+        """Call into the backend. No abort overlaps the call, unless it blocks. Raise RuntimeError after a failure."""
+        with self._in_use:
+            if self.failure is not None:
+                raise RuntimeError(self.failure)
+            return call(*arguments)
+
+    def has_ended(self, work: Any) -> bool:
+        """Whether a collective has completed or failed, or the backend was given up."""
+        with self._in_use:
+            return self.failure is not None or work.is_completed()
+
+    def collect(self, work: Any) -> None:
+        """Raise RuntimeError if a collective that has ended has failed, or the backend was given up."""
+        self.use(self._collect, work)
+
+    def _collect(self, work: Any) -> None:
+        self._is_collecting = True
+        try:
+            work.wait()  # after an error, torch aborts in here
+        finally:
+            self._is_collecting = False
+
+    def link_error(self) -> str | None:
+        """Return the error of the backend's network, if any. It does not block."""
+        if not self._in_use.acquire(blocking=False):
+            return None
+        try:
+            return self.failure or link_error(self._backend)
+        except RuntimeError as error:
+            return reason_of(error)
+        finally:
+            self._in_use.release()
 
     def expect(self, work: Any) -> None:
         """Record torch's `Work` of the latest collective as pending, and restart the watchdog's timeout.
@@ -83,22 +125,24 @@ class Sentinel:
 
     def close(self, *, wait: bool = True) -> None:
         """Abort the backend and end the watchdog thread. With `wait`, wait up to ABORT_PATIENCE seconds for that."""
-        if not self._closed.is_set():
+        if not self._is_closed:
+            self._is_closed = True
             self.trip(Elsewhere("the process group of this epoch is closed"))
-            self._closed.set()
             if wait and self._thread is not threading.current_thread():  # a finalizer runs on any thread
                 self._thread.join(ABORT_PATIENCE)
 
-    def _run(self, backend: Any, device: torch.device | None) -> None:
+    def _run(self, device: torch.device | None) -> None:
+        with suppress(RuntimeError):  # now, since the driver may block that call later
+            make_current(device)
         while not self._tripped.wait(LOOK_EVERY):
             if reason := self._trouble():
                 self.trip(reason)
-        launching = self._pending is not None and self._pending[1] is None
-        _abort(backend, device)
-        if launching:  # that launch may make its communicator only now
-            self._closed.wait()
-            _abort(backend, device)
-        self._pending = None
+        while not (is_idle := self._in_use.acquire(timeout=CALL_PATIENCE)) and self._is_collecting:
+            pass
+        if is_idle:
+            self._in_use.release()
+        _abort(self._backend)
+        self._backend = self._pending = None
 
     def _trouble(self) -> str | None:
         pending, now = self._pending, time.monotonic()
@@ -107,7 +151,7 @@ class Sentinel:
         # Query the work last, since that can block while another thread waits for the device.
         since, work = pending
         try:
-            reason = self._lookout() if self._lookout is not None else None
+            reason = (self._lookout() if self._lookout is not None else None) or self.link_error()
             if reason is None and now - since > self._timeout and (work is None or not work.is_completed()):
                 reason = overdue(self._timeout)
         except Exception as error:  # noqa: BLE001  (without this thread, a wait inside the backend would never end)
@@ -120,9 +164,21 @@ def overdue(timeout: float) -> str:
     return Elsewhere(f"a collective has not completed within {timeout:g} s")
 
 
-def _abort(backend: Any, device: torch.device | None) -> None:
+def await_aborts(timeout: float) -> bool:
+    """Wait up to `timeout` seconds for the aborts that are under way in this process. Return whether all have ended.
+
+    Until then an aborted collective may write to its tensor. And an abort frees memory, for which it would wait for
+    the kernels of a new group.
+    """
+    deadline = time.monotonic() + timeout
+    aborting = [sentinel for sentinel in list(_sentinels) if sentinel.failure is not None]
+    for sentinel in aborting:
+        sentinel._thread.join(max(0.0, deadline - time.monotonic()))
+    return not any(sentinel.is_running for sentinel in aborting)
+
+
+def _abort(backend: Any) -> None:
     try:
-        make_current(device)
         if hasattr(backend, "abort"):
             backend.abort()
     except Exception as error:  # noqa: BLE001  (the group is dropped in any case)

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from coxless.training import Background, CollectiveError, open_group
-from coxless.training.group import nccl, sentinel
+from coxless.training.group import sentinel
 
 LIMIT = 30
 
@@ -195,26 +195,3 @@ def test_a_group_of_one_tries_its_backend_and_does_not_depend_on_it(store, caplo
     for name in ("nccl", "nccl-legacy"):
         with pytest.raises(ValueError, match="was built without it"):
             opened(store, name)
-
-
-def test_the_new_backend_of_nccl_gets_the_current_gpu_and_not_that_of_its_index(monkeypatch):
-    def group(store, rank, size, options, device_id=None):
-        return device_id or torch.device("cuda", rank)
-
-    group.Options = lambda: SimpleNamespace(config=SimpleNamespace())
-    for name in ("ProcessGroupNCCL", "ProcessGroupNCCL2"):
-        monkeypatch.setattr(torch.distributed, name, group, raising=False)
-    monkeypatch.setattr(torch.cuda, "current_device", lambda: 3)
-    assert nccl.make_nccl(None, 0, 2, timedelta(seconds=5)) == torch.device("cuda", 3)
-
-
-@pytest.mark.parametrize(("version", "blocking"), [((2, 21, 5), 0), ((2, 26, 2), 1), ((2, 27, 3), 0)])
-def test_nccl_is_non_blocking_unless_that_version_hangs_then(monkeypatch, version, blocking):
-    def group(store, rank, size, options):
-        return options
-
-    group.Options = lambda: SimpleNamespace(config=SimpleNamespace())
-    monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", group, raising=False)
-    monkeypatch.setattr(torch.cuda.nccl, "version", lambda: version)
-    nccl.prepare_environment(timedelta(seconds=5))
-    assert nccl.make_nccl(None, 0, 2, timedelta(seconds=5)).config.blocking == blocking

@@ -140,7 +140,7 @@ def test_the_store_of_a_gloo_group_lives_as_long_as_the_group(store: Any, monkey
         made.append(weakref.ref(sealed))
         return sealed
 
-    monkeypatch.setattr(groups, "SealedStore", sealing)
+    monkeypatch.setattr(groups, "_GlooStore", sealing)
     group = make_gloo(NamedPrefix("e", store), 0, 1, timedelta(seconds=5))
     gc.collect()
     assert made[0]() is not None

@@ -52,7 +52,7 @@ class Gloo:
         group: AbortableGroup = type("Nccl", (AbortableGroup,), {"gloo": self})(store, index, size, timeout)
         return group
 
-    def _keep_alive(self, published: Iterable[bytes]) -> None:
+    def _keep_alive(self, published: Iterable[bytes], silence: float) -> None:
         for peer in (self.peers[int(address)] for address in published):
             peer.is_kept_alive |= peer.owner is self.network.scheduler.running()
 

@@ -39,7 +39,7 @@ from coxless.training.group.epoch_group import (
     open_group,
     prefix_of_meeting,
 )
-from coxless.training.group.nccl import ALIASES, current_accelerator, make_current, prepare_environment
+from coxless.training.group.nccl import ALIASES, abortable, current_accelerator, make_current
 
 logger = logging.getLogger("coxless.reentry.guard.groups")
 
@@ -244,8 +244,8 @@ class Groups:
             self._undo.enter_context(before_torch_save(self._confirm_for_file))
         self._nccl_devices.add(device)
         if meeting.size == 1:
-            prepare_environment(meeting.timeout)
-            alone = leak_in_forks(BACKENDS["nccl"](dist.HashStore(), 0, 1, meeting.timeout))
+            with abortable():
+                alone = leak_in_forks(BACKENDS["nccl"](dist.HashStore(), 0, 1, meeting.timeout))
             met = EpochGroup(alone, 0, 1, watch=lambda: None, background=self._background, device=device)
         else:
             met = self._meet(meeting, "nccl", partial(_connected_nccl, device) if eager else "nccl", device)
