@@ -31,7 +31,7 @@ class Scenario:
 
     @property
     def victims(self):
-        """For each fault, the ranks that lose their processes."""
+        """For each fault, the ranks that drop out."""
         found = []
         for kind, rank in (each.split(":") for each in self.faults.split(",")):
             replica = {int(rank), int(rank) ^ 1} if "sharded" in self.options else {int(rank)}
@@ -100,9 +100,10 @@ def test_all_ranks_end_with_the_weights_and_buffers_of_plain_torch(job, name):
 def test_each_fault_strikes_and_only_its_victims_get_new_processes(job, name):
     scenario = SCENARIOS[name]
     assert list({each["number"]: each["kind"] for each in job.noted("struck")}.values()) == scenario.kinds
+    ended = [each for kind, each in zip(scenario.kinds, scenario.victims, strict=True) if kind != "freeze"]
     for rank in range(scenario.ranks):
         processes = {each["pid"] for each in job.notes if each["rank"] == rank}
-        assert len(processes) == 1 + sum(rank in each for each in scenario.victims), rank
+        assert len(processes) == 1 + sum(rank in each for each in ended), rank
 
 
 @of(*(name for name in SCENARIOS if name != "resume"))
@@ -124,7 +125,8 @@ def test_a_rank_with_a_dead_context_exits_by_itself_and_names_the_assert(job):
 
 @of("assert", "assert-in-with")
 def test_another_rank_writes_the_checkpoints_once_the_writer_has_a_dead_context(job):
-    writers = job.told("checkpoint_saved", "rank")
+    ranks = {each["pid"]: each["rank"] for each in job.notes}
+    writers = [ranks[pid] for pid in job.told("checkpoint_saved", "pid")]
     assert writers[0] == 0 != writers[-1]
 
 

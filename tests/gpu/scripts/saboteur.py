@@ -74,8 +74,7 @@ class Saboteur:
         self._size, self._buckets, self._after_backward, self._kind = step.size, 0, False, None
         if step.size < self.world:
             if self._others_went_on():
-                wait_until(lambda: noted("arrived", after=len(noted("struck"))))
-                time.sleep(0.3)  # it is about to ask for the next iteration
+                self._await_victim()
             return
         if "USAGE" in os.environ and whole % CALM == CALM - 1:
             note("usage", held=usage())
@@ -86,6 +85,14 @@ class Saboteur:
             note("ready", number=self._number)
             wait_until(lambda: self._have_noted("ready", self.world))
             self._before_forward(pairs)
+
+    def _await_victim(self):
+        struck = noted("struck")
+        if struck[-1]["kind"] == "freeze":  # it wakes up in a step and a process group that the others have left
+            os.kill(struck[-1]["pid"], signal.SIGCONT)
+        else:
+            wait_until(lambda: noted("arrived", after=len(struck)))
+        time.sleep(0.3)  # it is about to ask for the next iteration
 
     def _before_forward(self, pairs):
         if self._kind == "empty-cache":
