@@ -31,8 +31,8 @@ CONTEXT = 64  # characters that the model sees
 BATCH = 32  # windows of text in one update, on all ranks together
 WIDTH, HEADS, LAYERS = 128, 4, 4
 RATE = 3e-3  # the highest learning rate
-# Without instructions for bfloat16, a processor is many times slower with it. An older torch cannot tell.
-BFLOAT16 = hasattr(torch.cpu, "get_capabilities") and bool(torch.cpu.get_capabilities().get("avx512_bf16"))
+# Without instructions for bfloat16, a processor is many times slower with it.
+BFLOAT16 = bool(torch.cpu.get_capabilities().get("avx512_bf16"))
 
 
 class Text(NamedTuple):

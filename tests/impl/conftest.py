@@ -12,14 +12,10 @@ from coxless.stores.server import StoreServer
 
 @pytest.fixture
 def address(server: StoreServer) -> str:
-    """The address of the server, which is empty. If torch cannot list the keys, the server is restarted."""
+    """The address of the server, which is empty."""
     store = coxless.connect(server.address)
-    if hasattr(store, "list_keys"):
-        for key in store.list_keys():
-            store.delete_key(key)
-    else:
-        server.stop()
-        server.start()
+    for key in store.list_keys():
+        store.delete_key(key)
     return server.address
 
 

@@ -5,7 +5,7 @@ import re
 from collections.abc import Mapping
 from datetime import timedelta
 
-from torch.distributed import PrefixStore, Store
+from torch.distributed import Store
 
 from coxless.errors import UnfitStoreError
 from coxless.protocol.variables import bad_value, variable
@@ -137,10 +137,6 @@ def refuse_unfit(store: Store, *, timeout: timedelta = CONNECT_TIMEOUT) -> None:
             "use_libuv=True, an EtcdStore, a HashStore or a FileStore, or a PrefixStore over one of them. "
             "If it keeps the contract in the docstring of coxless.stores.kinds, "
             f"call register({type(base).__name__}, StoreKind()) first, with both names from that module"
-        )
-    if isinstance(store, PrefixStore) and not hasattr(store, "clone"):  # which does not tell its prefix
-        raise UnfitStoreError(
-            "a PrefixStore can be cloned from torch 2.8 on only: give join the store under it, or its address"
         )
     kind.refuse_unfit(base, timeout)
 

@@ -321,7 +321,7 @@ class Connection:
         try:
             listed: list[str] = self._call(self._all_keys)
         except NotImplementedError, UnicodeDecodeError:
-            return []  # an older torch, a FileStore of one, or a foreign key that is not text
+            return []  # a store without `list_keys`, or a foreign key that is not text
         return [key[len(self.prefix) :] for key in listed if key.startswith(self.prefix)]
 
     def _all_keys(self) -> list[str]:

@@ -7,13 +7,10 @@ bound here, and the server is given the socket.
 from __future__ import annotations
 
 import errno
-import importlib.metadata
 import ipaddress
 import logging
 import os
-import re
 import socket
-from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from coxless.errors import AddressError
@@ -55,30 +52,8 @@ def reachable(address: str) -> str:
     return "::1" if ":" in address else "127.0.0.1"
 
 
-def takes_a_socket() -> bool:
-    """Whether torch is 2.8 or later, whose libuv TCPStore server accepts a bound socket (`master_listen_fd`).
-
-    Before, only the server without libuv did, whose compare_set wakes no waiting client. torch is imported only if it
-    has no package metadata.
-    """
-    numbers = re.findall("[0-9]+", _torch_version())
-    return [int(number) for number in numbers[:2]] >= [2, 8]
-
-
-@cache
-def _torch_version() -> str:
-    try:
-        return importlib.metadata.version("torch")
-    except importlib.metadata.PackageNotFoundError:  # torch was built and never installed
-        import torch
-
-        return str(torch.__version__)
-
-
 def listen(bound: socket.socket, host: str, **options: Any) -> TCPStore:
     """Start a TCPStore server in this process on the socket `bound`, and return the TCPStore that owns the server.
-
-    Before torch 2.8, the server cannot take the socket, and listens on every address of the machine.
 
     Args:
         bound: The socket that `bind` returned for `host`. It cannot be used afterwards.
@@ -90,24 +65,15 @@ def listen(bound: socket.socket, host: str, **options: Any) -> TCPStore:
     with bound:
         # libuv only: without it compare_set wakes no waiter, and one half-sent command blocks the server for all.
         options |= {"is_master": True, "wait_for_workers": False, "use_libuv": True}
-        if takes_a_socket():
-            options["master_listen_fd"] = os.dup(bound.fileno())  # the server owns this duplicate
+        options["master_listen_fd"] = os.dup(bound.fileno())  # the server owns this duplicate
         address = reachable(resolve(host))
         with without_dns():
             return leak_in_forks(TCPStore(address, bound.getsockname()[1], **options))
 
 
 def warn_if_open(address: str) -> None:
-    """Log a warning if a store at this IP address may be publicly reachable. Before torch 2.8, every store may be."""
-    if not takes_a_socket():
-        logger.warning(
-            "the store listens on every address of this machine, although %s was asked for, since torch %s cannot do "
-            "otherwise (2.8 can): it has no passwords, and whoever reaches it can change everything in it; see "
-            "docs/clusters.md",
-            address,
-            _torch_version(),
-        )
-    elif wildcard(address) or not ipaddress.ip_address(address).is_private:
+    """Log a warning if a store at this IP address may be publicly reachable."""
+    if wildcard(address) or not ipaddress.ip_address(address).is_private:
         where = "every address of this machine" if wildcard(address) else f"{address}, which is no private address"
         logger.warning(
             "the store listens on %s: it has no passwords, and whoever reaches it can change everything in it; see "

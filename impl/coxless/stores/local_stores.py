@@ -9,7 +9,7 @@ from datetime import timedelta
 from pathlib import Path
 from urllib.parse import quote, unquote
 
-from torch.distributed import DistStoreError, FileStore, HashStore, Store
+from torch.distributed import DistStoreError, FileStore, HashStore
 
 from coxless.errors import StoreUnreachableError
 from coxless.stores.address import not_an_address
@@ -67,10 +67,6 @@ class FileStoreKind(StoreKind):
         if not parsed.path.is_file():
             raise StoreUnreachableError(f"there is no file {parsed.path}: has the job begun, and is the path right?")
         return FileView(parsed.path)
-
-    def clone(self, store: Store) -> Store:
-        """Return another store on the same file. If torch has no `clone` (before 2.8), the file is opened anew."""
-        return store.clone() if hasattr(store, "clone") else _file_store(store.path, store.timeout)
 
 
 class FileView:
@@ -135,13 +131,6 @@ class HashStoreKind(StoreKind):
     def owns(self, store_class: type) -> bool:
         """Whether the class is HashStore or a subclass."""
         return issubclass(store_class, HashStore)
-
-    def clone(self, store: Store) -> Store:
-        """Return `store.clone()`, or the store itself if this torch has no `clone`.
-
-        Sharing a HashStore is safe, since a wait in one thread does not block the other threads.
-        """
-        return store.clone() if hasattr(store, "clone") else store
 
 
 def _file_store(path: str, timeout: timedelta) -> FileStore:

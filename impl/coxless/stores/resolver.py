@@ -1,8 +1,8 @@
 """Keeps torch's TCPStore from waiting for DNS, and leaves all other lookups to the system.
 
 For its log, TCPStore looks up the name of each peer: in the constructor of a client, and for each connection on the
-server's event loop. A silent name server makes that take ten seconds. From 2.9 on, torch gives these lookups up for the
-whole process once one has failed.
+server's event loop. A silent name server makes that take ten seconds. torch gives these lookups up for the whole
+process once one has failed.
 
 A daemon such as nscd or systemd-resolved asks the name server in a process of its own, where nothing here can stop it.
 `coxless doctor` finds that out with `look_up_as_the_store`.

@@ -1,8 +1,7 @@
 """A TCPStore server in a process of its own, so that the store survives the death of any rank.
 
 torch's TCPStore looks up the names of its peers. A silent name server therefore delays a script's `init_process_group`,
-as under torchrun, and before torch 2.9 it stalls a store that a launcher serves itself. On such a network, set
-`RES_OPTIONS='timeout:1 attempts:1'`.
+as under torchrun. On such a network, set `RES_OPTIONS='timeout:1 attempts:1'`.
 """
 
 import argparse

@@ -37,7 +37,6 @@ _NO_LIBUV = (
     "was started with use_libuv=False, where compare_set wakes no waiter; "
     "start it with use_libuv=True, or with 'coxless serve'"
 )
-_NO_QUEUES = f"{_NO_LIBUV} (or by a torch before 2.8: then with the torch that the ranks have)"
 _NO_BARRIER = (
     "was started by an older torch, which has no barrier command; "
     f"start it with the one that the ranks have ({torch_version})"
@@ -83,17 +82,14 @@ class TcpStoreKind(StoreKind):
         return client
 
     def clone(self, store: Store) -> Store:
-        """Return a new client of the store's server, or of the one that `Guard.address` names if the store has moved.
-
-        It also works before torch 2.8, which added `Store.clone`.
-        """
+        """Return a new client of the store's server, or of the one that `Guard.address` names after a move."""
         origin = base_of(store)
         # A clone for a server that is not there retries for its whole timeout, prints stack traces, and aborts the
         # process if that ends meanwhile. A plain socket says the same at once.
         where = self.parse(present) if (present := guard_of(store).address()) else _where(origin)
         with socket.create_connection((where.host, where.port), timeout=CLONE_TIMEOUT.total_seconds()) as probe:
             address = probe.getpeername()[0]
-        if not hasattr(store, "clone") or where != _where(origin) or (store is origin and needs_dns(where.host)):
+        if where != _where(origin) or (store is origin and needs_dns(where.host)):
             return _client(where, address, origin.timeout)
         with contextlib.nullcontext() if needs_dns(origin.host) else without_dns():
             return _kept_alive(store.clone())
@@ -265,7 +261,7 @@ def _refuse_unfit_server(client: TCPStore) -> TCPStore:
     client's torch lacks is not tested.
     """
     for command, question, problem in (
-        ("queue_len", _count_nothing, _NO_QUEUES),
+        ("queue_len", _count_nothing, _NO_LIBUV),
         ("barrier", _meet_alone, _NO_BARRIER),
     ):
         refusals = 0

@@ -4,7 +4,6 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from torch.distributed import Store
 
 from coxless.protocol import Operation
 from coxless.protocol.operations import Set
@@ -142,14 +141,6 @@ def test_a_store_that_runs_already_can_be_given_and_must_be_empty() -> None:
     assert refused.exit_code == 2
     assert f"the store at {server.address} holds keys already" in refused.output
     assert CliRunner().invoke(replay, [path, "--address", "h:1", "--target", "memory"]).exit_code == 2
-
-
-@pytest.mark.parametrize("kind", ["hash", pytest.param("tcp", marks=pytest.mark.long)])
-def test_a_torch_that_cannot_list_keys_is_refused_with_a_way_out_that_works(kind, monkeypatch):
-    monkeypatch.delattr(Store, "list_keys", raising=False)
-    refused = CliRunner().invoke(replay, ["two_winners", "--target", kind])
-    assert refused.exit_code == 2 and "install torch 2.10 or later, or use the target 'memory'" in refused.output
-    assert CliRunner().invoke(replay, ["two_winners", "--target", "memory"]).exit_code == 0
 
 
 @pytest.mark.parametrize(

@@ -38,7 +38,7 @@ def fill(descriptor, number, rank, state, *, owners=None, dtensors=None):
 
 
 def _layouts():
-    """Yield names and state dicts. No width is a multiple of 4, but for the layers that torch 2.6 needs even."""
+    """Yield names and state dicts. Only "fsdp-tensor" has a width that is a multiple of 4."""
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
     from torch.distributed.tensor import Shard, distribute_tensor
@@ -63,8 +63,7 @@ def _layouts():
     yield "tensor", split(model(7), line).state_dict()
     yield "tensor-in-replicas", split(model(7), square["tp"]).state_dict()
     yield "fsdp-tensor", sharded(split(model(8), square["tp"]), square["dp"]).state_dict()
-    if torch.__version__ >= "2.8":
-        yield "fsdp-tensor-uneven", sharded(split(model(7), square["tp"]), square["dp"]).state_dict()
+    yield "fsdp-tensor-uneven", sharded(split(model(7), square["tp"]), square["dp"]).state_dict()
     whole = torch.randn(8, 16)
     placements = {"twice": [Shard(1), Shard(1)], "grid": [Shard(1), Shard(0)]}
     placements["strided"] = [_StridedShard(1, split_factor=2), Shard(1)]

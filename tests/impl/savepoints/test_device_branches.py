@@ -13,7 +13,6 @@ from coxless.savepoints._internal.pytorch.collectives import collective_device
 from coxless.savepoints.faults import Fault, of_the_watchdog, raised_in, with_remedy
 from tests.impl.savepoints.rank.loading import scripts
 from tests.impl.savepoints.rank.loading.test_resuming import check
-from tests.project.tiers.older_torch.marks import needs_imitated_gpu
 
 NCCL2 = "[rank0]:[E102 08:53:27.701220038 WorkNCCL.cpp:379] [TC][rank=0][name=0] "
 ABORTS = NCCL2 + "Aborting process on rank 0 due to "
@@ -116,7 +115,6 @@ def test_a_prefetcher_draws_the_same_on_its_gpu_after_a_resume(monkeypatch, curr
 
 
 @pytest.mark.long
-@needs_imitated_gpu
 @pytest.mark.processes
 @pytest.mark.parametrize("persistent", [True, False])
 def test_batches_that_the_pin_memory_thread_has_read_ahead_come_again_and_are_pinned(persistent, monkeypatch):

@@ -60,9 +60,8 @@ def test_nor_does_a_killed_loader_worker(tmp_path):
 def test_a_rank_that_keeps_the_others_waiting_is_the_culprit(fault, tmp_path):
     job = survived(Job("epochs.py", 2, tmp_path, every=3, COXLESS_COLLECTIVE_TIMEOUT=4, FAULTS=f"{fault}:1:7").run())
     assert job.told("savepoint_resumed", "position") == [6]
-    if hasattr(torch.distributed.ProcessGroup, "set_timeout"):  # else the launcher sees only that all stand still
-        assert job.told("rank_failed", "rank") == [1], job.told("rank_failed", "reason")
-        assert "in strike" in job.errors  # its stack
+    assert job.told("rank_failed", "rank") == [1], job.told("rank_failed", "reason")
+    assert "in strike" in job.errors  # its stack
 
 
 @pytest.mark.long

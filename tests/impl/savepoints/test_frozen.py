@@ -12,7 +12,6 @@ from coxless.savepoints.rank.client.writer import checksums
 from coxless.savepoints.slots import Base
 from tests.impl.savepoints.checkpoints.common import assert_same, flip, loaded_by_dcp
 from tests.impl.savepoints.jobs import Job, unmodified
-from tests.project.tiers.older_torch.marks import needs_fsdp2_on_cpu
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is .*unavailable or uninitialized")
 
@@ -74,7 +73,7 @@ def test_a_base_counts_only_when_it_is_filled_and_is_freed_with_its_last_user():
 
 @pytest.mark.long
 @real_job
-@pytest.mark.parametrize("layout", ["ddp", pytest.param("fsdp", marks=needs_fsdp2_on_cpu)])
+@pytest.mark.parametrize("layout", ["ddp", "fsdp"])
 def test_a_base_is_copied_and_written_once_through_a_kill_and_a_new_launch(layout, tmp_path):
     folder = tmp_path / "checkpoints"
     options = {"every": 3, "checkpoint": folder, "LAYOUT": layout, "FAULTS": "kill:1:5,stop:0:10"}
@@ -109,7 +108,6 @@ def test_an_earlier_training_comes_back_with_its_base(tmp_path):
 
 @real_job
 @pytest.mark.long
-@needs_fsdp2_on_cpu
 def test_a_damaged_base_ends_a_launch_and_once_repaired_is_resharded(tmp_path, caplog):
     folder = tmp_path / "checkpoints"
     options = {"every": 3, "checkpoint": folder, "LAYOUT": "fsdp", "FAULTS": "stop:0:7"}

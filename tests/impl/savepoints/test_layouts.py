@@ -3,7 +3,6 @@
 import pytest
 
 from tests.impl.savepoints.jobs import Job, real_jobs, unmodified
-from tests.project.tiers.older_torch.marks import needs_fsdp2_on_cpu
 
 pytestmark = real_jobs
 LAYOUTS = {
@@ -27,8 +26,7 @@ GATE = "fsdp", "tensor", "pipeline"  # test_faults.py has DDP
 
 def cases(numbers):
     def marks(layout):
-        sharded = layout in ("fsdp", "fsdp_tensor", "hsdp")
-        return [needs_fsdp2_on_cpu] * sharded + [pytest.mark.long] * (layout not in GATE)
+        return [pytest.mark.long] * (layout not in GATE)
 
     return [pytest.param(*each, marks=marks(each[0])) for each in numbers.items()]
 
@@ -55,7 +53,7 @@ def test_uneven_inputs_with_join_have_savepoints_and_block_nobody(every, tmp_pat
     job = Job("epochs.py", 2, tmp_path, every=every, UNEVEN=1, FAULTS="kill:0:9,kill:1:8").run()
     assert (job.code, job.results) == (0, unmodified("epochs.py", 2, UNEVEN=1)), job.errors
     assert [position > 0 for position in job.told("savepoint_resumed", "position")] == [True, True]
-    assert not [each for each in caplog.records if each.name != "coxless.stores.listening"]  # of an older torch
+    assert not caplog.records
 
 
 @pytest.mark.long_after_first
@@ -78,7 +76,6 @@ def test_ddp_ranks_whose_weights_part_keep_their_own_and_the_user_is_told(tmp_pa
 
 
 @pytest.mark.long
-@needs_fsdp2_on_cpu
 @pytest.mark.parametrize("kind", ["variable", "named"])
 def test_dtensors_of_the_scripts_own_come_back(kind, tmp_path):
     job = Job("layouts.py", 2, tmp_path, every=5, LAYOUT="fsdp", AVERAGE=kind, FAULTS="kill:1:7").run()

@@ -20,7 +20,6 @@ import torch.distributed as dist
 
 from coxless.errors import StoreUnreachableError, UnfitStoreError
 from coxless.stores import connect as store
-from coxless.stores import listening as binding
 from coxless.stores import server, tcp_store
 from coxless.stores.address import TcpAddress
 from coxless.stores.listening import bind, reachable, warn_if_open
@@ -250,18 +249,7 @@ def test_a_server_on_all_addresses_is_reached_by_the_loopback_of_its_kind() -> N
     assert [reachable(host) for host in ("0.0.0.0", "::", "10.0.0.1")] == ["127.0.0.1", "::1", "10.0.0.1"]
 
 
-def test_versions_of_torch_are_compared_by_number(monkeypatch: pytest.MonkeyPatch) -> None:
-    takes = {}
-    for version in ("2.7.1", "2.8.0+cpu", "2.10.0", "3.0"):
-        monkeypatch.setattr(binding, "_torch_version", lambda version=version: version)
-        takes[version] = binding.takes_a_socket()
-    assert takes == {"2.7.1": False, "2.8.0+cpu": True, "2.10.0": True, "3.0": True}
-
-
-def test_a_store_on_a_public_address_is_warned_of(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(binding, "takes_a_socket", lambda: True)
+def test_a_store_on_a_public_address_is_warned_of(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING, logger="coxless"):
         warn_if_open("10.0.0.1")
         assert caplog.text == ""

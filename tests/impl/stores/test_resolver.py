@@ -4,7 +4,6 @@ import subprocess
 import sys
 
 import pytest
-import torch
 
 from coxless.stores.resolver import needs_dns
 
@@ -64,4 +63,4 @@ def test_the_store_asks_for_no_names_of_peers_and_a_rank_waits_for_a_slow_answer
     assert ended.returncode == 0, ended.stderr
     reverse_lookups, *found = ended.stdout.split()
     assert found == ["127.0.0.1", "127.0.0.1"], ended.stderr
-    assert reverse_lookups == "0" or torch.__version__ < "2.9"
+    assert reverse_lookups == "0"

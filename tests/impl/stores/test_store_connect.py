@@ -268,8 +268,6 @@ def test_fit_stores_are_accepted(server: StoreServer, tmp_path: Path) -> None:
 def test_a_server_without_libuv_is_refused_whatever_the_client_says(client_says: bool) -> None:
     master = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False, use_libuv=False)
     client = TCPStore("127.0.0.1", master.port, is_master=False, wait_for_workers=False, use_libuv=client_says)
-    if client_says and not hasattr(client, "queue_len"):
-        pytest.skip("this torch has no queues to ask for")
     for store in (client, PrefixStore("p", client)):
         with pytest.raises(
             UnfitStoreError, match="was started with use_libuv=False, where compare_set wakes no waiter"
@@ -306,7 +304,7 @@ def test_a_rank_makes_three_clients(server: StoreServer, monkeypatch: pytest.Mon
         made.append("new")
         init(self, *arguments, **options)
 
-    monkeypatch.setattr(TCPStore, "clone", cloned, raising=False)
+    monkeypatch.setattr(TCPStore, "clone", cloned)
     monkeypatch.setattr(TCPStore, "__init__", new)
     with crew_of(server.address, 0, 1) as crew:
         crew.advance()
@@ -324,7 +322,6 @@ def test_a_cut_at_any_request_of_connecting_is_survived() -> None:
 
 
 def test_a_store_that_cannot_list_its_keys_keeps_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Regression: with torch 2.6 the call after the listing failed."""
     monkeypatch.setattr(StoreKind, "list_keys", lambda _, store: store.has_no_such_method())
     with closing(Connection(HashStore())) as connection:
         assert connection.list_keys() == []

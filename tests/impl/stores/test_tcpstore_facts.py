@@ -486,8 +486,6 @@ def test_whether_other_threads_run_while_a_reply_is_awaited(call: Callable[[Stor
     """During list_keys and queue_len no thread and no signal handler runs. `reply_within` bounds them."""
     with start_server() as server:
         store = connect(server.address)
-        if not hasattr(store, "list_keys"):
-            pytest.skip("this torch's TCPStore has neither list_keys nor queue_len")
         store.set("k", "1")
         store.check(["k"])
         stopped(server.pid)

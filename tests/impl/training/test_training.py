@@ -35,7 +35,6 @@ from tests.impl.training.ranks import (
     together,
     train,
 )
-from tests.project.tiers.older_torch.marks import CAN_LIST_KEYS
 from tests.project.tiers.polling import until
 
 pytestmark = pytest.mark.usefixtures("loopback")
@@ -50,8 +49,7 @@ def test_a_crew_trains_like_one_process(store: Any, size: int) -> None:
     assert harbour.number == OVERHEAD + 12
     crews: list[Any] = [run.trainer.crew for run in runs]
     assert [len(crew.waits) for crew in crews] == [12] * size, "each tells how long it has waited for the others"
-    if CAN_LIST_KEYS:
-        assert [key for key in store.list_keys() if "epoch" in key] == []
+    assert [key for key in store.list_keys() if "epoch" in key] == []
 
 
 @pytest.mark.slow
@@ -114,8 +112,7 @@ def test_a_restarted_rank_receives_the_state(store: Any) -> None:
     # The averaged update of iteration 4 counts although a rank died between averaging and voting.
     assert runs[0].history[3] == (3, 3, 4)
     assert len(runs[-1].history) < 15
-    if CAN_LIST_KEYS:
-        assert [key for key in store.list_keys() if "epoch" in key] == []
+    assert [key for key in store.list_keys() if "epoch" in key] == []
 
 
 @pytest.mark.slow

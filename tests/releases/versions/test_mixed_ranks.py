@@ -17,7 +17,6 @@ from coxless.protocol.version import OLDEST_PEER
 from coxless.runtime.run_identity import prefix_of
 from tests.conftest import RUN
 from tests.impl.crews import QUICK, in_threads
-from tests.project.tiers.older_torch.marks import needs_list_keys
 from tests.releases import RELEASES, version_of
 
 GATE = "global_iteration_barrier_kind"
@@ -90,7 +89,6 @@ def lose_data(store: Store, crew: coxless.Crew) -> None:
     crew._driver.connection.shut_down()
 
 
-@needs_list_keys
 @each_old_prefix
 def test_old_ranks_stay_out_when_the_store_has_lost_its_data(prefix: str) -> None:
     with coxless.join(store := HashStore(), rank=0, world_size=1) as crew:
@@ -100,7 +98,6 @@ def test_old_ranks_stay_out_when_the_store_has_lost_its_data(prefix: str) -> Non
         assert old_rank_enters(store, prefix)
 
 
-@needs_list_keys
 @each_old_prefix
 def test_a_crew_does_not_go_on_beside_an_old_rank_that_came_while_the_store_was_empty(prefix: str) -> None:
     with coxless.join(store := HashStore(), rank=0, world_size=1) as crew:

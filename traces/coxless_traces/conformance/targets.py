@@ -203,14 +203,13 @@ def target(name: str, address: str | None = None) -> Iterator[Target]:
 
     Raises:
         ValueError: There is no target of this name, or the store at `address` is not empty.
-        CoxlessError: etcd is not installed, torch is older than 2.10, or `connect` failed.
+        CoxlessError: etcd is not installed, or `connect` failed.
     """
     if name == "memory":
         yield Memory()
     elif name == "hash":
         from torch.distributed import HashStore
 
-        _require_list_keys(name, HashStore)
         yield Torch(name, HashStore())
     elif name in ("tcp", "etcd"):
         from coxless.stores.connect import connect
@@ -223,7 +222,6 @@ def target(name: str, address: str | None = None) -> Iterator[Target]:
             stack.callback(close_store, store)
             if name == "etcd":
                 stack.enter_context(_patience_with_etcd())
-            _require_list_keys(name, store)
             if store.list_keys():
                 raise ValueError(f"the store at {redacted(address)} holds keys already: a replay needs an empty store")
             yield Torch(name, store, address)
@@ -271,7 +269,6 @@ def own_target(given: Store | Callable[[], Store]) -> Iterator[Target]:
         name = "hash" if isinstance(base, HashStore) else "etcd" if address(base).startswith("etcd") else "tcp"
         if name == "etcd":
             stack.enter_context(_patience_with_etcd())
-        _require_list_keys(type(base).__name__, store)
         opened = Torch(name, store, address(store) if isinstance(store, TCPStore) else None)
         if held := opened.names():
             raise ValueError(
@@ -283,16 +280,6 @@ def own_target(given: Store | Callable[[], Store]) -> Iterator[Target]:
         finally:
             with contextlib.suppress(RuntimeError):  # the store is gone, which the replay has reported
                 opened.clear()
-
-
-def _require_list_keys(name: str, store: object) -> None:
-    from torch import __version__
-
-    if not hasattr(store, "list_keys"):
-        raise CoxlessError(
-            f"the target {name!r} has to list the store's keys, which torch {__version__} cannot: "
-            "install torch 2.10 or later, or use the target 'memory' or 'etcd'"
-        )
 
 
 @contextlib.contextmanager

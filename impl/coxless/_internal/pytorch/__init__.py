@@ -8,21 +8,14 @@ numa.py         the CPUs near a GPU
 compiled.py     what `torch.compile` needs of a process group in Python
 gradient_hooks.py gradient hooks that `torch.compile` stays out of
 native_store.py the TCPStore without the rest of torch
-serialization.py `torch.save` without the memory leak of older versions
+serialization.py `torch.save`, as checkpoints call it
 dtensors.py     the local shards of a DTensor
 fsdp2.py        the parameter groups of `fully_shard`
 
 Versions:
     Use the same version of torch for the store and all ranks: `join` refuses incompatible ones. Torch has builds for
-    Python 3.15 from 2.15 on. A build of your own must be 2.6 or later, and older ones have these limits:
+    Python 3.15 from 2.15 on. A build of your own must be 2.11 or later, and older ones have these limits:
 
     - Up to 2.12, **`@coxless.elastic` raises `RuntimeError`**, since it needs private functions of `torch.distributed`.
-    - Up to 2.11 there is no `Store.barrier`, so each rank needs one more store command for each iteration.
-    - Up to 2.9 there is no `Store.list_keys`. Some keys of dead ranks stay, a script on plain `torch.distributed` is
-      not restarted as a whole, and comparisons with the model need `--target memory` or `etcd`.
-    - Up to 2.8 a group's timeout cannot be shortened. With savepoints, `--collective-timeout` acts as
-      `--stall-timeout`.
-    - Up to 2.7 **the store listens on every address**, and a `PrefixStore` is refused.
-    - On 2.6 **a launcher or a rank can abort as it connects**, with "Tried to deallocate unregistered instance" ([a
-      race in torch](https://github.com/pytorch/pytorch/issues/143593)). FSDP2 is untested there.
+    - In 2.11 there is no `Store.barrier`, so each rank needs one more store command for each iteration.
 """

@@ -13,8 +13,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-CAN_SKIP_FRAMES = hasattr(torch._C._dynamo.eval_frame, "set_code_exec_strategy")
-
 
 def skip_frames(function: Callable[..., Any]) -> None:
     """Keeps `torch.compile` from compiling a call of the function, and all within it. A graph may still inline it."""

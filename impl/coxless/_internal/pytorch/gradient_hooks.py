@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import torch
 from torch import Tensor
 from torch.compiler import is_dynamo_compiling
 
-from coxless._internal.pytorch.compiled import CAN_SKIP_FRAMES, skip_frames
+from coxless._internal.pytorch.compiled import skip_frames
 
 
 class GradientHook:
@@ -24,7 +23,7 @@ class GradientHook:
         function: Callable[[Tensor], None],
         instead: Callable[[Tensor], Tensor | bool] = lambda _: True,
     ) -> None:
-        self._function, self._instead = function if CAN_SKIP_FRAMES else torch.compiler.disable(function), instead
+        self._function, self._instead = function, instead
         self.traced: Tensor | bool = False
         self.remove: Callable[[], None] = parameter.register_post_accumulate_grad_hook(self._call).remove
 
@@ -36,6 +35,5 @@ class GradientHook:
 
 
 # An ordinary backward pass within a compiled function would have the hook compiled as a frame of its own, with all that
-# it calls. `torch.compiler.disable` imports the compiler and adds to each call, so it is only for an older torch.
-if CAN_SKIP_FRAMES:
-    skip_frames(GradientHook._call)
+# it calls. `torch.compiler.disable` would import the compiler, and add to each call.
+skip_frames(GradientHook._call)

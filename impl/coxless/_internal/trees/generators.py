@@ -190,6 +190,5 @@ def _is_accelerator(device: torch.device) -> bool:
 def _accelerator(devices: Iterable[torch.device]) -> torch.device | None:
     if (device := next(filter(_is_accelerator, devices), None)) is not None:
         return device
-    # In this order: torch 2.6 raises if it is asked for an accelerator that it lacks.
-    found = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
+    found = torch.accelerator.current_accelerator(check_available=True)
     return found if found is not None and torch.get_device_module(found).is_available() else None

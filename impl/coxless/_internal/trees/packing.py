@@ -36,7 +36,7 @@ _DTYPES = {
             torch.bool,
         ),
         *(torch.float8_e4m3fn, torch.float8_e5m2, torch.float8_e4m3fnuz, torch.float8_e5m2fnuz),
-        *(getattr(torch, name) for name in ("complex32", "float8_e8m0fnu", "float4_e2m1fn_x2") if hasattr(torch, name)),
+        *(torch.complex32, torch.float8_e8m0fnu, torch.float4_e2m1fn_x2),
     )
 }
 

@@ -115,7 +115,6 @@ def test_the_deadline_of_a_connection_ends_an_operation_before_the_limit_of_its_
     wall_clock_bound(time.monotonic() - started, 2.0)
 
 
-@pytest.mark.skipif(not hasattr(TCPStore, "list_keys"), reason="this torch's TCPStore has no list_keys")
 def test_a_store_that_hangs_while_it_lists_its_keys_does_not_stop_the_process(
     server: StoreServer, monkeypatch: pytest.MonkeyPatch, wall_clock_bound
 ) -> None:
@@ -145,7 +144,6 @@ def test_a_store_that_hangs_while_it_lists_its_keys_does_not_stop_the_process(
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not hasattr(TCPStore, "queue_len"), reason="this torch's TCPStore has no queue_len")
 def test_a_store_that_hangs_while_it_is_asked_what_it_is_is_not_refused(
     server: StoreServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,9 +6,8 @@ import torch.distributed as dist
 
 from coxless.savepoints.adapters.fsdp1 import Fsdp1Adapter
 from tests.impl.savepoints.jobs import Job, unmodified
-from tests.project.tiers.older_torch.marks import needs_fsdp2_on_cpu
 
-pytestmark = [needs_fsdp2_on_cpu, pytest.mark.filterwarnings("ignore:FSDP is switching")]
+pytestmark = pytest.mark.filterwarnings("ignore:FSDP is switching")
 
 
 @pytest.mark.processes

@@ -49,8 +49,6 @@ def test_the_checksum_of_a_batch_that_is_read_in_pieces_is_that_of_the_whole():
 
 @pytest.mark.parametrize("name", ["float16", "float8_e4m3fn", "float8_e8m0fnu", "float4_e2m1fn_x2", "complex32"])
 def test_a_history_of_scalars_of_a_rare_type_is_carried_also_under_autocast(name):
-    if not hasattr(torch, name):
-        pytest.skip(f"this torch has no {name}")
     history, restored = [], []
     with torch.autocast("cpu"):
         watched = Attributes({"history": history})

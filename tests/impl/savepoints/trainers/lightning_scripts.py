@@ -147,7 +147,7 @@ def left_in(folder):
     files = {}
     for path in sorted(each for each in folder.rglob("*") if each.is_file()):
         if path.suffix == ".ckpt" and path.stat().st_size:
-            saved = torch.load(path, weights_only=torch.__version__ >= "2.7")  # SWALR of 2.6 saves a function
+            saved = torch.load(path, weights_only=True)
             contents = [saved["state_dict"], saved.get("optimizer_states"), saved["loops"], saved["global_step"]]
         else:
             contents = list(csv.DictReader(path.read_text().splitlines())) if path.suffix == ".csv" else None

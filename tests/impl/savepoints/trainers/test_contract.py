@@ -10,7 +10,7 @@ import coxless
 from coxless_traces.testkit import CrewFailed, fail_every_collective, kill_at
 from coxless_traces.testkit.crew import run_plain
 from coxless_traces.testkit.faults import places
-from tests.project.tiers.older_torch.marks import needs_elastic, needs_fsdp2_on_cpu
+from tests.project.tiers.older_torch.marks import needs_elastic
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("loopback")]
 
@@ -41,8 +41,7 @@ def each_front_end(*, quick=(), gate=(), decorated=(False, True)):
             id=f"{program}-{'elastic' if decorator else 'plain'}",
             marks=[pytest.mark.long] * ((program, decorator) not in (*quick, *gate))
             + [pytest.mark.quick] * ((program, decorator) in quick)
-            + [needs_elastic] * decorator
-            + [needs_fsdp2_on_cpu] * (program == "fsdp2"),
+            + [needs_elastic] * decorator,
         )
         for program in PRELOAD
         for decorator in decorated

@@ -33,7 +33,7 @@ from coxless_traces.testkit import CrewFailed, kill_at  # noqa: E402
 from tests.impl.savepoints.rank.tracked.kit import calm, disturbed  # noqa: E402
 from tests.impl.savepoints.trainers import lightning_scripts as scripts  # noqa: E402
 from tests.impl.savepoints.trainers.lightning_scripts import BARE, PRELOAD  # noqa: E402
-from tests.project.tiers.older_torch.marks import needs_elastic, needs_fsdp2_on_cpu  # noqa: E402
+from tests.project.tiers.older_torch.marks import needs_elastic  # noqa: E402
 
 pytestmark = [pytest.mark.usefixtures("loopback"), pytest.mark.filterwarnings("ignore")]
 processes = pytest.mark.processes
@@ -90,7 +90,7 @@ def test_kills_of_the_stock_trainer_in_set_up_validation_saving_and_testing_chan
         (scripts.manual, ["toggled@1", "toggled@2"], [1, 2]),
         (scripts.scheduled, ["train@2", "train@5"], [2, 5]),
         (scripts.partitioned, ["train@4", "train@8"], [4, 8]),
-        pytest.param(scripts.sharded, ["train@2", "validate@6"], [2, 5], marks=needs_fsdp2_on_cpu),
+        (scripts.sharded, ["train@2", "validate@6"], [2, 5]),
         (scripts.tuned_and_averaged, ["train@5", "train@10"], [5, 6]),
         (scripts.in_a_group, ["train@4"], [3]),
         (scripts.in_folds, ["train@4", "train@7", "train@12"], [7, 10, 15]),

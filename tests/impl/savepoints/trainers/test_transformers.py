@@ -29,7 +29,7 @@ from coxless_traces.testkit import CrewFailed, kill_at
 from tests.impl.savepoints.rank.tracked.kit import calm, disturbed
 from tests.impl.savepoints.trainers import finetuning as scripts
 from tests.impl.savepoints.trainers.finetuning import BEST, BY_EPOCHS, BY_STEPS, PRELOAD
-from tests.project.tiers.older_torch.marks import needs_elastic, needs_fsdp2_on_cpu
+from tests.project.tiers.older_torch.marks import needs_elastic
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("loopback")]
 processes, long = pytest.mark.processes, pytest.mark.long
@@ -177,7 +177,6 @@ def test_a_parameter_that_is_unfrozen_in_the_second_epoch_trains_as_without_coxl
 
 @processes
 @long
-@needs_fsdp2_on_cpu
 def test_each_rank_of_fsdp2_gets_its_shard_back(crew, torchrun, tmp_path):
     expected = torchrun(2, partial(scripts.sharded, protected=False), preload=PRELOAD, cwd=tmp_path).results
     ended = crew(2, partial(scripts.sharded, protected=True), *before_updates(4), preload=PRELOAD, cwd=tmp_path)

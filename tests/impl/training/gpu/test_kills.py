@@ -10,9 +10,8 @@ from coxless_traces.recordings.files import read_folder
 from coxless_traces.testkit import kill_at
 from tests.conformance.data_parallel.recorded.jobs import check
 from tests.impl.training.gpu.jobs import UPDATES, train, train_as_ddp
-from tests.project.tiers.older_torch.marks import needs_imitated_gpu
 
-pytestmark = [pytest.mark.processes, needs_imitated_gpu]
+pytestmark = pytest.mark.processes
 _usual = {}
 
 

@@ -17,7 +17,6 @@ import coxless
 from coxless.training import DataParallel, StateLostError, batch_at
 from tests.impl.crews import crew_of, in_threads
 from tests.impl.training.ranks import BATCH, SAMPLES, Rank, digest, loss_of, same_as_alone
-from tests.project.tiers.older_torch.marks import CAN_LIST_KEYS
 
 pytestmark = pytest.mark.usefixtures("loopback")
 
@@ -34,8 +33,7 @@ def test_for_more_updates(address: str, size: int) -> None:
         return rank
 
     same_as_alone(in_threads(size, body), 7)
-    if CAN_LIST_KEYS:
-        assert not [key for key in coxless.connect(address).list_keys() if key.startswith("process_group")]
+    assert not [key for key in coxless.connect(address).list_keys() if key.startswith("process_group")]
 
 
 @pytest.mark.long

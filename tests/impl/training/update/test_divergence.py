@@ -16,7 +16,6 @@ from coxless_traces.testkit import kill_at
 from coxless_traces.testkit.gpu import blocking_copies, gpu
 from tests.impl.training.joining import learn, same, train, with_a_joiner
 from tests.impl.training.ranks import Harbour, build, together
-from tests.project.tiers.older_torch.marks import needs_imitated_gpu
 
 pytestmark = pytest.mark.usefixtures("loopback")
 EVERY = 16
@@ -133,6 +132,5 @@ class TestWithProcesses:
         assert sound(tmp_path) == {}
 
     @pytest.mark.long
-    @needs_imitated_gpu
     def test_a_device_reduces_its_weights_and_sends_the_host_only_the_result(self, crew):
         assert crew(1, on_a_device).results == ((["to the host"], True, False),)

@@ -279,10 +279,6 @@ FAULTS: tuple[Fault, ...] = (
         "'::1' if ':' in address else '127.0.0.1'", "'127.0.0.1'",
         "the ranks never find their store if it listens on all IPv6 addresses",
         (f"{STORE}test_a_server_on_all_addresses_is_reached_by_the_loopback_of_its_kind",)),
-    Fault("stores.listening:takes_a_socket",
-        "[int(number) for number in numbers[:2]] >= [2, 8]", "numbers[:2] >= ['2', '8']",
-        "with torch 2.10 and later the store listens on every address of the machine",
-        (f"{STORE}test_versions_of_torch_are_compared_by_number",)),
     # --- stores.server: its log file
     Fault("stores.server:RotatingFile._open",
         "self._size = status.st_size", "self._size = 0",

@@ -7,8 +7,7 @@ from torch.utils import backend_registration
 
 from coxless._internal.pytorch.c10d import missing_in_torch
 
-CAN_LIST_KEYS = hasattr(TCPStore, "list_keys")
-needs_list_keys = pytest.mark.skipif(not CAN_LIST_KEYS, reason=f"torch {torch.__version__} cannot list a store's keys")
+needs_list_keys = pytest.mark.skipif(not hasattr(TCPStore, "list_keys"), reason="this torch cannot list keys")
 
 _missing = missing_in_torch()
 needs_elastic = pytest.mark.skipif(
@@ -18,10 +17,6 @@ needs_elastic = pytest.mark.skipif(
 needs_imitated_gpu = pytest.mark.skipif(
     not hasattr(backend_registration, "_setup_privateuseone_for_python_backend"),
     reason=f"torch {torch.__version__} cannot register a device from Python",
-)
-
-needs_fsdp2_on_cpu = pytest.mark.skipif(
-    not hasattr(torch.cpu.Stream, "record_event"), reason=f"FSDP2 of torch {torch.__version__} does not run on a CPU"
 )
 
 needs_server_without_libuv = pytest.mark.skipif(

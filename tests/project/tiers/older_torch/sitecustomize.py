@@ -1,20 +1,13 @@
-"""Removes from the installed torch what torch 2.6 did not have.
+"""Removes from the installed torch the barrier command, which the stores of torch 2.11 do not have.
 
 Every Python process whose PYTHONPATH contains this folder imports this module.
 """
 
-import importlib.metadata
+import sys
 
 import torch.distributed as dist
 
-MISSING = ("barrier", "clone", "list_keys", "queue_len", "queue_pop", "queue_push")
-
 for kind in (dist.Store, dist.TCPStore, dist.HashStore, dist.FileStore, dist.PrefixStore):
-    for name in MISSING:
-        if name in vars(kind):
-            delattr(kind, name)
-
-_version = importlib.metadata.version
-importlib.metadata.version = lambda distribution_name: (
-    "2.6.0" if distribution_name == "torch" else _version(distribution_name)
-)
+    if "barrier" in vars(kind):
+        del kind.barrier
+print("The stores have no barrier command.", file=sys.stderr)

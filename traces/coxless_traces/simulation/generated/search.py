@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import hypothesis
-import torch
 from hypothesis import HealthCheck, Phase, Verbosity
 
 from coxless_model.testing.isolation import without_local_constants
@@ -99,7 +98,7 @@ class Search:
             with suppress(_Stop, _FailedError):
                 for batch in batches:
                     self._try_batch(batch, on_progress, sharded=False)
-                    if batch % _SHARDED_EVERY == 2 and torch.__version__ >= "2.10":  # as the manual asks
+                    if batch % _SHARDED_EVERY == 2:
                         self._try_batch(batch, on_progress, sharded=True)
             while self.shrinks and self._drop_a_fault():
                 on_progress()

@@ -341,7 +341,7 @@ def test_a_dictionary_keyed_by_the_memory_of_weights_is_named_wherever_malloc_ha
         "torch.backends.cudnn.benchmark = torch.backends.cudnn.deterministic = True",
         "torch.use_deterministic_algorithms(True, warn_only=True); torch.autograd.set_detect_anomaly(True)",
         "torch.set_default_dtype(torch.float64); torch.backends.cuda.enable_flash_sdp(False)",
-        *["torch.backends.cudnn.conv.fp32_precision = 'ieee'"] * hasattr(torch.backends, "fp32_precision"),
+        "torch.backends.cudnn.conv.fp32_precision = 'ieee'",
     ],
 )
 def test_the_switches_of_torch_that_have_changed_are_carried_and_rewound(change):

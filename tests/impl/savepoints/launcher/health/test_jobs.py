@@ -14,7 +14,7 @@ from coxless.savepoints.launcher.drivers.health import monitor, stalls, straggle
 from tests.impl.cli.test_savepoints import fits
 from tests.impl.savepoints.jobs import Job, real_jobs
 from tests.impl.savepoints.launcher.machines.conftest import machines  # noqa: F401
-from tests.project.tiers.older_torch.marks import needs_elastic, needs_fsdp2_on_cpu
+from tests.project.tiers.older_torch.marks import needs_elastic
 from tests.project.tiers.polling import until
 
 pytestmark = real_jobs
@@ -53,7 +53,7 @@ def status_with(address, words):
 @pytest.mark.long
 @pytest.mark.parametrize(
     "layout",
-    ["ddp", pytest.param("fsdp", marks=needs_fsdp2_on_cpu), "islands", pytest.param("elastic", marks=needs_elastic)],
+    ["ddp", "fsdp", "islands", pytest.param("elastic", marks=needs_elastic)],
 )
 def test_a_rank_that_hangs_or_is_slow_is_named_and_not_restarted(layout, impatient, tmp_path, caplog):
     job = Job("sick.py", 4 if layout == "islands" else 2, tmp_path, LAYOUT=layout, PACE=0.05)
@@ -144,7 +144,7 @@ def test_a_job_that_has_drifted_in_the_fingerprinted_step_names_a_way_out_that_w
 
 
 @pytest.mark.long_after_first
-@pytest.mark.parametrize("layout", ["local", "islands", "bypassed", pytest.param("fsdp", marks=needs_fsdp2_on_cpu)])
+@pytest.mark.parametrize("layout", ["local", "islands", "bypassed", "fsdp"])
 def test_replicas_that_differ_on_purpose_raise_no_alarm(layout, tmp_path):
     job = Job(
         "sick.py", 4 if layout == "islands" else 2, tmp_path, every=1, COXLESS_EXACT=1, LAYOUT=layout, STEPS=7

@@ -6,7 +6,6 @@ import signal
 import pytest
 
 from tests.impl.savepoints.jobs import real_jobs, unmodified
-from tests.project.tiers.older_torch.marks import needs_fsdp2_on_cpu
 
 pytestmark = real_jobs
 long = pytest.mark.long
@@ -24,7 +23,7 @@ def undisturbed_loss(layout):
 @pytest.mark.parametrize(
     ("layout", "each", "lost"),
     [
-        pytest.param("hsdp", 2, 0, marks=[long, needs_fsdp2_on_cpu]),
+        pytest.param("hsdp", 2, 0, marks=long),
         *(pytest.param(*case, marks=long) for case in [("zero", 1, 1), ("ddp", 2, 1), ("pipeline", 1, 0)]),
     ],
 )
@@ -61,7 +60,6 @@ def test_a_drill_on_two_machines_ends_with_the_same_bits(machines):
 
 
 @long
-@needs_fsdp2_on_cpu
 def test_sigterm_to_a_machine_and_its_mirror_loses_no_step(machines):
     start = machines.job("paced.py", "--nnodes 3 --savepoints", LAYOUT="fsdp")
     *leaving, survivor = map(start, range(3))
@@ -75,7 +73,7 @@ def test_sigterm_to_a_machine_and_its_mirror_loses_no_step(machines):
 
 
 @long
-@pytest.mark.parametrize("layout", ["ddp", pytest.param("fsdp", marks=needs_fsdp2_on_cpu)])
+@pytest.mark.parametrize("layout", ["ddp", "fsdp"])
 def test_a_job_shrinks_and_grows_with_the_same_updates(machines, layout):
     # The vote on a regular savepoint can admit the new machine too, and the ranks do not wait for that one.
     flags = "--nnodes 1:3 --rejoin-timeout 0 --heartbeat-timeout 4 --savepoints --savepoint-every 1000"
@@ -142,7 +140,6 @@ def test_a_frozen_launcher_comes_back_with_its_memory(machines):
 
 
 @pytest.mark.long
-@needs_fsdp2_on_cpu
 def test_without_a_machine_and_its_mirror_the_checkpoint_is_used(machines):
     flags = f"--nnodes 3 --savepoint-every 2 --checkpoint {machines.folder}/saved"
     start = machines.job("paced.py", flags, LAYOUT="fsdp")
@@ -164,7 +161,6 @@ def test_without_a_machine_and_its_mirror_the_checkpoint_is_used(machines):
 
 
 @long
-@needs_fsdp2_on_cpu
 def test_a_survivor_completes_the_checkpoint_of_a_machine_that_was_drained_while_the_store_was_lost(machines):
     machines.use_endpoint()
     flags = f"--nnodes 3 --savepoint-every 20 --checkpoint-interval 600 --checkpoint {machines.folder}/saved"
@@ -197,7 +193,6 @@ def test_without_a_checkpoint_a_lost_savepoint_is_an_error(machines, lost, how):
 
 
 @long
-@needs_fsdp2_on_cpu
 def test_a_job_that_waits_in_vain_ends_with_its_whole_state_saved(machines):
     flags = "--nnodes 3 --rejoin-timeout 0 --heartbeat-timeout 3 --advance-timeout 4"
     start = machines.job("paced.py", flags, LAYOUT="fsdp")

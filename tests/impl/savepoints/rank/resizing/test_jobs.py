@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from tests.impl.savepoints.jobs import Job, real_jobs, unmodified
-from tests.project.tiers.older_torch.marks import needs_fsdp2_on_cpu
 
 pytestmark = real_jobs
 SCRIPT = Path(__file__).with_name("training.py")
@@ -56,8 +55,7 @@ def test_ddp_keeps_its_updates_and_schedule_with_a_fixed_batch_that_does_not_div
 
 
 def case(sizes, features, **more):
-    marks = [needs_fsdp2_on_cpu] * ("sdp" in features)
-    return pytest.param(sizes, {"WITH": features, **more}, marks=marks, id=f"{features} {sizes}")
+    return pytest.param(sizes, {"WITH": features, **more}, id=f"{features} {sizes}")
 
 
 @pytest.mark.long
