@@ -8,7 +8,7 @@ numa.py         the CPUs near a GPU
 compiled.py     what `torch.compile` needs of a process group in Python
 gradient_hooks.py gradient hooks that `torch.compile` stays out of
 native_store.py the TCPStore without the rest of torch
-serialization.py `torch.save`, as checkpoints call it
+serialization.py `torch.save` and `torch.load` for a state with frozendicts
 dtensors.py     the local shards of a DTensor
 fsdp2.py        the parameter groups of `fully_shard`
 

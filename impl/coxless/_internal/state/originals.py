@@ -20,7 +20,7 @@ IN_PLACE = "in_place"
 type Places = Mapping[str, str]
 """For each key path that leads to a list, dictionary or tensor of the script, that object's name in `Originals`."""
 type Path = tuple[Any, ...]
-_NODES = (Tensor, dict, list, tuple)
+_NODES = (Tensor, dict, frozendict, list, tuple)
 _NOW_A_COPY = (
     "the value at %s cannot be restored into the object that the script has given, such as a tensor in the memory of "
     "a weight that differs from it. It is now a copy, and the script's own variable for it is no longer in the state"
@@ -48,7 +48,7 @@ class Originals:
             self._times_given[key] += 1
             places = self._initial_places[key] = {}
             for path, each in _nodes([(key, value)]):
-                if not isinstance(each, tuple):
+                if not isinstance(each, tuple | frozendict):
                     places[repr(path)] = name = f"{path!r} #{self._times_given[key]}"
                     self._objects[name] = each
 
@@ -111,7 +111,7 @@ def options_of(groups: Sequence[Mapping[str, Any]]) -> dict[tuple[int, str], Any
 
 
 def _items(node: Any) -> Iterable[tuple[Any, Any]]:
-    return () if isinstance(node, Tensor) else node.items() if isinstance(node, dict) else enumerate(node)
+    return () if isinstance(node, Tensor) else node.items() if isinstance(node, dict | frozendict) else enumerate(node)
 
 
 def _nodes(items: Iterable[tuple[Any, Any]], path: Path = ()) -> Iterator[tuple[Path, Any]]:
@@ -126,7 +126,7 @@ def _with_items(node: Any, items: dict[Any, Any]) -> Any:
     """Return a container like `node` with these `items`, by key or index. That is `node` if it has them already."""
     if all(items[key] is each for key, each in _items(node)):
         return node
-    return type(node)(items if isinstance(node, dict) else items.values())
+    return type(node)(items if isinstance(node, dict | frozendict) else items.values())
 
 
 def _copy_into(original: Any, value: Any, is_weight: Callable[[object], bool]) -> bool:

@@ -35,4 +35,6 @@ def moved(tree: Any, paths: list[str], device: torch.device) -> Any:
     wanted = set(paths)
     if not wanted:
         return tree
-    return mapped_with_paths(tree, lambda path, each: each.to(device) if each.is_cpu and path in wanted else each)
+    return mapped_with_paths(
+        tree, lambda path, each: each.to(device) if each.is_cpu and path in wanted else each, keeps_frozen=True
+    )

@@ -2,7 +2,7 @@
 
 from collections import Counter, OrderedDict
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, ClassVar
 
 from coxless._internal.trees.packing import pack, unpack
 
@@ -16,6 +16,7 @@ class Values:
 
     __slots__ = ("__dict__", "_initial")
     _initial: dict[str, Any]
+    _containers: ClassVar[tuple[type, ...]] = (dict, OrderedDict, Counter, list, tuple)
 
     def __init__(self) -> None:
         object.__setattr__(self, "_initial", {})
@@ -26,7 +27,7 @@ class Values:
         if type(value).__module__ == "numpy" and hasattr(value, "item") and value.ndim == 0:
             value = value.item()
         try:
-            check_types(value)
+            check_types(value, self._containers)
             pack(value)
         except TypeError as error:
             raise TypeError(f"the value {name!r} cannot be kept: {error}") from None
@@ -55,15 +56,22 @@ class Values:
         vars(self).update(state | {name: _copied(each) for name, each in self._initial.items() if name not in state})
 
 
+class KeptValues(Values):
+    """The values of `DataParallel`. Unlike a savepoint, its state can hold a frozendict."""
+
+    __slots__ = ()
+    _containers = (*Values._containers, frozendict)
+
+
 def _copied(value: Any) -> Any:
     shape, tensors = pack(value)
     return unpack(shape, [tensor.clone() for tensor in tensors])
 
 
-def check_types(value: Any) -> None:
+def check_types(value: Any, containers: tuple[type, ...]) -> None:
     """Refuse a container that would arrive as a plain one, such as a defaultdict or a named tuple."""
     if isinstance(value, Mapping | list | tuple):
-        if type(value) not in (dict, OrderedDict, Counter, list, tuple):
+        if type(value) not in containers:
             raise TypeError(f"a {type(value).__name__} would arrive as a plain dict, list or tuple: use one of those")
         for each in value.values() if isinstance(value, Mapping) else value:
-            check_types(each)
+            check_types(each, containers)

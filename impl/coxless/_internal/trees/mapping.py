@@ -10,10 +10,12 @@ from torch import Tensor
 ATOMS = frozenset({type(None), bool, int, float, str})
 
 
-def mapped_with_paths(tree: Any, change: Callable[[str, Any], Any], leaf: type = Tensor, path: str = "") -> Any:
+def mapped_with_paths(
+    tree: Any, change: Callable[[str, Any], Any], leaf: type = Tensor, path: str = "", keeps_frozen: bool = False
+) -> Any:
     """A tree with new, plain containers, and each leaf changed. Numbers of numpy become Python's.
 
-    A path reads as Python does: "['state'][0]".
+    A path reads as Python does: "['state'][0]". With `keeps_frozen`, a frozendict stays one.
     """
     if isinstance(tree, leaf):
         return change(path, tree)
@@ -21,9 +23,11 @@ def mapped_with_paths(tree: Any, change: Callable[[str, Any], Any], leaf: type =
     if not (is_mapping or isinstance(tree, (list, tuple))):
         return tree.item() if type(tree).__module__ == "numpy" and getattr(tree, "ndim", None) == 0 else tree
     items = {
-        key: each if type(each) in ATOMS else mapped_with_paths(each, change, leaf, f"{path}[{key!r}]")
+        key: each if type(each) in ATOMS else mapped_with_paths(each, change, leaf, f"{path}[{key!r}]", keeps_frozen)
         for key, each in (tree.items() if is_mapping else enumerate(tree))
     }
+    if keeps_frozen and isinstance(tree, frozendict):
+        return frozendict(items)
     if is_mapping:
         return Counter(items) if isinstance(tree, Counter) else items
     return list(items.values()) if isinstance(tree, list) else tuple(items.values())

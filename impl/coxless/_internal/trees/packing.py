@@ -58,11 +58,13 @@ def _describe(tensors: list[Tensor], node: object, place: _Place) -> object:
         case {}:  # any mapping
             entries = [
                 [
-                    key if type(key) in ATOMS else _describe(tensors, key, place),
+                    key if type(key) in ATOMS else _describe_key(tensors, key, place),
                     value if type(value) in ATOMS else _describe(tensors, value, (place, key)),
                 ]
                 for key, value in node.items()
             ]
+            if isinstance(node, frozendict):
+                return {"dict": entries, "frozen": True}
             return {"counter" if isinstance(node, Counter) else "dict": entries}
         case list() | tuple():
             items = [
@@ -82,6 +84,14 @@ def _describe(tensors: list[Tensor], node: object, place: _Place) -> object:
         f"a {type(node).__name__} cannot be sent{_at(place)}; state is made of dictionaries, lists, numbers, "
         "strings and tensors"
     )
+
+
+def _describe_key(tensors: list[Tensor], key: object, place: _Place) -> object:
+    if isinstance(key, frozendict):  # a checkpoint holds it as a mutable mapping, which cannot be a key
+        raise TypeError(f"a frozendict cannot be sent as a key{_at(place)}: use a tuple of its items")
+    if isinstance(key, tuple):
+        return {"tuple": [_describe_key(tensors, each, place) for each in key]}
+    return _describe(tensors, key, place)
 
 
 def _at(place: _Place) -> str:
@@ -116,6 +126,8 @@ def _build(left: Iterator[Tensor], node: Any) -> Any:
             return next(left)
         case {"dict": list(items), **rest} if not rest:
             return {_build(left, key): _build(left, value) for key, value in map(_pair, items)}
+        case {"dict": list(items), "frozen": True, **rest} if not rest:
+            return frozendict(_build(left, {"dict": items}))
         case {"counter": list(items), **rest} if not rest:
             return Counter({_build(left, key): _build(left, value) for key, value in map(_pair, items)})
         case {"tuple": list(items), **rest} if not rest:
@@ -126,7 +138,8 @@ def _build(left: Iterator[Tensor], node: Any) -> Any:
 def digest_of(tree: object) -> str:
     """Returns the SHA-256 of all that a tree holds.
 
-    It does not depend on the device of a tensor, nor on the order of the entries of a dictionary.
+    It does not depend on the device of a tensor, on the order of the entries of a dictionary, or on whether that
+    is frozen.
 
     Raises TypeError, as `pack`.
     """
@@ -142,7 +155,7 @@ def digest_of(tree: object) -> str:
             case {"tuple": items}:
                 return {"tuple": [canonical(item) for item in items]}
             case dict():
-                ((kind, items),) = node.items()
+                kind, items = next(iter(node.items()))
                 return {kind: sorted([[canonical(key), canonical(value)] for key, value in items], key=json.dumps)}
         return node
 
