@@ -21,11 +21,13 @@ from coxless.launcher.events import Event, Kind
 from coxless.launcher.output import OnLine, print_line
 from coxless.launcher.rank import Hang, Rank
 from coxless.launcher.supervisor import Supervisor
+from coxless.launcher.torch_environment import NCCL
 from coxless.launcher.watch.hangs import Hangs
 from coxless.launcher.watch.store_server import SupervisedServer
 from coxless.protocol import keys
 from coxless.protocol.notes import ProcessNote, parse_as
 from coxless.protocol.operations import ConnectionBroken
+from coxless.protocol.variables import variable
 from coxless.runtime.launchers import JOB_RUN_ID, JOB_STORE
 from coxless.runtime.run_identity import prefix_of, wanted_run
 from coxless.stores.address import normalized, parse
@@ -160,12 +162,18 @@ class ReplicaSupervisor(Supervisor):
     def _place_of(self, rank: int, store: str) -> dict[str, str]:
         assert self._job_store is not None
         size = len(self._ranks)
-        return super()._place_of(rank, store) | replica_environment(
-            rank=self._replica.number * size + rank,
-            ranks=size,
-            replicas=self._replica.replicas,
-            store=self._job_store,
-            run_id=self._job_run,
+        # The script may make its group before `device_mesh` could set these.
+        nccl = {name: variable(name, os.environ) or value for name, value in NCCL.items()}
+        return (
+            nccl
+            | super()._place_of(rank, store)
+            | replica_environment(
+                rank=self._replica.number * size + rank,
+                ranks=size,
+                replicas=self._replica.replicas,
+                store=self._job_store,
+                run_id=self._job_run,
+            )
         )
 
     def _report(self, kind: Kind, rank: int | None = None, **details: Any) -> None:

@@ -330,6 +330,13 @@ class EpochGroup:
         """
         self._unconfirmed = False
 
+    def collect(self, work: Any) -> None:
+        """Calls `wait` on ended work of `backend`, but never during an abort. Raises RuntimeError after a failure."""
+        if self._sentinel is None:
+            work.wait()
+        else:
+            self._sentinel.collect(work)
+
     def abort(self, reason: str) -> None:
         """Makes all pending and later collectives fail. Any thread may call this. With Gloo it does nothing."""
         if self._sentinel is not None:
@@ -452,10 +459,7 @@ class EpochGroup:
             if trouble is not None and not has_ended():
                 return trouble
         try:
-            if sentinel is None:
-                work.wait()  # returns, or raises, at once
-            else:
-                sentinel.collect(work)
+            self.collect(work)
         except CoxlessError:
             raise
         except RuntimeError as error:

@@ -7,12 +7,16 @@ import socket
 import subprocess
 import threading
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from torch.distributed import Store
 
 from coxless._internal import tcp
 from coxless.stores.torch_stores import fresh_clone, socket_of
+from coxless.training.group.current_group import CurrentGroup
 from coxless.training.group.sealed_store import SealedStore, seal
 from tests.impl.training.ranks import with_groups
 
@@ -42,6 +46,23 @@ def test_each_connection_of_a_group_is_kept_alive_and_no_other_socket_is_changed
             found, others = with_groups(store, 3, look)[0], {str(store.port), str(server.getsockname()[1])}
         assert not own.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
     assert [alive for ends, alive in found.items() if ends not in before and not others & {*ends}] == [True] * 6
+
+
+@pytest.mark.parametrize(("heartbeat_timeout", "milliseconds"), [(37, 37_000), (2, 10_000)])
+def test_a_peer_may_read_nothing_for_as_long_as_it_may_send_no_heartbeat(store, heartbeat_timeout, milliseconds):
+    def meet(index):
+        current = CurrentGroup(crew, backend="gloo", timeout=timedelta(seconds=30), watch=lambda: None)
+        return current.meet(SimpleNamespace(epoch="e", number=1, index=index, participants="ab"))
+
+    def count():
+        option = socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT
+        return [each.getsockopt(*option) for each in tcp.sockets_of_this_process()].count(milliseconds)
+
+    crew = SimpleNamespace(store=store, timing=SimpleNamespace(heartbeat_timeout=timedelta(seconds=heartbeat_timeout)))
+    before = count()
+    with ThreadPoolExecutor() as pool:
+        groups = list(pool.map(meet, range(2)))
+    assert count() >= before + len(groups)
 
 
 def test_a_connection_to_the_store_is_kept_alive(store):

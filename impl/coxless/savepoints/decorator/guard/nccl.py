@@ -142,7 +142,7 @@ class NcclChannel:
     def _exchange(self, confirmed: list[Operation]) -> None:
         lanes = list(self._lanes.values())
         for lane in lanes:
-            lane.poll()
+            lane.poll(self._met.collect)
         with self._lock:
             if self._group is not None and not self._is_given_up():
                 for lane in lanes:

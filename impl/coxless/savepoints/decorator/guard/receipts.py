@@ -110,13 +110,13 @@ class Lane:
         self._running.append(operation)
         self.unconfirmed.append(operation)
 
-    def poll(self) -> None:
+    def poll(self, collect: Callable[[Any], object] = lambda work: work.wait()) -> None:
         """Asks the device how far it is, and raises NCCL's errors. It may run beside `add`, but not twice at once."""
         for operation in list(self._running):
             if (work := operation.work) is not None:
                 if not work.is_completed():
                     return
-                work.wait()  # returns, or raises, at once
+                collect(work)  # returns, or raises, at once
                 self._completed = operation.number
 
     def exchange(self) -> list[Operation]:
