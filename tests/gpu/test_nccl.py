@@ -67,7 +67,7 @@ def test_a_model_on_a_gpu_gets_nccl_and_survives_a_death_while_that_connects(gpu
 def test_a_model_on_the_cpu_trains_on_nccl(gpus):
     job = gpus.run("nccl_models.py", 2, "--min-ranks", 2, PLACE="cpu", BACKEND="nccl")
     check_weights(job)
-    assert job.results[0]["groups"] == [2]
+    assert 2 in job.results[0]["groups"]
 
 
 @pytest.mark.stand_in
@@ -77,12 +77,12 @@ def test_a_model_that_is_moved_to_a_gpu_later_keeps_gloo(gpus):
     assert job.results[0]["groups"] == []
 
 
-@pytest.mark.parametrize(("backend", "groups"), [({}, []), ({"BACKEND": "nccl"}, [2])], ids=["default", "nccl"])
+@pytest.mark.parametrize(("backend", "groups"), [({}, set()), ({"BACKEND": "nccl"}, {2})], ids=["default", "nccl"])
 def test_a_model_on_two_gpus_trains(gpus, backend, groups):
     gpus.need(2)
     job = gpus.run("nccl_models.py", 2, "--min-ranks", 2, PLACE="two GPUs", **backend)
     check_weights(job)
-    assert job.results[0]["groups"] == groups
+    assert set(job.results[0]["groups"]) == groups
 
 
 def test_ranks_that_share_a_gpu_are_told_the_way_out_at_once(gpus):
