@@ -1,23 +1,20 @@
 """Backups of the trained parameters, for a script that writes into them: one that swaps in an EMA, for example.
 
-On the CPU a backup is a copy-on-write clone, so only a tensor that is written costs memory. That write moves the tensor
-to another address, which a CUDA graph does not survive. So a device gets real copies, or only checksums.
+On the CPU a large tensor's backup is a copy-on-write clone, so it costs memory only if it is written. That write moves
+the tensor to another address, which a CUDA graph does not survive. So a device gets real copies, or only checksums.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from coxless._internal.pytorch.private import address_of, lazy_clone, storage_id, version_of
+from coxless._internal.pytorch.private import address_of, lazy_clone, storage_id, write_count
 from coxless._internal.trees.pieces import same_bits
-
-_WORDS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
-_LANES = 1021
-"""The number of sums in a checksum. It is a prime, so that the rows of a matrix begin in different lanes."""
+from coxless.training.state.flat_groups import FlatGroup, flat_groups
 
 
 def copy_on_write(tensor: Tensor) -> Tensor | None:
@@ -67,54 +64,59 @@ def end_copy_on_write(tensors: Iterable[Tensor]) -> None:
             tensor.data_ptr()
 
 
-class _Checksum(NamedTuple):
-    sums: Tensor
-    version: int
-
-
 class ParameterBackup:
-    """A backup of parameter values, from which a failed step is rolled back."""
+    """A backup of parameter values, from which a failed step is rolled back. Each step calls `take` anew."""
 
-    def __init__(self, parameters: Iterable[Tensor], *, copies_on_device: bool) -> None:
-        """Backs the parameters up now. Those on the CPU always get a copy, which is copy-on-write if possible.
-
-        Without `copies_on_device`, those on a GPU get only a checksum, so a change to them cannot be undone. Wrapper
-        subclasses, such as quantized weights, and dtypes of other than 2, 4 or 8 bytes are copied even then.
-        """
+    def __init__(self) -> None:
+        self._parameters: Sequence[Tensor] = []
+        self._groups: list[FlatGroup] = []
+        self._others: list[Tensor] = []
         self._copies: list[tuple[Tensor, Tensor, Tensor]] = []  # the parameter, its memory, its backup
-        self._checksums: list[tuple[Tensor, _Checksum]] = []
-        for each in parameters:
-            plain = each.detach()
-            is_wrapper = hasattr(each, "__tensor_flatten__")  # such as a quantized weight, which has no integer view
-            if each.is_cpu or copies_on_device or is_wrapper or each.itemsize not in _WORDS:
-                self._copies.append((each, plain, backup_of(plain)))
-            else:
-                self._checksums.append((each, _Checksum(_lane_sums(plain), version_of(each))))
+        self._flat_copies: list[tuple[FlatGroup, Tensor]] = []
+        self._checksums: list[tuple[FlatGroup, Tensor]] = []
+        self._counted: list[Tensor] = []  # the parameters of `_checksums` that have a version counter
+        self._versions: list[int] = []
+
+    def take(self, parameters: Sequence[Tensor], *, most_on_device: float) -> None:
+        """Backs the parameters up now, in place of the last backup. Those on the CPU always get a copy.
+
+        If those on a GPU have more than `most_on_device` bytes, they get only a checksum, so a change to them cannot be
+        undone. Those that `flat_groups` leaves out are copied even then.
+        """
+        self.release()
+        is_same = list(map(id, parameters)) == list(map(id, self._parameters))
+        if not (is_same and all(group.is_current() for group in self._groups)):
+            self._parameters, (self._groups, self._others) = parameters, flat_groups(parameters)
+            on_device = (each for group in self._groups if not group.is_cpu for each in group.parameters)
+            self._counted = [each for each in on_device if not each.is_inference()]
+        copies = sum(group.nbytes for group in self._groups if not group.is_cpu) <= most_on_device
+        self._flat_copies = [(group, group.copy()) for group in self._groups if copies or group.is_cpu]
+        self._checksums = [(group, group.checksum()) for group in self._groups if not (copies or group.is_cpu)]
+        self._versions = [] if copies else list(map(write_count, self._counted))
+        self._copies = [(each, plain := each.detach(), backup_of(plain)) for each in self._others]
 
     def has_counted_writes(self) -> bool:
         """Whether torch's version counter shows a write to a parameter that was backed up by a checksum only.
 
         Does not synchronize with the GPU, but misses a write through `.data`.
         """
-        return any(version_of(each) != checksum.version for each, checksum in self._checksums)
+        return bool(self._checksums) and list(map(write_count, self._counted)) != self._versions
 
     def is_complete(self) -> bool:
         """Whether `restore` can undo all changes: each parameter has a copy, or still has the same checksum.
 
         Comparing the checksums waits for the GPU.
         """
-        same = [(_lane_sums(each.detach()).to(then.device) == then).all() for each, (then, _) in self._checksums]
+        same = [group.matches(checksum) for group, checksum in self._checksums]
         return not same or bool(torch.stack([each.to(same[0].device) for each in same]).all())
 
     def has_changes(self) -> bool:
         """Whether a parameter differs from its copy, so that `restore` would write to it."""
-        return any(differs(each, backup) for each, _, backup in self._copies)
+        return any(True for _ in self._changed())
 
     def restore(self) -> None:
         """Restores the changed parameters from their copies. Those that have only a checksum stay as they are."""
-        for each, memory, backup in self._copies:
-            if not differs(each, backup):
-                continue
+        for each, memory, backup in self._changed():
             if storage_id(each) == storage_id(memory) and _view_of(each) == _view_of(memory):
                 each.detach().copy_(backup)
             else:  # the script has assigned `.data`, and both tensors may now belong to its EMA
@@ -125,24 +127,20 @@ class ParameterBackup:
 
         `parameters` maps the keys of `state` to the live parameters.
         """
-        changed = {id(each): backup for each, _, backup in self._copies if differs(each, backup)}
+        changed = {id(each): backup for each, _, backup in self._changed()}
         state.update({name: changed[id(each)] for name, each in parameters.items() if id(each) in changed})
+
+    def _changed(self) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
+        """Yields each parameter that differs from its copy, with the memory that it had then, and that copy."""
+        for entries in (self._copies, *(group.split(copy) for group, copy in self._flat_copies)):
+            yield from (entry for entry in entries if differs(entry[0], entry[2]))
 
     def release(self) -> None:
         """Drops the backup, so that the next write to a parameter does not trigger a copy-on-write."""
         held = [memory for _, memory, _ in self._copies]
-        self._copies, self._checksums = [], []
+        self._copies, self._flat_copies, self._checksums = [], [], []
         end_copy_on_write(held)
 
-
-def _lane_sums(tensor: Tensor) -> Tensor:
-    """Returns a checksum on the tensor's device: `_LANES` sums, to which the elements are added round-robin.
-
-    The elements' bits are read as integers. It takes one pass. Unlike a single sum it also detects reordered weights,
-    unless they have moved by multiples of `_LANES`.
-    """
-    words = tensor.reshape(-1).view(_WORDS.get(tensor.itemsize, torch.uint8))
-    rows, rest = divmod(len(words), _LANES)
-    sums = words[rest:].view(rows, _LANES).sum(0, dtype=torch.int64 if tensor.itemsize == 8 else torch.int32)
-    sums[:rest] += words[:rest]
-    return sums
+    def forget_layout(self) -> None:
+        """Drops the views of the parameters that `take` reuses. They would keep a model's memory after it has moved."""
+        self._parameters, self._groups, self._others = [], [], []

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import copy
 import logging
+import math
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from itertools import filterfalse
 from operator import attrgetter
 from typing import Any, Protocol
 
 from torch import Tensor
 
+from coxless._internal.pytorch.private import version_of
 from coxless._internal.state.originals import IN_PLACE, Places
 from coxless._internal.trees.packing import pack
 from coxless.training.divergence.writes import WatchedTensor, can_be_watched, key_of
 from coxless.training.state.backup import ParameterBackup, copy_on_write, end_copy_on_write, shares_memory
+from coxless.training.state.flat_groups import layout_of
 from coxless.training.state.hyperparameters import HyperparameterSnapshot
 from coxless.training.state.optimizer_state import load_state, state_of
 from coxless.training.state.structure import loose_parameters
@@ -34,7 +37,7 @@ _READ_PER_STEP = 4 << 20
 _FIRST_STEPS, _LONGEST_PERIOD = 4, 256
 """Uncopied tensors are hashed in each of the first `_FIRST_STEPS` steps, and then at least every `_LONGEST_PERIOD`
 steps. On a GPU they are hashed no more often than that."""
-_MODE, _IS_TRAINED, _IS_CPU, _BYTES = map(attrgetter, ("training", "requires_grad", "is_cpu", "nbytes"))
+_MODE, _IS_TRAINED = map(attrgetter, ("training", "requires_grad"))
 _NOT_PUT_BACK = (
     "a step failed that had changed %s, which is too much to be put back; the next one changes it again. Change it "
     "after the update: in an observer at 'applied', or after model.step()"
@@ -203,24 +206,26 @@ class _Weights:
 
     def __init__(self, state: TrainingState) -> None:
         self._state = state
-        self._backup = ParameterBackup([], copies_on_device=False)
+        self._backup = ParameterBackup()
         self.named: Mapping[str, Tensor] = {}
         """All parameters of the model at the last snapshot, the frozen ones too."""
         self._is_written = False
         self._steps = 0
 
     def snapshot(self) -> None:
-        self.release()
         self.named, self._steps = self._state.contents.parameters(), self._steps + 1
         parameters = [*self.named.values(), *self._state.parameters()]
         held = dict(zip(map(id, parameters), parameters, strict=True))
         for frozen in filterfalse(_IS_TRAINED, self.named.values()):  # `_FrozenObject` snapshots those
             held.pop(id(frozen), None)
-        size = sum(map(_BYTES, filterfalse(_IS_CPU, held.values())))
-        self._backup = ParameterBackup(held.values(), copies_on_device=self._is_written or size <= DEVICE_WEIGHTS)
+        self._backup.take(list(held.values()), most_on_device=math.inf if self._is_written else DEVICE_WEIGHTS)
 
     def release(self) -> None:
         self._backup.release()
+
+    def forget_layout(self) -> None:
+        """Drop the views of the parameters that are kept from step to step. Call it when a loop may have ended."""
+        self._backup.forget_layout()
 
     def note_writes(self) -> None:
         self._is_written |= self._backup.has_counted_writes()
@@ -384,9 +389,7 @@ class _Object:
         These had a write that the version counter missed, which only some steps check by hashing. Or they were written
         in two steps in a row: a copy then costs less than a new checksum in each step.
         """
-        tensors = [each.tensor for each in earlier.values()]
-        period = sum(each.nbytes for each in tensors) // _READ_PER_STEP if tensors[0].is_cpu else _LONGEST_PERIOD
-        reads = self._steps <= _FIRST_STEPS or not self._steps % min(max(period, 1), _LONGEST_PERIOD)
+        reads = _is_hashed([each.tensor for each in earlier.values()], self._steps)
         return [
             each
             for each in earlier.values()
@@ -463,6 +466,26 @@ class _FrozenObject(_Object):
     def __init__(self, state: TrainingState, weights: _Weights) -> None:
         super().__init__("frozen parameters", _Frozen(state, weights), "model")
         self._copied_keys: set[object] = set()
+        self._weights = weights
+        # If the last snapshot has only checksums: the names and ids of its parameters, and their `_looks`.
+        self._members: object = None
+        self._watched: object = None
+
+    def snapshot(self) -> None:
+        """Keep the last snapshot if it has only checksums, and nothing shows a write. A base model has many tensors."""
+        frozen = {name: each for name, each in self._weights.named.items() if not each.requires_grad}
+        members = list(frozen), list(map(id, frozen.values()))
+        is_same = members == self._members and self._watched == self._looks(frozen.values())
+        if is_same and not _is_hashed(frozen.values(), self._steps + 1):
+            self._steps, self._uncloned = self._steps + 1, list(self._shared.values())
+            return
+        super().snapshot()
+        is_plain = not any(hasattr(each, "__tensor_flatten__") for each in frozen.values())
+        is_calm = 0 < len(self._uncloned) == len(frozen) and not any(each.was_changed for each in self._uncloned)
+        self._members, self._watched = (members, self._looks(frozen.values())) if is_plain and is_calm else (None, None)
+
+    def _looks(self, frozen: Collection[Tensor]) -> object:
+        return list(map(version_of, frozen)), layout_of(frozen), self.copies, len(self._copied_keys), len(self._shared)
 
     def _too_large(self, state: dict[str, Any]) -> list[Tensor]:
         self.independent = sum(tensor.nbytes for tensor in state.values()) > FROZEN_BODY
@@ -506,6 +529,13 @@ class _Values(_Object):
 
     def _too_large(self, state: dict[str, Any]) -> list[Tensor]:
         return _needing_no_copy([tensor for value in state.values() for tensor in _if_large(value)])
+
+
+def _is_hashed(tensors: Collection[Tensor], step: int) -> bool:
+    """Whether these uncopied tensors are hashed at the `step`-th snapshot."""
+    on_cpu = next(iter(tensors)).is_cpu
+    period = sum(each.nbytes for each in tensors) // _READ_PER_STEP if on_cpu else _LONGEST_PERIOD
+    return step <= _FIRST_STEPS or not step % min(max(period, 1), _LONGEST_PERIOD)
 
 
 def _needing_no_copy(tensors: list[Tensor]) -> list[Tensor]:

@@ -10,7 +10,7 @@ from torch.distributed import HashStore
 
 from coxless.training import DataParallel
 from coxless.training.driver import journal
-from coxless.training.state import rollback
+from coxless.training.state import flat_groups, rollback
 from coxless.training.state.backup import ParameterBackup
 from coxless_traces.testkit.gpu import gpu
 from tests.impl.training.loops.returning import assert_close, dies, job, loop, rows_at
@@ -204,7 +204,8 @@ def test_what_a_schedule_free_optimizer_notes_is_rolled_back_with_the_weights(st
     assert_close([model.state_dict(), sent["model"]], before)
 
 
-def test_a_body_that_only_reads_the_weights_moves_and_copies_none(store):
+def test_a_body_that_only_reads_the_weights_moves_and_copies_none(store, monkeypatch):
+    monkeypatch.setattr(flat_groups, "_SMALL_ON_CPU", 0)  # as if they were large
     trainer, model, average = trainer_of(Crew(Harbour(store, 1), 0))
     addresses = [each.data_ptr() for each in (*model.parameters(), *average.parameters())]
     for step in trainer.steps(3):
@@ -298,7 +299,7 @@ def reordered_on_a_device():
         values = torch.randn(shape, generator=torch.Generator().manual_seed(0))
         for changed in (values, values.flip(0), values.roll(1, 1), values.t().reshape(shape)):
             weight = nn.Parameter(values.to(gpu()))
-            backup = ParameterBackup([weight], copies_on_device=False)
+            (backup := ParameterBackup()).take([weight], most_on_device=0)
             weight.data.copy_(changed)
             seen.append(backup.is_complete())
     return seen
@@ -313,7 +314,7 @@ def test_weights_on_a_device_that_were_only_reordered_count_as_changed(crew):
 @pytest.mark.parametrize("view", [torch.t, torch.flatten, lambda each: each[:1]], ids=["t", "flatten", "slice"])
 def test_a_parameter_that_was_replaced_by_a_view_of_itself_is_rolled_back(view):
     weight = nn.Parameter(torch.arange(4.0).reshape(2, 2).clone())
-    backup = ParameterBackup([weight], copies_on_device=False)
+    (backup := ParameterBackup()).take([weight], most_on_device=0)
     weight.data = view(weight.data)
     backup.restore()
     assert weight.tolist() == [[0, 1], [2, 3]] and weight.is_contiguous()
