@@ -11,6 +11,7 @@ from numbers import Real
 from typing import Any, NamedTuple
 
 import numpy as np
+import torch
 import xxhash
 from torch import Tensor
 
@@ -18,6 +19,8 @@ logger = logging.getLogger(__name__)
 
 WIDTH = 4
 """The number of doubles for one reported name: its hash, and the rank's sum, mean and whether any is nonzero."""
+type Number = float | Tensor
+"""A float, or a float64 scalar that is still on its way from a GPU."""
 
 
 class Totals(NamedTuple):
@@ -83,7 +86,7 @@ class Reported:
 
 
 class OwnReport:
-    """Collects one rank's calls of `Step.report` in one run of the loop body. Only `row` syncs with the device."""
+    """Collects one rank's calls of `Step.report` in one run of the loop body. It never waits for a GPU."""
 
     def __init__(self) -> None:
         self._numbers: dict[str, list[tuple[Any, float]]] = {}
@@ -97,7 +100,8 @@ class OwnReport:
         self.calls += 1
         for name, value in numbers.items():
             if isinstance(value, Tensor) and value.numel() == 1 and not value.is_complex():
-                value = value.detach().clone()  # the script may go on to write into it
+                own = value.detach().reshape(())  # the script may go on to write into it, so it is copied
+                value = float(own) if own.is_cpu else own.to(torch.float64, copy=True)
             elif isinstance(value, np.ndarray | np.generic) and value.size == 1 and value.dtype.kind in "biuf":
                 value = float(value.item())
             elif isinstance(value, Real):
@@ -107,13 +111,17 @@ class OwnReport:
                 raise TypeError(f"step.report() got {told} for {name!r}: give one real number, or a tensor of one")
             self._numbers.setdefault(name, []).append((value, share))
 
-    def row(self) -> list[float]:
-        """Returns a flat list to send: for each reported name its hash, sum, mean, and whether any value is nonzero."""
-        row: list[float] = []
+    def row(self) -> list[Number]:
+        """Returns a flat list to send: for each reported name its hash, sum, mean, and a nonzero if any value is."""
+        row: list[Number] = []
         for name, given in self._numbers.items():
-            parts = [(float(value), share) for value, share in given]
+            if len(given) == 1 and given[0][1] > 0:  # this needs no kernel
+                row += _key_of(name), *[given[0][0]] * 3
+                continue
+            device = next((value.device for value, _ in given if isinstance(value, Tensor)), None)
+            parts = [(value.to(device) if isinstance(value, Tensor) else value, share) for value, share in given]
             values = [value for value, _ in parts]
-            row += _key_of(name), sum(values), _mean(parts), float(any(values))
+            row += _key_of(name), sum(values), _mean(parts), sum(map(abs, values))
         return row
 
 
@@ -148,7 +156,7 @@ def without_flags(totals: Mapping[str, Sequence[Any]]) -> dict[str, list[Any]]:
     return {key: [total, mean, False] for key, (total, mean, _) in totals.items()}
 
 
-def _mean(parts: Iterable[tuple[float, float]]) -> float:
+def _mean(parts: Iterable[tuple[Number, float]]) -> Number:
     """Returns the weighted mean of (value, weight) pairs. Weight 0 is skipped, since the loss of no samples is NaN."""
     counted = [(value, weight) for value, weight in parts if weight > 0]
     total = sum(weight for _, weight in counted)

@@ -41,11 +41,6 @@ def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor | None]) -> No
     torch._foreach_copy_(targets, sources)
 
 
-def flattened(tensors: Sequence[Tensor]) -> Tensor:
-    """The elements of dense tensors in one, in one call."""
-    return torch._utils._flatten_dense_tensors(tensors)
-
-
 def sparse_parts(tensor: Tensor) -> tuple[Tensor, Tensor]:
     """The indices and the values of a sparse tensor, also of one that is not coalesced."""
     return tensor._indices(), tensor._values()

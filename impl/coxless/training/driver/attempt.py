@@ -18,11 +18,10 @@ from __future__ import annotations
 import logging
 import time
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, Literal, Protocol
 
-import torch
 from torch import Tensor
 
 from coxless._internal.reasons import Elsewhere, InLoopBody, death_of
@@ -36,9 +35,10 @@ from coxless.training.driver.retry_budget import first_line
 from coxless.training.group.agreement import exchange_rows
 from coxless.training.group.bucket import with_strides_of
 from coxless.training.group.crew_interface import CrewLike
+from coxless.training.group.streams import record_events, sticky_error
 from coxless.training.health.quarantine import SumCadence
 from coxless.training.machine.state import Need, Plan, Verdict
-from coxless.training.reports import Names, OwnReport
+from coxless.training.reports import Names, Number, OwnReport, totals_of
 from coxless.training.state.buffers import Snapshot, put_buffers
 from coxless.training.state.pending_buffers import PendingBuffers
 from coxless.training.state.rollback import StepSnapshot
@@ -135,8 +135,9 @@ class Attempt:
         self.failure: CollectiveError | None = None
         """The error that has failed this attempt, if any."""
         self.update: Update | None = None
-        self.reported: Mapping[str, Any] = {}
-        """The totals of the ranks' `step.report()` numbers, once the gradients are averaged."""
+        self._reports: Any = [], []
+        """The ranks' `step.report()` numbers and their weights, once the gradients are averaged."""
+        self._await_report: Callable[[], None] = lambda: None
         self._buffers_from: int | None = None
         """The rank that broadcasts its buffers after the loop body; None if they were sent with the gradients."""
         self.pending_buffers = PendingBuffers(host.state.contents, {})
@@ -149,7 +150,7 @@ class Attempt:
         self._gathers: Gathers | None = None
         self._log: list[tuple[str, Any]] = []
         """The name and the result of each collective so far. The result of a failed one is None."""
-        self._means: list[Tensor | None] = []
+        self._means: Callable[[], list[Tensor | None]] = list
         self._pending, self._agreed, self._connected = "", False, True
         self._parcel: dict[str, Any] = {"log": []}
         self._waited_before = host.participants.waited
@@ -167,6 +168,13 @@ class Attempt:
     def place(self) -> tuple[int, int, bool]:
         """This rank's index among the step's ranks, their number, and whether it is the one that writes logs."""
         return self._host.state.siblings.among(self._index, len(self.roster), self.first == self.rank)
+
+    @property
+    def reported(self) -> Mapping[str, Any]:
+        """The totals of the ranks' `step.report()` numbers, once the gradients are averaged."""
+        rows, weights = self._reports
+        self._await_report()
+        return totals_of([list(map(float, row)) for row in rows], weights)
 
     @property
     def collectives(self) -> int:
@@ -198,7 +206,9 @@ class Attempt:
         """
         buffers = self.pending_buffers.values if self._own_buffers else self._host.state.contents.buffers()
         buffers = {} if self._pending == AVERAGE else buffers
-        return {"log": self._log, "means": self._means, "buffers": buffers, "roster": self.roster, "first": self.first}
+        self._await_report()
+        means = self._means()
+        return {"log": self._log, "means": means, "buffers": buffers, "roster": self.roster, "first": self.first}
 
     def resume(self, parcel: dict[str, Any]) -> None:
         """Continue this attempt in a new process group, after a collective in its loop body has failed.
@@ -270,8 +280,8 @@ class Attempt:
         if result is None:
             self.failure = CollectiveError(Elsewhere(f"{name} has failed on another rank"))
         elif name == AVERAGE and all(later != AVERAGE for later, _ in self._parcel["log"][len(self._log) :]):
-            self._means = self._parcel["means"]
-            for parameter, mean in zip(self._host.state.parameters(), self._means, strict=True):
+            self._means = self._parcel["means"].copy
+            for parameter, mean in zip(self._host.state.parameters(), self._means(), strict=True):
                 own = None if mean is None else mean.to(parameter.device, copy=True)
                 parameter.grad = None if own is None else with_strides_of(parameter, own)
             if self._own_buffers:
@@ -307,10 +317,10 @@ class Attempt:
         else:
             self._check_weight()
         self._said = self._saying()
-        self._means = [None if mean is None else mean.clone() for mean in self._means]  # the buckets are used again
+        self._means = [None if mean is None else mean.clone() for mean in self._means()].copy  # buckets are used again
         need = self._host.average_needs if early and self.failure is None else None
         averaged = self.collective(AVERAGE, lambda: self._average(early=early), need)
-        fields, self.reported, self._buffers_from = averaged or (None, {}, None)
+        fields, self._reports, self._buffers_from = averaged or (None, ([], []), None)
         self.update = None if fields is None else Update(*fields)
         self._show_buffers()
         if early and self._own_buffers:
@@ -331,13 +341,24 @@ class Attempt:
                 weight,
             )
 
-    def _average(self, *, early: bool) -> tuple[Update, Mapping[str, Any], int | None]:
+    def _average(self, *, early: bool) -> tuple[Update, Any, int | None]:
         if self.failure is not None:
             raise self.failure
         host, group, report = self._host, self._host.participants.group, self._before_average()
-        if group.size > 1:
-            _drain(host.state.parameters())
+        if group.size == 1 and (devices := [each.device for each in report if isinstance(each, Tensor)]):
+            report = [each.to("cpu", non_blocking=True) if isinstance(each, Tensor) else each for each in report]
+            self._await_report = record_events(devices)
+        first = host.state.optimized()[0]
+        # The time of this rank's own backward pass must not count as waiting for the others.
+        backward = [record_events([first.device])] if group.size > 1 and not first.is_cpu else []
         started, waited = time.monotonic(), group.waited
+
+        def drain() -> None:
+            nonlocal started
+            if backward:
+                backward.pop()()
+                started = time.monotonic()
+
         averager, begun, self._begun = host.participants.averager, self._begun, None
         if averager is not begun:
             averager.begin(self._sent, self._digest, host.snapshot.buffers.kept)
@@ -345,11 +366,16 @@ class Attempt:
             settings = host.snapshot.settings_digest()
             with host.state.siblings.together(AVERAGE) as agree:
                 update = averager.average(
-                    early=early, settings=settings, report=report, own_buffers=self._own_buffers, agree=agree
+                    early=early,
+                    settings=settings,
+                    report=report,
+                    drain=drain,
+                    own_buffers=self._own_buffers,
+                    agree=agree,
                 )
         finally:  # also after a failure, which is when ranks wait longest
             host.crew.waited(group.waited - waited)
-        self._means, self._digest = averager.means() if early else [], None
+        self._means, self._digest = averager.lazy_means() if early else list, None
         if update.total == 0:
             host.snapshot.buffers.roll_back()
         if early and (postponed := averager.postponed) is not None:
@@ -357,9 +383,9 @@ class Attempt:
         elif early:
             self._postpone({})
         host.averaged(time.monotonic() - started)
-        return update, averager.reported, averager.buffers_from
+        return update, averager.reports, averager.buffers_from
 
-    def _before_average(self) -> list[float]:
+    def _before_average(self) -> list[Number]:
         """Return this rank's `step.report()` numbers, to send with the gradients; empty if it has no batch share."""
         return self._report.row() if self.rank in self.roster else []
 
@@ -536,11 +562,14 @@ class Attempt:
 
         That is so for the exit after a failed collective. With `on_error="retry"` it is also so for any `Exception` but
         a CoxlessError: this then logs it, and closes the process group, so that the other ranks' collectives fail.
+        An error that has left the GPU unusable ends this process, since no retry could work in it.
         """
         self.unwound = True
         if isinstance(error, _Unwind):
             return True
         if self._on_error == "leave" or isinstance(error, CoxlessError) or not isinstance(error, Exception):
+            return False
+        if sticky_error(self._host.state.device) is not None:
             return False
         told = f"rank {self.rank} at position {self.step.position}: {type(error).__name__}: {first_line(error)}"
         self._host.crew.publish(RAISED, encode_text(told))
@@ -573,11 +602,13 @@ class Attempt:
             self._agreed |= bool(self.collective("a broadcast of the buffers", self._sync_buffers, None))
         self.agree(None)
         self.pending_buffers.hide()
-        self._log, self._means, self._parcel, self._pieces = [], [], {"log": []}, None
+        self._log, self._means, self._parcel, self._pieces = [], list, {"log": []}, None
         if self.failure is not None:
             self._fail(self.failure)
             raise self.failure
         assert self.update is not None
+        if self.update.early:
+            self._host.participants.averager.free_buckets()
         return self.update
 
     def conclude(self, is_finite: bool) -> bool:
@@ -586,17 +617,6 @@ class Attempt:
         Call it after `finish`. Without sharding this rank is the whole replica; `ShardAttempt` overrides it.
         """
         return is_finite
-
-
-def _drain(parameters: Sequence[Tensor]) -> None:
-    """Wait until the GPU has finished the backward pass, so that this time does not count as waiting for peers.
-
-    Only the current stream is synchronized, since the whole device would include the collectives.
-    """
-    if parameters and not parameters[0].is_cpu:
-        device = parameters[0].device
-        if current_stream := getattr(getattr(torch, device.type, None), "current_stream", None):
-            current_stream(device).synchronize()
 
 
 def incomplete_sum(position: int, reason: str) -> IncompleteSumError:

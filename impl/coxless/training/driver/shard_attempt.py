@@ -9,6 +9,7 @@ from torch import Tensor
 
 from coxless.errors import StateMismatchError
 from coxless.training.driver.attempt import Attempt, Host, OnError
+from coxless.training.reports import Number
 from coxless.training.sharded.state import ShardedState
 from coxless.training.sharded.weights import ReplicaStep, reported_of
 from coxless.training.state.buffers import put_buffers
@@ -44,11 +45,16 @@ class ShardAttempt(Attempt):
         share = None if self._pieces is None else self._pieces.share
         return self._replica.factor() * (1.0 if share is None else share)
 
-    def _average(self, *, early: bool) -> tuple[Update, Mapping[str, Any], int | None]:
-        update, sums, buffers_from = super()._average(early=early)
+    def _average(self, *, early: bool) -> tuple[Update, Any, int | None]:
+        averaged = super()._average(early=early)
         if early and self._state.has_split_buffers:
             self._share_pending_buffers()
-        return update, reported_of(sums), buffers_from
+        return averaged
+
+    @property
+    def reported(self) -> Mapping[str, Any]:
+        """The totals of the `step.report()` numbers of all replicas' ranks, once the gradients are averaged."""
+        return reported_of(super().reported)
 
     def _share_pending_buffers(self) -> None:
         """Give `pending_buffers` the values of the changed model buffers on this replica's first data-parallel rank.
@@ -61,8 +67,8 @@ class ShardAttempt(Attempt):
         if came := self._broadcast_changed(changed, self._state.contents.buffers() | pending):
             self._postpone(came)
 
-    def _before_average(self) -> list[float]:
-        report = self._replica.combine(super()._before_average())
+    def _before_average(self) -> list[Number]:
+        report = self._replica.combine(list(map(float, super()._before_average())))
         self._state.scale.check()
         self._state.layout.check_managed(self._state.optimized())  # one may have been unfrozen or added
         self._state.complete_gradients()

@@ -29,7 +29,7 @@ def exchange_rows(
     table[group.index * width : (group.index + 1) * width] = torch.tensor(row, dtype=torch.float64)
     if flags:
         table[group.size * width :] = torch.tensor(flags, dtype=torch.float64)
-    table = table.to(device)
+    table = table.to(device) if group.size > 1 else table
     if (direct := group.direct_sum(table)) is not None:
         group.start_direct(direct)
         group.finish()

@@ -14,10 +14,11 @@ from torch import Tensor
 from coxless._internal.pytorch.private import copy_each, is_copy_on_write, mark_copy_on_write, write_count
 from coxless.training.group.direct_sum import DirectSum
 from coxless.training.group.epoch_group import EpochGroup
+from coxless.training.group.streams import current_stream
 
 BUCKET_BYTES = 25 << 20
 """The default size of a bucket, as in torch's DistributedDataParallel."""
-_SMALL = 8192
+_SMALL, _SMALL_ON_DEVICE = 8 << 10, 1 << 20
 """If a bucket's tensors have fewer elements than this on average, one batched copy beats scaling each by itself."""
 
 
@@ -56,8 +57,15 @@ class Bucket:
         self._sums, self.extra = torch.split(self._flat, [sum(sizes), extra])
         self.extra.zero_()  # the rest is written whenever the bucket is sent
         parts = torch.split(self._sums, sizes)
-        self._small = sum(sizes) < _SMALL * len(sizes) and dtype.itemsize >= like.dtype.itemsize
-        self._views = [part.view(p.shape) for part, p in zip(parts, parameters, strict=True)]
+        small = _SMALL if like.is_cpu else _SMALL_ON_DEVICE
+        self._small = sum(sizes) < small * len(sizes) and dtype.itemsize >= like.dtype.itemsize
+        # The stride of a dimension of size 1 is free, and `with_strides_of` would make a copy for it.
+        self._views = [
+            part.as_strided(p.shape, p.stride()) if p.is_contiguous() else part.view(p.shape)
+            for part, p in zip(parts, parameters, strict=True)
+        ]
+        self._is_viewed = False  # whether a `.grad` has ever been a view of the buffer
+        self._is_freed = False
         self._present: list[bool] = []
         self._sent: list[tuple[Tensor | None, int]] = []  # each gradient that `watching` has seen, and its version
         self._marked = True  # whether all gradients in `_sent` could be made copy-on-write
@@ -126,7 +134,7 @@ class Bucket:
         Call it in the parameter's gradient hook, which autograd runs on that stream.
         """
         if not parameter.is_cpu:
-            self._streams[id(parameter)] = _current_stream(parameter.device)
+            self._streams[id(parameter)] = current_stream(parameter.device)
 
     @contextmanager
     def watching(self) -> Iterator[None]:
@@ -138,7 +146,7 @@ class Bucket:
         gradients = [parameter.grad for parameter in self.parameters]
         # Note the versions before the gradients are read, since another thread may accumulate meanwhile.
         self._sent = [(gradient, -1 if gradient is None else write_count(gradient)) for gradient in gradients]
-        current: Any = _current_stream(self._flat.device) if self._streams else None
+        current: Any = current_stream(self._flat.device) if self._streams else None
         others = {key: stream for key, stream in self._streams.items() if stream != current}
         for stream in set(others.values()):
             current.wait_stream(stream)
@@ -168,6 +176,7 @@ class Bucket:
         `flags` says for each parameter whether any rank had a gradient. If none had, `.grad` becomes None.
         """
         self.reset()
+        self._is_viewed = True
         # One at a time, so that each replaced gradient is freed before the next is converted.
         sums = self._views if self._flat.dtype == self._dtype else (view.to(self._dtype) for view in self._views)
         for parameter, gradient, flag in zip(self.parameters, sums, flags, strict=True):
@@ -179,14 +188,16 @@ class Bucket:
         `flags` says for each parameter whether any rank had a gradient. If none had, `.grad` becomes None.
         """
         self.reset()
+        gradients = []
         for parameter, flag in zip(self.parameters, flags, strict=True):
             own = parameter.grad
             if not flag:
                 parameter.grad = None
-            elif own is None or own.is_sparse or own.requires_grad or own.stride() != parameter.stride():
-                parameter.grad = torch.empty_like(parameter)
-        if any(flags):
-            gradients = [parameter.grad for parameter in compress(self.parameters, flags)]
+                continue
+            if own is None or own.is_sparse or own.requires_grad or own.stride() != parameter.stride():
+                own = parameter.grad = torch.empty_like(parameter)
+            gradients.append(own)
+        if gradients:
             copy_each(gradients, list(compress(self._views, flags)))
 
     def sums(self) -> list[Tensor]:
@@ -198,9 +209,22 @@ class Bucket:
         gradients = [parameter.grad for parameter in self.parameters]
         return [self._sums] if all(map(operator.is_, gradients, self._views, strict=False)) else gradients
 
+    def flat_sums(self) -> Tensor:
+        """Returns the part of the buffer that has the gradients."""
+        return self._sums
+
+    def free(self) -> None:
+        """Frees a GPU's buffer until `reclaim`, unless the script may hold a view of it. No collective may use it."""
+        if self._flat.is_cuda and not self._is_viewed:
+            self._is_freed = True
+            self._flat.untyped_storage().resize_(0)
+
     def reclaim(self) -> None:
-        """Clones the gradients that are still views of the buffer, since the next all-reduce overwrites it."""
-        for parameter, view in zip(self.parameters, self._views, strict=True):
+        """Readies the buffer for the next all-reduce: allocates it after `free`, and clones gradients that view it."""
+        if self._is_freed:
+            self._flat.untyped_storage().resize_(self._flat.nbytes)
+            self._is_freed = False
+        for parameter, view in zip(self.parameters, self._views, strict=True) if self._is_viewed else ():
             if parameter.grad is view:
                 parameter.grad = view.clone()
 
@@ -221,12 +245,6 @@ class Bucket:
 def bucket_dtype(like: Tensor, dtype: torch.dtype | None) -> torch.dtype:
     """Returns the dtype in which to all-reduce the gradient of `like`: `dtype`, or its own if None or it is complex."""
     return dtype if dtype is not None and like.is_floating_point() else like.dtype
-
-
-def _current_stream(device: torch.device) -> Any:
-    """This thread's stream on a device, or None if that has no streams."""
-    current_stream = getattr(getattr(torch, device.type, None), "current_stream", None)
-    return None if current_stream is None else current_stream(device)
 
 
 def _mark(gradient: Tensor, stream: Any) -> bool:

@@ -5,18 +5,22 @@ from __future__ import annotations
 import cmath
 import hashlib
 import math
-from collections.abc import Callable, Iterable
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from itertools import compress
+from operator import attrgetter
 
 import torch
 from torch import Tensor
+from torch.nn.utils import get_total_norm
 
-from coxless._internal.pytorch.private import flattened, sparse_parts
+from coxless._internal.pytorch.private import sparse_parts
 from coxless.training.group.agreement import exchange_rows, halves
 from coxless.training.group.bucket import BUCKET_BYTES, Bucket, buckets, has_gradient
 from coxless.training.group.epoch_group import EpochGroup
 
 _JOINED_BYTES = 256 << 10
+_IS_CPU, _KIND = attrgetter("is_cpu"), attrgetter("shape", "dtype")
 
 
 def average_gradients(
@@ -84,8 +88,16 @@ def checked_weight(weight: float) -> float:
 def all_finite(gradients: Iterable[Tensor | None]) -> bool:
     """Whether no gradient has a NaN or an infinity. If none has, the check nearly always costs only one device sync."""
     dense = [sparse_parts(each)[1] if each.is_sparse else each for each in gradients if each is not None]
-    # Small tensors are concatenated, which saves calls.
-    sums = [(part[0] if len(part) == 1 else flattened(part)).sum() for part in buckets(dense, _JOINED_BYTES)]
-    totals = torch.stack([x.to(sums[0].device) for x in sums]).tolist() if len(sums) > 1 else map(Tensor.item, sums)
-    # A finite sum proves that all its values are finite. A sum that is not finite may merely have overflowed.
-    return all(map(cmath.isfinite, totals)) or all(each.isfinite().all() for each in dense)
+    totals = map(Tensor.sum, _joined(dense)) if all(map(_IS_CPU, dense)) else [get_total_norm(dense)]
+    # A finite total proves that all its values are finite. One that is not finite may merely have overflowed.
+    return all(cmath.isfinite(each.item()) for each in totals) or all(each.isfinite().all() for each in dense)
+
+
+def _joined(tensors: list[Tensor]) -> Iterator[Tensor]:
+    """Yields tensors that have all elements of `tensors`. Small ones of one shape are concatenated, to save calls."""
+    alike: dict[object, list[Tensor]] = defaultdict(list)
+    for kind, tensor in zip(map(_KIND, tensors), tensors, strict=True):
+        alike[kind].append(tensor)
+    for same in alike.values():
+        count, join = _JOINED_BYTES // (same[0].nbytes or 1), torch.cat if same[0].dim() else torch.stack
+        yield from same if count < 2 else (join(same[at : at + count]) for at in range(0, len(same), count))

@@ -95,6 +95,7 @@ class Snapshot:
         self._large = [name for name in held if name not in set(self._small)]
         small = [held[name] for name in self._small]
         self._then, self._now = Copies(small, device), Copies(small, device)
+        self._spans: tuple[list[str], Tensor] | None = None
 
     def changed(self) -> set[str]:
         """Returns the names of the model's buffers that differ from the snapshot.
@@ -107,6 +108,22 @@ class Snapshot:
         self._now.fill([held[name] for name in self._small])
         changed = set(compress(self._small, self._now.differs_from(self._then)))
         return changed.union(name for name in self._large if not same_bits(held[name], self._copies[name]))
+
+    def changed_on_device(self, names: list[str]) -> Tensor | None:
+        """Returns for each of `names` whether that buffer differs from the snapshot, without waiting for the GPU.
+
+        Returns None unless all buffers are small, on one GPU, and of their earlier dtypes and shapes.
+        """
+        if self._large or self._now.memory.is_cpu:
+            return None
+        held = self._held()
+        if dict(zip(held, map(_LOOK, held.values()), strict=True)) != self._looks:
+            return None
+        if self._spans is None or self._spans[0] != names:
+            places = {name: place for place, name in enumerate(self._small)}
+            self._spans = names, self._now.spans([places[name] for name in names])
+        self._now.fill([held[name] for name in self._small])
+        return self._now.differs_on_device(self._then, self._spans[1])
 
     def values(self) -> dict[str, Tensor]:
         """Returns the snapshot's copies of the model's buffers, by name. The next `take` may overwrite them."""

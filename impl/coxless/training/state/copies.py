@@ -10,6 +10,7 @@ from itertools import accumulate, pairwise
 
 import torch
 from torch import Tensor
+from torch.nn.functional import pad
 
 from coxless._internal.pytorch.private import copy_each
 
@@ -39,6 +40,15 @@ class Copies:
         """Copies `tensors` into the flat buffer. Their dtypes and shapes must be those given to the constructor."""
         if self.each:
             copy_each(self.each, list(tensors))
+
+    def spans(self, indices: Sequence[int]) -> Tensor:
+        """Returns where the tensors with these indices begin and end in the buffer, for `differs_on_device`."""
+        return torch.tensor([self._places[index] for index in indices], device=self.memory.device)
+
+    def differs_on_device(self, others: Copies, spans: Tensor) -> Tensor:
+        """As `differs_from` for the tensors of `spans`, but the result stays on the device, so nothing waits."""
+        counts = pad((self.memory.view(_WORD) != others.memory.view(_WORD)).cumsum(0), (1, 0))[spans]
+        return counts[:, 0] != counts[:, 1]
 
     def differs_from(self, others: Copies) -> list[bool]:
         """Returns for each tensor whether it differs in any bit in `others`, which has the same dtypes and shapes."""

@@ -27,6 +27,7 @@ from coxless._internal.trees.packing import pack
 from coxless._internal.trees.pieces import has_nan
 from coxless.errors import StateMismatchError
 from coxless.training.divergence.schedule import Schedule
+from coxless.training.group.gradients import all_finite
 from coxless.training.group.siblings import Alone
 from coxless.training.state.buffers import Snapshot, all_buffer_slots, not_persistent, put_buffers, unique_buffer_slots
 from coxless.training.state.contents import Contents
@@ -424,6 +425,8 @@ class TrainingState:
         `slices` is a bit mask that selects which eighths of each tensor are searched, by default all.
         """
         trained = [parameter for parameter in self.optimized() if parameter.requires_grad]
+        if self.device.type != "cpu" and all_finite(map(local, trained)):  # one wait, and few kernels
+            return None
         # `isnan` needs a byte for each element. A sum needs none, and is finite only if all values are.
         sums = [(each, view, view.sum()) for each in trained for view in slices_of(local(each), slices)]
         found = next((each for each, view, total in sums if not cmath.isfinite(total.item()) and has_nan(view)), None)

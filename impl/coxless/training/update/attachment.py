@@ -9,6 +9,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from coxless.training.reports import Number
+
 _DOUBLE = 8  # bytes
 _LOWEST = 0 if sys.byteorder == "little" else 3
 """Which of the four bytes of an integer holds a number below 256."""
@@ -47,14 +49,22 @@ class Attachment:
         """Returns how many bucket elements hold `width` floats from each of `size` ranks, and `flags` booleans."""
         return size * width * _DOUBLE + flags
 
-    def write(self, row: Sequence[float], flags: Sequence[bool]) -> None:
+    def write(self, row: Sequence[Number], flags: Sequence[bool]) -> None:
         """Writes this rank's metadata into the tail of a gradient bucket, before the bucket's all-reduce.
 
         The floats in `row` are all-gathered, and each of `flags` is combined over all ranks by logical OR.
         """
-        self._row.pack_into(self._written, self._first, *row)
+        on_device = {place: each for place, each in enumerate(row) if isinstance(each, Tensor)}
+        numbers = [0.0 if place in on_device else each for place, each in enumerate(row)] if on_device else row
+        self._row.pack_into(self._written, self._first, *numbers)
         self._written[self._rows :] = bytes(flags)
         self._room.copy_(self._sent, non_blocking=True)  # safe: `_sent` is not changed until `read` has synchronized
+        for place, each in on_device.items():
+            self._room.narrow(0, self._first + place * _DOUBLE, _DOUBLE).copy_(each.view(1).view(torch.uint8))
+
+    def put_flags(self, first: int, flags: Tensor) -> None:
+        """Overwrites the flags from index `first` on with booleans from a GPU, without waiting for it."""
+        self._room.narrow(0, self._rows + first, flags.numel()).copy_(flags)
 
     def read(self) -> tuple[list[tuple[float, ...]], list[bool]]:
         """Returns the metadata that the ranks gave to `write`. Call it after the gradient bucket's all-reduce.

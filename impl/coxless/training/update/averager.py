@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from itertools import compress
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
+from coxless._internal.pytorch.private import write_count
 from coxless.errors import CollectiveError
 from coxless.training.group.agreement import exchange_rows
 from coxless.training.group.bucket import BUCKET_BYTES, has_gradient
 from coxless.training.group.crew_interface import IterationLike
 from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.group.gradients import all_finite, checked_weight
-from coxless.training.reports import WIDTH, totals_of
+from coxless.training.reports import WIDTH, Number
 from coxless.training.state.buffers import Snapshot
 from coxless.training.state.delivery import Delivery
 from coxless.training.state.training_state import TrainingState
@@ -91,8 +92,9 @@ class Averager:
         self._step: Step | None = None
         self._flags: list[bool] = []  # for each trained parameter, whether any rank had a gradient of it
         self._in_buckets = False  # whether the gradients are views of the buckets
-        self.reported: Mapping[str, Any] = {}
-        """The totals of the participants' reports in the last `average`."""
+        self._finite: tuple[list[Tensor], list[int]] | None = None  # gradients known to be finite, and their versions
+        self.reports: tuple[list[Sequence[Number]], list[float]] = [], []
+        """The participants' reports in the last `average`, and their weights: the arguments of `totals_of`."""
         self.buffers_from: int | None = None
         """The rank whose model buffers `sync_buffers` still has to broadcast after the last `average`, or None."""
         self.postponed: Postponed | None = None
@@ -130,7 +132,7 @@ class Averager:
         model's buffers from before the forward pass, to find those that the step changes.
         """
         self._step, self._digest, self._before, self._in_buckets = step, digest, buffers, False
-        self.postponed = None
+        self.postponed = self._finite = None
         self._reducer.begin(step)
 
     def stop_overlap(self) -> None:
@@ -142,7 +144,8 @@ class Averager:
         *,
         early: bool = False,
         settings: int = 0,
-        report: Sequence[float] = (),
+        report: Sequence[Number] = (),
+        drain: Callable[[], None] = lambda: None,
         own_buffers: bool = False,
         agree: Callable[[bool], bool] = bool,
     ) -> Update:
@@ -151,7 +154,9 @@ class Averager:
         Args:
             early: Whether the loop body continues afterwards. The gradients are then copies, not views of the buckets.
             settings: A 32-bit checksum of the hyperparameters and the values of `DataParallel.keep`.
-            report: The numbers of `Step.report`, as `OwnReport.row` encodes them.
+            report: The numbers of `Step.report`, as `OwnReport.row` encodes them. A rank that is alone does not
+                read them.
+            drain: Waits for this rank's GPU. It is called before this rank waits for the others.
             own_buffers: If true, and any rank passes `early`, the broadcast buffers are not copied into the model until
                 `sync_buffers`.
             agree: For a sharded model. Called after the collectives and before any gradient is replaced, with whether
@@ -176,7 +181,7 @@ class Averager:
             metric=0.0 if step.metric is None else float(step.metric),
             reports=len(report) // WIDTH,
         )
-        rows, reports, flags = self._exchange(step.iteration, row, report, self._before, same=same)
+        rows, reports, flags = self._exchange(step.iteration, row, report, drain, same=same)
         self._consistency.check_samples(step, rows)
         self._consistency.check_weights(step, rows, self._before)
         said = columns_of(rows)
@@ -195,7 +200,7 @@ class Averager:
             came.take()
         self.postponed = self._buffers.postpone(came) if came is not None and is_late else None
         self.buffers_from = step.iteration.participants[source].rank if has_buffers and is_late else None
-        self.reported = totals_of(reports, weights) if any(said.reports) else {}
+        self.reports = (reports, weights) if any(said.reports) else ([], [])
         metric = _mean_metric(weights, rows) if any(said.has_metric) else None
         return Update(total, metric, step.positions, goes_on, total > 0 and not some, agreed)
 
@@ -230,27 +235,44 @@ class Averager:
             came.take()
         return len({each.settings for each in rows}) == 1
 
-    def means(self) -> list[Tensor | None]:
-        """Returns the mean gradients of the last `average(early=True)`, unaffected by later changes such as clipping.
+    def lazy_means(self) -> Callable[[], list[Tensor | None]]:
+        """Returns a function that gives the mean gradients of the last `average(early=True)`, as before any clipping.
 
         Each of `state.parameters()` has an entry, which is None if no rank had a gradient of it. The tensors may be
-        views of the buckets: they stay valid after `close`, but the next `average`, or a backward pass after the next
-        `begin`, overwrites them. In a group of one rank they are the `.grad` tensors, so later changes do show.
+        views of the buckets: they stay valid after `close`, but not after `free_buckets`, the next `average`, or a
+        backward pass after the next `begin`. In a group of one rank they are the `.grad` tensors, which may change.
         """
-        trained, buckets = self._reducer.trained, self._reducer.buckets
-        sums = [each for bucket in buckets for each in bucket.sums()] if buckets else [p.grad for p in trained]
-        means = dict(compress(zip(map(id, trained), sums, strict=True), self._flags))
-        return [means.get(id(parameter)) for parameter in self._state.parameters()]
+        trained, buckets, flags = self._reducer.trained, self._reducer.buckets, self._flags
+        parameters, own = self._consistency.parameters, [] if buckets else [p.grad for p in trained]
+
+        def means() -> list[Tensor | None]:
+            sums = [each for bucket in buckets for each in bucket.sums()] or own
+            by_id = dict(compress(zip(map(id, trained), sums, strict=True), flags))
+            return [by_id.get(id(parameter)) for parameter in parameters]
+
+        return means
+
+    def free_buckets(self) -> None:
+        """Frees the buckets on a GPU for the optimizer's use, until the next `begin`, if the gradients are copies."""
+        for bucket in self._reducer.buckets:
+            bucket.free()
 
     def finite(self) -> bool:
         """Whether the present gradients of the trained parameters have no NaN and no infinity."""
+        if self._finite is not None:
+            (then, versions), now = self._finite, self._gradients()
+            if list(map(id, now)) == list(map(id, then)) and list(map(write_count, now)) == versions:
+                return True
         if self._in_buckets:
             return all_finite([each for bucket in self._reducer.buckets for each in bucket.gradients()])
         return all_finite(parameter.grad for parameter in self._state.parameters() if parameter.requires_grad)
 
+    def _gradients(self) -> list[Tensor]:
+        return [gradient for each in self._reducer.trained if (gradient := each.grad) is not None]
+
     def _exchange(
-        self, iteration: IterationLike, row: Row, report: Sequence[float], before: Snapshot | None, *, same: bool
-    ) -> tuple[list[Row], list[Sequence[float]], list[bool]]:
+        self, iteration: IterationLike, row: Row, report: Sequence[Number], drain: Callable[[], None], *, same: bool
+    ) -> tuple[list[Row], list[Sequence[Number]], list[bool]]:
         """All-gathers the ranks' metadata for this step, and checks that their models have the same structure.
 
         If `Reducer.steady` is true, the metadata goes in the last bucket, so the gradients are all-reduced too. All
@@ -261,7 +283,7 @@ class Averager:
             iteration: The present iteration, which names the ranks in error messages.
             row: This rank's metadata.
             report: This rank's encoded numbers of `Step.report`.
-            before: The model's buffers from before the forward pass, to find the changed ones.
+            drain: Waits for this rank's GPU.
             same: Whether this rank's model structure and parameter objects are unchanged since the ranks last agreed.
 
         Returns:
@@ -269,26 +291,31 @@ class Averager:
             that some rank has a gradient of that parameter, or has changed that buffer.
         """
         if not self._is_agreed:  # the number of flags may differ too, so the rows go alone first
+            drain()
             table, _ = exchange_rows(self._group, row, device=self._device)
             self._consistency.check_structure(iteration, list(map(Row._make, table)))
             self._reducer.close()
             self._rebuild()
             self._is_agreed = same = True
         # Send the agreed number of flags even if this rank's model has changed, since the others' may not have.
-        reducer, moved = self._reducer, self._buffers.moved(before if same else None)
+        reducer, is_alone = self._reducer, self._group.size == 1
+        before = self._before if same and self._buffers.names and not is_alone else None
         room = self._options.report_width if reducer.steady else max(self._options.report_width, _FIRST_REPORTS * WIDTH)
         own = row._replace(again=True) if not same or len(report) > room else row
         padded = [*report, *[0.0] * room][:room]
         if reducer.steady:
-            reducer.start_rest(own, padded, moved)
+            moved = None if before is None else before.changed_on_device(self._buffers.names)
+            reducer.start_rest(own, padded, self._buffers.moved(before) if moved is None else moved)
             self._buffers.prefetch(fits=same)
-            rows, reports, flags = reducer.finish()
+            rows, reports, flags = reducer.finish(drain, check=not row.early)
         else:
             present = [same and has_gradient(parameter, row.weight) for parameter in reducer.trained]
             own = own._replace(has_gradient=any(present))
-            table, counts = exchange_rows(self._group, [*own, *padded], [*present, *moved], device=self._device)
+            drain()
+            sent, flags = [*own, *map(float, () if is_alone else padded)], [*present, *self._buffers.moved(before)]
+            table, counts = exchange_rows(self._group, sent, flags, device=self._device)
             rows, flags = [Row._make(each[: len(own)]) for each in table], [count > 0 for count in counts]
-            reports = [each[len(own) :] for each in table]
+            reports = [padded] if is_alone else [each[len(own) :] for each in table]
         self._consistency.check_structure(iteration, rows)
         reducer.reset()
         said = columns_of(rows)
@@ -302,7 +329,7 @@ class Averager:
         if not same or is_narrow:
             reducer.close()
             self._rebuild()
-        return self._exchange(iteration, row, report, before, same=True)
+        return self._exchange(iteration, row, report, drain, same=True)
 
     def _reduce(
         self, weights: list[float], total: float, wholes: set[float], flags: list[bool], source: int | None
@@ -353,6 +380,8 @@ class Averager:
                 bucket.scale(whole, total)
         self._flags, self._in_buckets = flags[:count], bool(reducer.buckets) and not early
         reducer.give(self._flags, copy=early)
+        if reducer.is_finite and whole == total:
+            self._finite = (gradients := self._gradients()), list(map(write_count, gradients))
 
 
 def _mean_metric(weights: Sequence[float], rows: Sequence[Row]) -> float | None:

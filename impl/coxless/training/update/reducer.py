@@ -12,11 +12,13 @@ from functools import partial
 
 import torch
 from torch import Tensor
+from torch.nn.utils import get_total_norm
 
 from coxless._internal.pytorch.gradient_hooks import GradientHook
 from coxless.errors import CollectiveError
 from coxless.training.group.bucket import Bucket, buckets
 from coxless.training.group.epoch_group import EpochGroup
+from coxless.training.reports import Number
 from coxless.training.step import Step
 from coxless.training.update.attachment import Attachment
 from coxless.training.update.bucket_pool import BucketPool
@@ -59,6 +61,7 @@ class Reducer:
         # A backward pass comes to the last parameters first.
         self.trained = [parameter for parameter in consistency.parameters if parameter.requires_grad][::-1]
         self._flags = len(self.trained) + buffers
+        self.is_finite = False  # whether `finish` has found the sums finite
         self.steady = False  # whether the ranks' metadata is sent in the last bucket, not ahead of the gradients
         self.failure: CollectiveError | None = None  # of an all-reduce that a hook started
         self.step: Step | None = None  # the hooks send buckets only while this is set
@@ -114,7 +117,7 @@ class Reducer:
     def _make_buckets(self) -> None:
         options, parts = self._options, list(buckets(self.trained, self._options.bucket_bytes))
         end = parts.pop() if parts and parts[-1][0].dtype in _EXACT else []
-        said = {"size": self._group.size, "width": len(Row._fields) + options.report_width, "flags": self._flags}
+        said = {"size": self._group.size, "width": len(Row._fields) + options.report_width, "flags": self._flags + 1}
         like = end[0] if end else torch.zeros((), device=options.device)
         make = partial(Bucket, dtype=options.dtype, lend=options.pool.lend)
         first = [make(part, like=part[0]) for part in parts]
@@ -216,7 +219,7 @@ class Reducer:
         self._next += 1
         bucket.start(self._group, weight / whole)
 
-    def start_rest(self, row: Row, report: list[float], moved: list[bool]) -> None:
+    def start_rest(self, row: Row, report: list[Number], moved: list[bool] | Tensor) -> None:
         """Starts the all-reduce of the buckets that no hook has sent, with this rank's metadata in the last one.
 
         Call it only if `steady` is true. Otherwise the metadata is exchanged first, and `all_reduce` is used.
@@ -236,7 +239,10 @@ class Reducer:
         row = row._replace(has_gradient=some, again=row.again or stale or (some and not whole))
         self._row = row
         assert self._attachment is not None
-        self._attachment.write((*row, *report), [*present, *moved])
+        known = [False] * len(moved) if isinstance(moved, Tensor) else moved
+        self._attachment.write((*row, *report), [*present, *known, False])  # the last flag is for `finish`
+        if isinstance(moved, Tensor):
+            self._attachment.put_flags(len(present), moved)
         for number in range(self._next, len(self.buckets)):
             if some and not row.again:
                 self._start(weight, whole)
@@ -244,18 +250,27 @@ class Reducer:
                 self._options.on_bucket(number)
                 self.buckets[number].start_without(self._group)
 
-    def finish(self) -> tuple[list[Row], list[Sequence[float]], list[bool]]:
+    def finish(self, drain: Callable[[], None], *, check: bool) -> tuple[list[Row], list[Sequence[float]], list[bool]]:
         """Waits for the all-reduce of all buckets, and returns the metadata that came in the last one.
 
         That is each rank's `Row`, each rank's numbers of `Step.report`, and the flags: for each trained parameter
         whether any rank has a gradient, and then for each model buffer whether any rank has changed it.
+
+        Args:
+            drain: Waits for this rank's backward pass. It is called once all work of the GPU is queued.
+            check: Whether to set `is_finite`, if the GPU can check the sums within this same wait.
         """
+        assert self._attachment is not None
+        if check := check and self._options.dtype is None and self._group.order_stream():
+            norm = get_total_norm([bucket.flat_sums() for bucket in self.buckets])
+            self._attachment.put_flags(self._flags, norm.isfinite())
+        drain()
         if self._group.may_be_stale:
             self._group.finish_unconfirmed()  # an ordinary step needs no `confirm`, which costs a collective
         else:
             self._group.finish()
-        assert self._attachment is not None
         numbers, flags = self._attachment.read()
+        self.is_finite = flags.pop() and check
         width = len(Row._fields)
         rows = [Row._make(each[:width]) for each in numbers]
         if self._group.may_be_stale and not (rows[self._group.index] == self._row and is_plain_update(rows)):
@@ -269,6 +284,7 @@ class Reducer:
         steps in which the metadata was exchanged beforehand (`steady` is false). A group of one rank only calls
         `on_bucket(0)`, and makes no buckets.
         """
+        self.is_finite = False
         if self._group.size == 1:
             self._options.on_bucket(0)
             return

@@ -81,6 +81,12 @@ def waited_with_a_slow_gpu():
         def synchronize(self):
             clock[0] += 1000
 
+        def query(self):
+            return False
+
+        def record_event(self):
+            return self
+
     torch.fakegpu.current_stream = lambda device: Stream()
     monotonic = time.monotonic
     with coxless.join_from_env(min_ranks=2) as crew:

@@ -30,6 +30,12 @@ class Stream:
         while self.queue:
             self.queue.pop()()
 
+    def query(self):
+        return not self.queue
+
+    def record_event(self):
+        return self
+
     def wait_stream(self, other):
         other.synchronize()
 

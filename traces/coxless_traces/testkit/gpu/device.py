@@ -227,7 +227,8 @@ class _Module:
             _selected.device = before
 
     def current_stream(self, device: object = None) -> Any:
-        return SimpleNamespace(synchronize=type(None))  # operators have ended when they return
+        idle = SimpleNamespace(synchronize=type(None), query=lambda: True)  # operators have ended when they return
+        return SimpleNamespace(**vars(idle), record_event=lambda: idle)
 
     def manual_seed_all(self, seed: int) -> None:
         self.seed = seed
