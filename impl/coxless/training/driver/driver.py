@@ -26,6 +26,7 @@ from coxless.training.driver.attempt import Attempt
 from coxless.training.driver.context import CALLS, FLUSH, Context
 from coxless.training.driver.journal import scalars
 from coxless.training.driver.recorded_events import RecordedEvents
+from coxless.training.group.streams import sticky_error
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Ballot, Event, Kind, Need, Phase, Waiting
 from coxless.training.machine.steps import may_checkpoint
@@ -324,6 +325,8 @@ class Driver(Context):
         return False
 
     def _note_failure(self, error: CollectiveError) -> None:
+        if (fatal := sticky_error(self.state.device)) is not None:  # no retry could work in this process
+            raise fatal from error
         iteration = self.crew.iteration
         reason = f"{error} (after {time.monotonic() - self.since:.1f} s)"
         self.budget.failed_here(self.state.position, iteration, reason)

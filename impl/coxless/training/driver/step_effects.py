@@ -10,10 +10,12 @@ from coxless.errors import (
     CollectiveError,
     NoProgressError,
 )
+from coxless.training.cuda_graphs import refuse_replays, refuse_static_gradients
 from coxless.training.driver.attempt import Attempt
 from coxless.training.driver.context import FLUSH, Context
 from coxless.training.driver.journal import Entry, scalars
 from coxless.training.driver.shard_attempt import ShardAttempt
+from coxless.training.group.streams import sticky_error
 from coxless.training.machine import state as machine
 from coxless.training.machine.restore import Ending
 from coxless.training.machine.state import Ballot, Event, Kind
@@ -41,6 +43,8 @@ def begin(context: Context) -> Event:
     state = context.state
     if context.machine.ballot is Ballot.UNUSED:
         context.count_attempt()
+    if not context.trained:
+        refuse_static_gradients(state.parameters())
     drop_gradients(state.optimizer)
     if digest := due_digest(context):  # before the forward pass changes the buffers
         _check_weights(context, kind_of(digest) & WHOLE)
@@ -89,6 +93,8 @@ def reduce(context: Context) -> Event:
         _warn_of_lost_changes(context)
     if update.total > 0:
         context.body_guard.check_gradients()
+    if update.empty:
+        refuse_replays(context.state.device)
     scaled = context.state.scaler is not None and context.state.scaler.scaler.is_enabled()
     checks = update.total > 0 and context.policy.check_finite and not scaled
     if not attempt.conclude(not checks or context.participants.averager.finite()):
@@ -156,6 +162,10 @@ def roll_back(context: Context) -> Event:
     context.state.optimizer.zero_grad()
     if context.attempt is not None:
         context.attempt.pending_buffers.hide()
+    context.snapshot.weights.forget_layout()
+    if sticky_error(context.state.device) is not None:  # the state there is lost, and each copy would raise again
+        context.feed(machine.Loading())
+        return machine.Done()
     has_ended = context.attempt is not None and context.attempt.has_ended
     if changes := context.snapshot.changes(lasting=has_ended):
         context.undone = (context.machine.call, context.state.position), changes
@@ -231,6 +241,7 @@ def complete(context: Context) -> Event:
     if not context.broke:
         context.keep_final()
     context.seed("after", now.call + 1)
+    context.snapshot.weights.forget_layout()
     if now.stopped:  # peers may still need the group for a collective that has finished here
         context.participants.drop_averager()
     else:
