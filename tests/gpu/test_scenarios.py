@@ -3,6 +3,7 @@
 scripts/saboteur.py has the faults, and scripts/scenario.py the options.
 """
 
+import re
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import cache
@@ -118,8 +119,8 @@ def test_the_others_go_on_without_a_victim_and_then_with_it(job, name):
 def test_a_rank_with_a_dead_context_exits_by_itself_and_names_the_assert(job):
     assert "rank_hung" not in [each["event"] for each in job.events]
     for struck in job.noted("struck"):
-        own = [line for line in job.log.splitlines() if line.startswith(f"[rank {struck['rank']}]")]
-        assert any("device-side assert" in line for line in own)
+        # The kernel's own message counts too, since the first error may be one of cuBLAS.
+        assert re.search(rf"\[rank {struck['rank']}\].*(device-side assert|Assertion .* failed)", job.log)
         assert struck["pid"] in job.told("rank_exited", "pid")
 
 

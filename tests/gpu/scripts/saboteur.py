@@ -110,7 +110,8 @@ class Saboteur:
             self._strike()
             pairs[0, 0] = 10**6
         elif self._kind in BLOCKING_CALLS:
-            wait_until(lambda: self._have_noted("calling", self.world - 1))
+            deadline = time.monotonic() + 15  # their backward pass may be what blocks, and the test then says so
+            wait_until(lambda: self._have_noted("calling", self.world - 1) or time.monotonic() > deadline)
             time.sleep(1)
             self._strike(signal.SIGKILL)
 
