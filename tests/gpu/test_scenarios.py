@@ -191,7 +191,9 @@ def test_ten_kills_leave_no_memory_threads_or_descriptors_behind(job, survivor):
     assert len(held) == 11
     series = {what: [each[what] for each in held] for what in held[0] if all(what in each for each in held)}
     # The first kill may fill caches, and a single reading may have what is about to be closed.
-    assert {what: found for what, found in series.items() if min(found[-3:]) > max(found[1:4])} == {}
+    growth = {what: min(found[-3:]) - max(found[1:4]) for what, found in series.items()}
+    slack = {"allocated": 16 << 10}  # scalars that await the garbage collector: under a tenth of one bucket
+    assert {what: series[what] for what in series if growth[what] > slack.get(what, 0)} == {}
 
 
 @of("compiled")

@@ -8,6 +8,8 @@ import os
 import signal
 import subprocess
 import time
+from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -50,6 +52,15 @@ def usage():
     return found
 
 
+def thread_names():
+    """For the log, to tell which threads are left behind."""
+    names = Counter()
+    for each in Path("/proc/self/task").glob("*/comm"):
+        with suppress(OSError):  # it has just ended
+            names[each.read_text().strip()] += 1
+    return names
+
+
 class Saboteur:
     def __init__(self):
         self.rank, self.world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
@@ -77,7 +88,7 @@ class Saboteur:
                 self._await_victim()
             return
         if "USAGE" in os.environ and whole % CALM == CALM - 1:
-            note("usage", held=usage())
+            note("usage", held=usage(), threads=thread_names())
         self._number = whole // CALM - 1
         if whole and whole % CALM == 0 and not noted("struck", number=self._number):
             self._kind, victim = self.faults[self._number]
