@@ -1,11 +1,15 @@
 """`coxless run --sharded` makes each machine a host, unless the script's source shows savepoints."""
 
+import os
 import sys
+from unittest.mock import Mock
 
 import pytest
+import torch.distributed as dist
 from click.testing import CliRunner
 
 from coxless.cli.run_command import run
+from coxless.hosts.crew import CrewOfHosts
 from coxless.launcher.dead_marks import DeadMarker
 from coxless.launcher.rank_process import whole_environment
 from coxless.launcher.replica import Replica, ReplicaSupervisor
@@ -109,6 +113,24 @@ def test_a_line_that_makes_no_hosts_is_refused(monkeypatch, tmp_path, flags, com
     (script := tmp_path / "train.py").write_text(ON_HOSTS)
     result = CliRunner().invoke(run, ["--sharded", *flags.split(), str(script)])
     assert result.exit_code == 2 and complaint in result.output
+
+
+def test_the_ranks_of_a_replica_start_with_the_variables_that_nccl_reads_once_and_the_users_win(monkeypatch):
+    monkeypatch.delenv("NCCL_RUNTIME_CONNECT", raising=False)
+    monkeypatch.setenv("NCCL_NVLS_ENABLE", "1")
+    supervisor = ReplicaSupervisor(["true"], Replica(0, 1, "127.0.0.1:1", "job"), ranks=1)
+    variables = supervisor._place_of(0, "127.0.0.1:2")
+    assert (variables["NCCL_RUNTIME_CONNECT"], variables["NCCL_NVLS_ENABLE"]) == ("0", "1")
+
+
+def test_a_mesh_of_gpus_sets_the_variables_that_nccl_reads_once_before_it_makes_a_group(monkeypatch):
+    monkeypatch.setattr(os, "environ", {})
+    monkeypatch.setattr(dist, "init_process_group", lambda *_, **__: seen.update(os.environ))
+    monkeypatch.setattr("torch.distributed.device_mesh.init_device_mesh", Mock())
+    monkeypatch.setattr("coxless.hosts.crew.fresh_clone", lambda _: dist.HashStore())
+    seen = {}
+    CrewOfHosts.device_mesh(Mock(_size=1, _assemble=str), "cuda")
+    assert (seen["NCCL_RUNTIME_CONNECT"], seen["NCCL_NVLS_ENABLE"]) == ("0", "0")
 
 
 @pytest.mark.parametrize(("store", "interface"), [("127.0.0.1:1", "lo"), ("192.0.2.1:1", None)])

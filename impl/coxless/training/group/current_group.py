@@ -61,7 +61,8 @@ class CurrentGroup:
         self._tried = False  # whether the backend was used once
         self._lookout, self._is_calm = lookout, is_calm
         self._spares = Spares()
-        self._silence = crew.timing.heartbeat_timeout.total_seconds() if hasattr(crew, "timing") else 0.0
+        timing = getattr(getattr(crew, "local", crew), "timing", None)  # a crew of hosts has that of its host
+        self._silence = 0.0 if timing is None else timing.heartbeat_timeout.total_seconds()
 
     def meet(self, iteration: IterationLike, device: torch.device | None = None) -> EpochGroup:
         """Runs the rendezvous of an iteration's participants, and returns their new process group.
