@@ -77,6 +77,8 @@ _ENDS_ONE = (StateMismatchError, StateTransferError, SupersededError)
 _HIDES_OTHERS = (CorruptStoreError, DivergedError, OtherRunError, ReleaseMismatchError, StoreUnreachableError)
 """The errors after which this rank cannot know whether another live rank has the same state."""
 _JOINING = (Phase.VOTE, Phase.RESTORE, Phase.RENDEZVOUS, Phase.WAIT, Phase.CATCH_UP, Phase.SYNC)
+_WHILE_COPYING = (Phase.BEGIN, Phase.COMPUTE, Phase.REDUCE)
+"""The phases that a checkpoint's copy may overlap. None of them updates, rolls back or loads the state."""
 CALLS = {
     Kind.LOOP: "a training loop",
     Kind.EVALUATE: "evaluate()",
@@ -299,11 +301,14 @@ class Context(ABC):
         """Apply `event` to the training state machine, and record it for `coxless validate`. No action is performed.
 
         Also free the rollback snapshot once its step is over, and the checksums in `prepared` once they may be stale.
+        And wait for a checkpoint's copy before the state changes.
         """
         before = self.machine
         self.machine = transition(before, event)
         if before.dirty and not self.machine.dirty:
             self.snapshot.release()
+        if self.storage.saver and (self.machine.phase not in _WHILE_COPYING or isinstance(event, machine.Loading)):
+            self.storage.saver.await_copy()
         if self.prepared is not None and (isinstance(event, machine.Loading) or self.machine.phase not in _JOINING):
             self.prepared = None
         if self.recorded_events is not None and not self.recorded_events.take(self, before, event):
@@ -375,8 +380,12 @@ class Context(ABC):
         """
         state, saver = self.state, self.storage.saver
         # While updates are skipped, checkpoints of the same weights would push out those from before the divergence.
-        if saver is not None and not self.budget.is_void and saver.due(state.position, first=may_save(self.machine)):
-            saver.copy(state.position, self.checkpoint, state.structure().fixed)
+        if saver is None or self.budget.is_void:
+            return
+        if saver.due(state.position, first=may_save(self.machine)):
+            saver.copy(state.position, self.checkpoint, state.structure().fixed, overlaps=True)
+        elif self.trained:  # the optimizer has its state by now
+            saver.prepare(lambda: {} if state.device.type == "cpu" else state.state_dict())
 
     def save_at_break(self) -> None:
         """Start saving a checkpoint after a `break`. Ranks other than its writer keep a copy, in case the writer dies.

@@ -12,18 +12,17 @@ from functools import partial
 from itertools import count
 from typing import Any, NamedTuple
 
-from torch import Tensor
-
 from coxless.errors import CheckpointError
 from coxless.events import happened
 from coxless.protocol.text import printable
 from coxless.storage.backoff import pause_after
 from coxless.storage.objects import NoBucketError, Url
 from coxless.training.restart.checkpoints import Checkpoints
-from coxless.training.restart.host_copy import copy_to_host
+from coxless.training.restart.host_copy import Memory
 from coxless.training.restart.lease import Job
 from coxless.training.restart.mount import SLICE, SLOW, Errand, Mount, doing
 from coxless.training.restart.places import OutageError
+from coxless.training.restart.staging import Overlap
 from coxless.training.state.structure import Words
 
 logger = logging.getLogger(__name__)
@@ -47,7 +46,8 @@ class Copy(NamedTuple):
 
     position: int
     state: Mapping[str, Any]
-    tensors: list[Tensor]
+    overlap: Overlap | None
+    memory: Memory
     trains: Words
 
 
@@ -57,6 +57,9 @@ class Saver:
     If all ranks are killed, at most `every` updates are lost, also while a checkpoint is being written. So a checkpoint
     begins after half as many updates, and the disk has the time of the other half. A disk that needs longer holds the
     training up.
+
+    The copy from a GPU overlaps the loop body. If the body turns out to have written to a tensor meanwhile, that copy
+    is dropped and taken again at a later step, and from then on the training waits for each copy.
 
     A folder that hangs delays the training once, until that is detected. Then nothing is saved until it answers.
 
@@ -89,8 +92,15 @@ class Saver:
         self.last: Copy | None = None
         """The copy that `write_last` has taken, until it is written or the training has gone beyond it."""
         self._otherwise: Callable[[Copy], object] = lambda copy: None
-        self._spare: list[Tensor] = []
-        """The tensors of the last written copy, whose memory the next copy reuses."""
+        self._spare: Memory | None = None
+        """The memory for the next copy: that of the last written one, or from `prepare`."""
+        self._unchecked: Copy | None = None
+        """The last copy, if it has overlapped a loop body and the training has not yet seen the result of its check."""
+        self._may_overlap = True
+        self._repeats = False
+        """Whether the last copy was dropped because a loop body had written to the state."""
+        self._stride = 1
+        """By how much the last update has advanced the global step."""
         self._writing: threading.Thread | None = None
         self._saved = -1
         """The global step of the last checkpoint that was begun here, or loaded."""
@@ -211,12 +221,14 @@ class Saver:
         was_first, self._first = self._first, first
         self._drop_last_before(position)
         if not first:
-            self._spare = []
+            self._spare = None
         elif not was_first:
             self._whole = 0
             self._in_passing(partial(self._find_last_whole, position))
         again = position // self.interval > self._seen // self.interval  # an update may count as several
-        self._seen = position
+        self._stride, self._seen = max(0, position - self._seen) or self._stride, position
+        self._check_overlap(wait=first and self._is_urgent(position))
+        again |= self._repeats
         self._due = first and position not in (0, self._saved) and (self._due or again or not was_first)
         self._report()
         if trouble := self.mount.trouble():
@@ -230,23 +242,72 @@ class Saver:
     def _is_idle(self) -> bool:
         return self._writing is None or not self._writing.is_alive() or self._write_hangs()
 
-    def copy(self, position: int, state: Callable[[], Mapping[str, Any]], trains: Words) -> None:
+    def _is_urgent(self, position: int) -> bool:
+        """Whether the update after global step `position` needs a new checkpoint, as `keep_up` will find."""
+        return position + self._stride - self._whole > self._every
+
+    def _check_overlap(self, *, wait: bool) -> None:
+        """Have the last copy taken again if a loop body has spoiled it. Without `wait`, only if that is known."""
+        copy = self._unchecked
+        if copy is None or copy.overlap is None or (copy.overlap.is_exact is None and not wait):
+            return
+        self._unchecked = None
+        if copy.overlap.check():
+            return
+        logger.info(
+            "the loop body of position %d has written to the state while that was copied for a checkpoint. It is "
+            "copied again, and from now on the training waits for each copy",
+            copy.position,
+        )
+        if copy is self._copy:
+            self._copy = None
+        elif self._writing is not None:
+            self._writing.join(SLICE)  # it ends without a write
+        self._may_overlap, self._repeats, self._spare = False, True, copy.memory
+
+    def prepare(self, state: Callable[[], Mapping[str, Any]]) -> None:
+        """Begin to page-lock memory for the next copy of `state()`, if this rank is the writer and has none for it."""
+        if self._spare is not None or not self._first or self._copy or self._unchecked or self.last:
+            return
+        if not self._watchers and all(each.ended for each in self._writes) and self._spare is None:
+            self._spare = Memory()
+            with suppress(Exception):  # `copy` reports it
+                self._spare.prepare(state())
+
+    def copy(
+        self, position: int, state: Callable[[], Mapping[str, Any]], trains: Words, *, overlaps: bool = False
+    ) -> None:
         """Copy the training state to host memory, for `write` to save as a checkpoint. A failure is only logged.
 
         Args:
             position: The state's global step.
             state: Returns the state.
             trains: A description of the model and the optimizer (`Structure.fixed`), which must match at a resume.
+            overlaps: Whether a copy from a GPU may go on until `await_copy`. It may then have to be taken again.
         """
-        self._due = False
-        spare, self._spare = self._spare, []
+        self.await_copy()
+        if self._copy is not None:  # it is never written
+            self._spare, self._unchecked = self._copy.memory, None
+        self._check_overlap(wait=True)
+        self._due = self._repeats = False
+        overlaps = overlaps and self._may_overlap and not self._is_urgent(position)
+        memory, self._spare, self._copy = self._spare or Memory(), None, None
         try:
-            self._copy = Copy(position, *copy_to_host(state(), spare), trains)
+            self._copy = Copy(position, *memory.copy(state(), overlaps=overlaps), memory, trains)
         except Exception as error:  # noqa: BLE001  (no memory is left, or a part of the state cannot be saved)
-            self._copy = None
             self._fail(position, _first_line(error))
         else:
-            self.checkpoints.lease.size = sum(each.nbytes for each in self._copy.tensors)
+            self.checkpoints.lease.size = memory.size
+            self._unchecked = self._copy if self._copy.overlap else None
+
+    def await_copy(self) -> None:
+        """Wait until a copy from a GPU has ended, so that the state may change. One that has failed is dropped."""
+        if (copy := self._copy) is not None and copy.overlap is not None:
+            try:
+                copy.overlap.wait()
+            except RuntimeError as error:
+                self._copy = self._unchecked = None
+                self._fail(copy.position, _first_line(error))
 
     def write_last(self, position: int, otherwise: Callable[[Copy], object] = lambda copy: None) -> None:
         """Start a background write of the state that `copy` took, and keep that copy for `retry` until it is written.
@@ -266,6 +327,7 @@ class Saver:
 
         An earlier write finishes first, unless it hangs.
         """
+        self.await_copy()
         copy, self._copy = self._copy, None
         if copy is None or copy.position == self._written:
             return
@@ -354,7 +416,7 @@ class Saver:
                 logger.warning(
                     "waiting until the checkpoint of position %d is written to %s", self._saved, self._folder
                 )
-        self._spare = []
+        self._spare = None
         self._report()
         return self.unsaved_position is None
 
@@ -391,9 +453,10 @@ class Saver:
             self._release()
 
     def _watch(self, copy: Copy, before: threading.Thread | None, token: object) -> None:
-        self._await_write(copy, before)
-        if (last := self.last) is not None and last.position == copy.position:
-            self._otherwise(last)
+        if copy.overlap is None or copy.overlap.check():
+            self._await_write(copy, before)
+            if (last := self.last) is not None and last.position == copy.position:
+                self._otherwise(last)
         self._watchers.discard(token)
         if not self._watchers:
             self._release()
@@ -432,7 +495,7 @@ class Saver:
             self._is_refused = _is_refusal(error)
             self._fail(copy.position, _first_line(error))
         else:
-            self._whole, self._spare = max(self._whole, copy.position), copy.tensors
+            self._whole, self._spare = max(self._whole, copy.position), copy.memory
             if copy.position == self._saved:
                 self._written = copy.position
             if self.unsaved_position is None:

@@ -179,8 +179,13 @@ class ShardSaver(Saver):
         self._pending = position if all(due for due, *_ in said) else None
         return self._pending is not None
 
-    def copy(self, position: int, state: Callable[[], Mapping[str, Any]], trains: Words) -> None:
-        """Copy this rank's shard to host memory for a checkpoint, as `Saver.copy` does."""
+    def copy(
+        self, position: int, state: Callable[[], Mapping[str, Any]], trains: Words, *, overlaps: bool = False
+    ) -> None:
+        """Copy this rank's shard to host memory for a checkpoint, as `Saver.copy` does.
+
+        It never overlaps the loop body, since one shard alone could not be taken again at a later step.
+        """
         super().copy(position, state, trains)
         if self._copy is None:  # it has failed here alone, and `due` has to give the same answer on all ranks
             self._saved = position

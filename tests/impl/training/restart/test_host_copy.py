@@ -5,17 +5,18 @@ import threading
 import torch
 
 from coxless.training.restart.checkpoints import Checkpoints
-from coxless.training.restart.host_copy import copy_to_host
+from coxless.training.restart.host_copy import Memory
 from coxless.training.restart.saver import THREAD, Saver
 
 
 def test_a_copy_takes_the_memory_that_fits_and_keeps_tied_tensors_one():
     tied, spare = torch.arange(6.0).view(2, 3).t(), [torch.zeros(3, 2), torch.zeros(4), torch.zeros(5)]
     fits, state = spare[0], {"a": tied, "b": tied, "c": torch.arange(4), "d": tied + 1}
-    copy, tensors = copy_to_host(state, spare)
+    memory = Memory(spare)
+    copy, overlap = memory.copy(state)
     torch.testing.assert_close(copy, state)
     assert copy["a"] is copy["b"] is fits
-    assert (len(tensors), spare) == (3, [])
+    assert (len(memory.tensors), spare, overlap) == (3, [], None)
 
 
 def test_a_checkpoint_takes_the_memory_of_the_last_one_only_once_that_is_written(tmp_path, monkeypatch):

@@ -16,6 +16,7 @@ LOOPS = "impl/training/loops/test_loops.py::"
 OBJECTS = "impl/training/restart/test_objects.py::"
 REPLACED = "impl/training/state/test_replaced.py::"
 RESTART = "impl/training/restart/test_restart.py::"
+STAGING = "impl/training/restart/test_staging.py::"
 STATE_AS_NUMBERS = "impl/training/state/test_state_as_numbers.py::"
 STATE_TRANSFER = "impl/training/state/test_state_transfer.py::"
 TERMINATION = "impl/training/restart/test_termination.py::"
@@ -452,8 +453,25 @@ FAULTS: tuple[Fault, ...] = (
         "self._otherwise(last)", "pass",
         "a last write that fails after a break is only logged",
         (f"{LAST}test_under_a_launcher_a_failed_last_write_is_rescued_and_fails_the_job",)),
+    # --- training.restart.staging
+    Fault("training.restart.saver:Saver._watch",
+        "copy.overlap is None or copy.overlap.check()", "True",
+        "a checkpoint has what the loop body wrote while it was copied from the GPU",
+        (f"{STAGING}test_a_copy_that_the_body_has_spoiled_is_taken_again_and_no_later_one_overlaps",)),
+    Fault("training.restart.saver:Saver.due",
+        "first and self._is_urgent(position)", "False",
+        "a spoiled copy that is found late leaves more than `every` updates unsaved",
+        (f"{STAGING}test_a_spoiled_copy_that_is_found_late_costs_no_more_updates_than_were_allowed",)),
+    Fault("training.restart.saver:Saver.copy",
+        "self._check_overlap(wait=True)", "pass",
+        "the checkpoint after a break is left to a copy that is spoiled",
+        (f"{STAGING}test_a_break_saves_its_step_although_the_periodic_copy_of_that_step_is_spoiled",)),
+    Fault("training.driver.context:Context.feed",
+        "self.storage.saver.await_copy()", "pass",
+        "a load spoils the copy for a checkpoint",
+        (f"{STAGING}test_a_load_waits_for_the_copy",)),
     # --- training.restart.saver
-    Fault("training.restart.host_copy:copy_to_host",
+    Fault("training.restart.host_copy:Memory._copy_blocking",
         "copies[key].copy_(each)", "copies[key] = each",
         "a checkpoint is a mixture of several positions",
         (f"{RESTART}test_what_is_saved_is_one_position_and_the_training_does_not_wait_for_the_disk",)),
