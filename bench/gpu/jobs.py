@@ -73,6 +73,9 @@ class Job:
         self.ranks.append((process, os.fdopen(mine), log))
 
     def send(self, *order: object) -> None:
+        if (self.place.system, self.place.size) in self.run.hung:
+            self.has_failed = True
+            self.end()
         for process, _, _ in self.ranks:
             with suppress(BrokenPipeError):  # `answers` reports it
                 print(json.dumps(order), file=process.stdin, flush=True)
