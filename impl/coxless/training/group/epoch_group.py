@@ -598,7 +598,7 @@ def open_group(
                         opened.pop_all()
                     # The backend may use its store as long as it lives. An EtcdStore does not close itself.
                     weakref.finalize(new, background.call, opened.pop_all().close).atexit = False
-                    made.append(group := wrap(new))
+                    made.append(group := wrap(backend=new))
                     if left.is_set():
                         group.close()
                 if not group.closed:

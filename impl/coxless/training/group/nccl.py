@@ -121,11 +121,12 @@ def make_nccl(store: Store, rank: int, size: int, timeout: timedelta) -> Any:
     if not torch.cuda.is_available():
         raise ValueError('the backend is "nccl", and this process sees no GPU: give it one, or take "gloo"')
     device, options = torch.device("cuda", torch.cuda.current_device()), dist.ProcessGroupNCCL.Options()
+    is_nccl2 = dist.ProcessGroupNCCL is getattr(dist, "ProcessGroupNCCL2", None)
     limit = min(timeout.total_seconds(), _await_all(store, rank, size))
     set_timeout(options, timedelta(seconds=limit))
     with abortable(), _limit.attempt(limit) if size > 1 else nullcontext():  # one rank shows nothing of the network
         options.config.blocking = int(variable(_NONBLOCKING, os.environ) == "0")
-        if dist.ProcessGroupNCCL is getattr(dist, "ProcessGroupNCCL2", None):
+        if is_nccl2:
             backend = dist.ProcessGroupNCCL(store, rank, size, options, device)
         else:
             backend = dist.ProcessGroupNCCL(store, rank, size, options)
