@@ -24,8 +24,9 @@ class Layer(nn.Module):  # type: ignore[misc]
         self.perceptron = nn.Sequential(nn.LayerNorm(width), *hidden)
 
     def forward(self, stream: Tensor) -> Tensor:
-        heads = [part.unflatten(-1, (-1, HEAD)).transpose(1, 2) for part in self.inputs(stream).chunk(3, dim=-1)]
-        attended = functional.scaled_dot_product_attention(*heads, is_causal=True)
+        parts = self.inputs(stream).chunk(3, dim=-1)
+        query, key, value = [part.unflatten(-1, (-1, HEAD)).transpose(1, 2) for part in parts]
+        attended = functional.scaled_dot_product_attention(query, key, value, is_causal=True)
         stream = stream + self.output(attended.transpose(1, 2).reshape(stream.shape))
         return stream + self.perceptron(stream)
 

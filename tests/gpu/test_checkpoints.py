@@ -29,7 +29,7 @@ def test_a_rank_with_a_dead_context_ends_at_once_with_its_own_error_and_resumes_
     failed, finished = job.told("rank_exited", "time")
     usual_exit = finished - job.noted("state")[-1]["time"]
     assert failed - job.noted("asserts")[0]["time"] < usual_exit + 10
-    assert job.told("checkpoint_loaded", "position") == [9]
+    assert job.told("checkpoint_loaded", "position") in ([9], [12])  # the copy of 12 may end before the assert
 
 
 @pytest.mark.real_gpu
