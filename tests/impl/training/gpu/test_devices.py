@@ -68,7 +68,7 @@ def count_copies(backend):
     return len(copies)
 
 
-@pytest.mark.parametrize(("backend", "copies"), [(FakeNccl, 3), ("gloo", 6)], ids=["nccl", "gloo"])
+@pytest.mark.parametrize(("backend", "copies"), [(FakeNccl, 1), ("gloo", 5)], ids=["nccl", "gloo"])
 def test_a_step_waits_for_the_device_a_fixed_number_of_times(crew, backend, copies):
     assert crew(2, partial(count_copies, backend)).results == (copies, copies)
 

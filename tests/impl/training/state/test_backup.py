@@ -38,7 +38,7 @@ def test_each_step_is_rolled_back_to_its_own_beginning(changed):
         change(held[changed])
         assert backup.has_changes() == bool(held[changed].numel())
         backup.restore()
-        assert all(map(torch.equal, held, expected)) and held[3].stride() == strides
+        assert all(map(torch.equal, held, expected, strict=True)) and held[3].stride() == strides
         backup.release()
         change(held[changed])  # as an optimizer does
 

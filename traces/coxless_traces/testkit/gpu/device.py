@@ -8,7 +8,6 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
-from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -196,6 +195,22 @@ def _library() -> Any:
     return torch.library.Library("aten", "IMPL")
 
 
+class _Stream:
+    """The only stream, and each event on it. Operators have ended when they return, so it is always idle."""
+
+    def synchronize(self) -> None:
+        pass
+
+    def query(self) -> bool:
+        return True
+
+    def record_event(self) -> _Stream:
+        return self
+
+
+_STREAM = _Stream()
+
+
 class _Module:
     """`torch.fakegpu`, the counterpart of `torch.cuda`. Random numbers come from the CPU's generator."""
 
@@ -227,8 +242,7 @@ class _Module:
             _selected.device = before
 
     def current_stream(self, device: object = None) -> Any:
-        idle = SimpleNamespace(synchronize=type(None), query=lambda: True)  # operators have ended when they return
-        return SimpleNamespace(**vars(idle), record_event=lambda: idle)
+        return _STREAM
 
     def manual_seed_all(self, seed: int) -> None:
         self.seed = seed
