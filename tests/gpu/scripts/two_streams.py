@@ -13,6 +13,7 @@ import torch
 from harness import on_stand_in, report, stand_in, strike, track
 from torch import nn
 
+from coxless._internal import page_lock
 from coxless.savepoints import frozen
 from coxless.savepoints.rank.client import devices
 
@@ -25,13 +26,13 @@ def synchronize_unless_left_out(those, synchronize=devices.synchronize):
 def lock_in_an_hour(lock, acquire=devices.PageLock.acquire):
     """By the clock of its thread, so that a pause that includes it stands out."""
     locked_by.append(threading.current_thread().name)
-    acquire(lock)
+    return acquire(lock)
 
 
 locked_by, clock = [], time.perf_counter
 time.perf_counter = lambda: clock() + 3600 * locked_by.count(threading.current_thread().name)
 devices.synchronize, devices.PageLock.acquire = synchronize_unless_left_out, lock_in_an_hour
-devices.PIECE, frozen.SMALLEST_BASE = 48 << 10, 1  # so that copies span pieces, and frozen weights are kept apart
+page_lock.PIECE, frozen.SMALLEST_BASE = 48 << 10, 1  # so that copies span pieces, and frozen weights are kept apart
 
 model = nn.Module()
 model.increment = nn.Parameter(torch.arange(40_000.0, device="cuda").view(200, 200), requires_grad=False)

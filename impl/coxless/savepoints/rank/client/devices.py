@@ -7,22 +7,19 @@ that the log reports leaves out the first wait, the page-locking and the one cop
 
 import logging
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
-from typing import Any
+from contextlib import contextmanager
 
 import torch
-from torch import Tensor
+
+from coxless._internal.page_lock import PageLock, module_of
 
 logger = logging.getLogger("coxless.tracking.client.devices")
-
-PIECE = 256 << 20
-"""Bytes that one call page-locks. It holds a lock of the driver, and some kernels refuse more than 2 GB."""
 
 
 def synchronize(devices: Iterable[torch.device]) -> None:
     """Wait for all streams of these devices."""
     for device in devices:
-        if hasattr(module := _module_of(device), "synchronize"):
+        if hasattr(module := module_of(device), "synchronize"):
             module.synchronize(device)
 
 
@@ -39,50 +36,9 @@ def between_synchronizations(devices: Iterable[torch.device]) -> Iterator[None]:
     synchronize(used)
 
 
-def _module_of(device: torch.device) -> Any:
-    return getattr(torch, device.type, None)
-
-
-class PageLock:
-    """Page-locks host memory for a CUDA device, as far as it can. Copies work without, only slower."""
-
-    def __init__(self, memory: Tensor, device: torch.device) -> None:
-        self._memory, self._device = memory, device
-        self._module = _module_of(device)
-        self._locked: list[int] = []
-
-    def acquire(self) -> None:
-        """Lock the pages, from any thread. A failure is logged."""
-        if not hasattr(self._module, "cudart"):
-            return
-        with self._module.device(self._device):  # else a new thread would make a context on GPU 0
-            for piece in self._memory.split(PIECE):
-                if code := int(self._module.cudart().cudaHostRegister(piece.data_ptr(), len(piece), 0)):
-                    logger.warning(
-                        "only %d of the %d MiB of a savepoint's slot can be page-locked for %s (cudaHostRegister gives "
-                        "error %d), so savepoints pause the training for longer. Check 'ulimit -l' and the free memory",
-                        *(len(self._locked) * PIECE >> 20, len(self._memory) >> 20, self._device, code),
-                    )
-                    with suppress(RuntimeError):  # else this thread's next kernel would report that error
-                        torch.ones(1, device=self._device)
-                    return
-                self._locked.append(piece.data_ptr())
-
-    def release(self) -> None:
-        """Unlock the pages. They must not be unmapped before."""
-        while self._locked:
-            with self._module.device(self._device):
-                self._module.cudart().cudaHostUnregister(self._locked.pop())
-
-    def copy(self, room: Tensor, source: Tensor) -> None:
-        """Begin a copy from a device into a dense view of the memory. It is complete after `synchronize`."""
-        offset = room.storage_offset() * room.element_size()
-        if not self._locked or offset % PIECE + room.nbytes <= PIECE:
-            room.copy_(source, non_blocking=bool(self._locked))
-        elif source.stride() != room.stride():
-            room.copy_(source.cpu())
-        else:  # CUDA refuses a copy that spans two registered ranges
-            cuts = [each // room.element_size() for each in range(PIECE - offset % PIECE, room.nbytes, PIECE)]
-            flats = (each.as_strided((each.numel(),), (1,)).tensor_split(cuts) for each in (room, source))
-            for target, piece in zip(*flats, strict=True):
-                target.copy_(piece, non_blocking=True)
+def lock(page_lock: PageLock) -> None:
+    """Lock a slot's pages, from any thread. A failure is logged."""
+    if failure := page_lock.acquire():
+        logger.warning(
+            "%s, so savepoints pause the training for longer. Check 'ulimit -l' and the free memory", failure
+        )

@@ -11,6 +11,7 @@ import torch
 import xxhash
 from torch import Tensor
 
+from coxless._internal.page_lock import PageLock
 from coxless._internal.pytorch.dtensors import local
 from coxless._internal.trees.digests import separate_digests, weights_digest
 from coxless.savepoints import slots, trees
@@ -142,7 +143,7 @@ class Mapped:
         with torch.inference_mode(False):
             self.bytes: Tensor = torch.frombuffer(self.memory, dtype=torch.uint8)
         self._may_pin, self._is_touched, self._preparing = pin, False, threading.Lock()
-        self._page_lock: devices.PageLock | None = None
+        self._page_lock: PageLock | None = None
         self._typed: dict[str, Tensor] = {}
         self._rooms: list[tuple[Stored, Tensor]] = []
 
@@ -161,8 +162,8 @@ class Mapped:
                 for start in range(0, len(pages), _PIECE):
                     np.maximum.reduce(pages[start : start + _PIECE : mmap.PAGESIZE])
             if self._may_pin and device is not None and self._page_lock is None:
-                self._page_lock = devices.PageLock(self.bytes, device)
-                self._page_lock.acquire()
+                self._page_lock = PageLock(self.bytes, device)
+                devices.lock(self._page_lock)
 
     def rooms(self, tensors: list[Stored]) -> list[Tensor]:
         """Where each tensor goes. The views of the last call are used again."""
