@@ -163,6 +163,7 @@ ncclResult_t ncclCommAbort(ncclComm_t comm) {
   if (!comm) return ncclSuccess;
   comm->check_use(__func__);
   comm->is_freed = comm->is_aborted = true;
+  comm->last_operation.poll();  // what is queued runs now
   std::this_thread::sleep_for(ABORT_TIME);
   return ncclSuccess;
 }

@@ -24,8 +24,8 @@ void Position::wait() const {
 
 Position Stream::enqueue(std::function<void()> work, std::function<bool()> peer_waits) {
   std::lock_guard lock(mutex_);
-  // torch makes 128 streams for each device, and uses few of them.
-  if (enqueued_ == 0) std::thread(&Stream::serve, this).detach();
+  // Only a stream with work has a thread: each process group takes a new stream, and a real one costs no thread.
+  if (enqueued_ == completed_) std::thread(&Stream::serve, this).detach();
   if (peer_waits) wake_worker_.notify_one();
   queue_.push_back({std::move(work), std::move(peer_waits)});
   return {this, ++enqueued_};
@@ -57,7 +57,7 @@ void Stream::wait_for_demand(std::unique_lock<std::mutex>& lock) {
 
 void Stream::serve() {
   std::unique_lock lock(mutex_);
-  while (true) {
+  while (completed_ < enqueued_) {
     wait_for_demand(lock);
     auto work = std::move(queue_.front().work);
     queue_.pop_front();
