@@ -14,12 +14,14 @@ import sys
 import tarfile
 import tempfile
 from collections import defaultdict
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+import psutil
 from torch.distributed import TCPStore
 
-from coxless.launcher.failover.board import BEAT
+from coxless.launcher.failover.board import BEAT, TERM
 from coxless.launcher.records import IDENTITY
 from coxless.stores.server import start_server
 from tests.project.tiers.polling import until
@@ -104,12 +106,17 @@ def capture_program(script: Path, work: Path, environment: dict[str, str]) -> No
     running.result_of(script).write_text(json.dumps(stored) + "\n")
 
 
-def records_of_a_job(endpoint: str) -> dict[str, str]:
-    """The records in which launchers name their job, without the prefix of the run. Empty until all are there."""
+def free_endpoint() -> str:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        return f"127.0.0.1:{free.getsockname()[1]}"
+
+
+def records_of_a_job(endpoint: str, names: tuple[str, ...] = IDENTITIES) -> dict[str, str]:
+    """These records of a store, without the prefix of the run. Empty until all are there."""
     host, port = endpoint.split(":")
     store = TCPStore(host, int(port))
-    found = {name: store.get(key).decode() for key in store.list_keys() for name in IDENTITIES if key.endswith(name)}
-    return found if len(found) == len(IDENTITIES) else {}
+    found = {name: store.get(key).decode() for key in store.list_keys() for name in names if key.endswith(name)}
+    return found if len(found) == len(names) else {}
 
 
 def capture_killed_job(script: Path, work: Path, environment: dict[str, str]) -> None:
@@ -121,8 +128,7 @@ def capture_killed_job(script: Path, work: Path, environment: dict[str, str]) ->
         running.launch(script, work, environment | {"FAIL_AFTER": str(updates)}, "--savepoint-every=1", code=1)
         for losses in work.glob("losses*.txt"):
             losses.unlink()
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        endpoint = f"127.0.0.1:{free.getsockname()[1]}"
+    endpoint = free_endpoint()
     line = f"--nnodes=2 --nproc-per-node=1 --rdzv-endpoint={endpoint} --checkpoint={running.CHECKPOINTS}"
     line += " --resume-from=5 --savepoint-every=1"
     folder = work / running.CHECKPOINTS
@@ -186,6 +192,51 @@ def capture_leased_folder(archive: Path, work: Path, environment: dict[str, str]
             files.add(work / name, name)
 
 
+@contextmanager
+def machines(count: int, line: list[str], work: Path, environment: dict[str, str]) -> Iterator[list[subprocess.Popen]]:
+    """The launchers of a job in the new folder `work`, with their output in `log`. The first runs the store."""
+    work.mkdir()
+    words = [sys.executable, "-m", "coxless", "run", f"--rdzv-endpoint={free_endpoint()}"]
+    with ExitStack() as stack:
+        log, launchers = stack.enter_context((work / "log").open("a")), []
+        for node in range(count):
+            options = {"cwd": work, "env": environment, "stdout": log, "stderr": log}
+            launchers.append(stack.enter_context(subprocess.Popen([*words, f"--node-rank={node}", *line], **options)))
+            stack.callback(launchers[-1].kill)
+            until(lambda: "the store started" in (work / "log").read_text())  # any launcher here could take the port
+        yield launchers
+
+
+def capture_sharded_folder(archive: Path, work: Path, environment: dict[str, str]) -> None:
+    """Store the checkpoint folder of two replicas of `DataParallel`, each under FSDP2 on two ranks."""
+    line = ["--sharded", "--nnodes=2", "--nproc-per-node=2", str(HERE / "sharded_job.py"), str(UPDATES)]
+    with machines(2, line, work, environment) as launchers:
+        assert [each.wait() for each in launchers] == [0, 0], (work / "log").read_text()
+    with tarfile.open(archive, "w:xz") as files:
+        files.add(work / running.CHECKPOINTS, running.CHECKPOINTS)
+
+
+def capture_moved_store(folder: Path, work: Path, environment: dict[str, str]) -> None:
+    """Store the recording of three machines that lose the one with the store, and the term in their new store."""
+    line = ["--nnodes=2:3", "--nproc-per-node=1", str(HERE / "moving_job.py")]
+    log = (work / "log").read_text
+    with machines(3, line, work, environment | {"COXLESS_TRACE": "recording"}) as (first, *others):
+        until(lambda: len(list(work.glob("at-start.*"))) == 3, log)
+        (work / "past-start").touch()
+        until(lambda: len(list(work.glob("at-2.*"))) == 3, log)
+        for process in (first, *psutil.Process(first.pid).children(recursive=True)):
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+        (work / "past-2").touch()
+        until(lambda: len(list(work.glob("at-4.*"))) == 2, log)
+        records = records_of_a_job(re.findall(r"store has moved to (\S+)", log())[-1], (TERM, BEAT))
+        (work / "past-4").touch()
+        assert records and [each.wait() for each in others] == [0, 0], log()
+    (folder / "moved_store.json").write_text(json.dumps(records, indent=1) + "\n")
+    with tarfile.open(folder / "moved_recording.tar.xz", "w:xz") as files:
+        files.add(work / "recording", "recording")
+
+
 def capture(commit, tree):
     folder = HERE / commit
     folder.mkdir()
@@ -210,6 +261,8 @@ def capture(commit, tree):
     capture_counterexamples(folder / "savepoint_traces.tar.xz", tree / "counterexamples", environment)
     capture_own_code(folder / "own_code.tar.xz", tree / "examples/own_code", environment)
     capture_leased_folder(folder / "leased_folder.tar.xz", tree / "leased", environment)
+    capture_sharded_folder(folder / "sharded_folder.tar.xz", tree / "sharded", environment)
+    capture_moved_store(folder, tree / "moved", environment)
     capture_programs(folder, tree / "out", environment)
 
 

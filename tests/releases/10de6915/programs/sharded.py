@@ -1,0 +1,35 @@
+"""FSDP2 under `@coxless.elastic`, for `coxless run --sharded`."""
+
+import os
+
+import coxless
+
+# isort: split
+import torch.distributed as dist
+from common import BATCH, EPOCHS, SAVING, Model, X, finish, optimizer_of
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.utils.data import DataLoader, DistributedSampler
+
+
+@coxless.elastic(**SAVING)
+def main() -> None:
+    dist.init_process_group("gloo")
+    shards = int(os.environ["LOCAL_WORLD_SIZE"])
+    mesh = init_device_mesh("cpu", (dist.get_world_size() // shards, shards), mesh_dim_names=("replicate", "shard"))
+    model = Model(batch_norm=False)
+    for part in model.first, model.last, model:
+        fully_shard(part, mesh=mesh)
+    optimizer, scheduler = optimizer_of(model)
+    loader = DataLoader(X, BATCH, sampler=DistributedSampler(X))
+    for epoch in coxless.track(model, optimizer, scheduler, loader).range(EPOCHS):
+        loader.sampler.set_epoch(epoch)
+        for x in loader:
+            model(x).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        scheduler.step()
+    finish({name: shard.full_tensor() for name, shard in model.state_dict().items()})
+
+
+main()
