@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 from click.testing import CliRunner
+from packaging.version import Version
 from torch.distributed import HashStore
 
 import coxless_deprecated as deprecated
@@ -22,7 +23,7 @@ from coxless.protocol import Phase, RankState
 from coxless.training import DataParallel
 from tests.impl.training.ranks import Crew, Harbour, together, with_groups
 from tests.project.docs.test_code_blocks import blocks
-from tests.releases import RELEASES, interface
+from tests.releases import RELEASES, interface, version_of
 
 PYPROJECT = Path(__file__).parents[2] / "pyproject.toml"
 RELEASES_DISAGREE = {
@@ -34,6 +35,8 @@ RELEASES_DISAGREE = {
         "coxless.training.average_gradients: bucket_bytes has another default",
     ]
 }
+BACKEND_FOLLOWS_THE_DEVICE = "coxless.training.DataParallel: backend has another default"
+"""Releases before 0.9.0 gave Gloo to a model on a GPU: see CHANGELOG.md."""
 
 
 @pytest.mark.slow
@@ -42,7 +45,8 @@ def test_every_name_argument_command_and_extra_of_a_release_is_still_there(relea
     released = json.loads((release / "interface.json").read_text())
     assert len(released) > 300
     today = interface.describe([entry for entry in released if entry.replace(".", "").isidentifier()], PYPROJECT)
-    assert list(interface.breaks(released, today)) == RELEASES_DISAGREE.get(release.name, [])
+    meant = [BACKEND_FOLLOWS_THE_DEVICE] * (Version(version_of(release)) < Version("0.9.0"))
+    assert sorted(interface.breaks(released, today)) == sorted(meant + RELEASES_DISAGREE.get(release.name, []))
 
 
 @pytest.mark.parametrize(
