@@ -348,7 +348,7 @@ class EpochGroup:
         Set `last` if the process may exit next. An idle group is then freed at once, since a background thread that is
         inside torch at the exit would crash the process.
         """
-        self._closed = True
+        self._closed, self._tokens = True, {}
         abort = self._sentinel is None and not all(each.work.is_completed() for each in self._pending)
         self._park()
         owned, self._backend = [self._backend], None

@@ -132,6 +132,15 @@ def test_work_that_another_thread_has_aborted_is_no_success(store, fate):
         group.finish_unconfirmed()
 
 
+def test_work_is_no_success_if_an_abort_is_asked_for_just_as_it_ends(store):
+    """That abort may still spoil the sum of a slower peer."""
+    group = opened(store, backend := Scripted())
+    backend.allreduce = lambda _: SimpleNamespace(is_completed=lambda: True, wait=lambda: group.abort("rank 1 is gone"))
+    group.start_all_reduce(torch.ones(3))
+    with pytest.raises(CollectiveError, match="rank 1 is gone"):
+        group.finish_unconfirmed()
+
+
 def test_work_that_nobody_waits_for_is_aborted_after_the_timeout(store):
     group = opened(store, backend := Scripted("", "hang"))
     group._sentinel._timeout = 0.05

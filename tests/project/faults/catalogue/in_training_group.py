@@ -149,7 +149,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("training.group.epoch_group:EpochGroup._wait",
         "return self._aborted()", "return None",
         "work that this rank has aborted counts as a success",
-        (f"{ABORTS}test_work_that_another_thread_has_aborted_is_no_success",)),
+        (f"{ABORTS}test_work_is_no_success_if_an_abort_is_asked_for_just_as_it_ends",)),
     Fault("training.group.sentinel:Sentinel.use",
         "self.failure is not None", "False",
         "a communicator is used, or aborted again, while an abort frees it",
