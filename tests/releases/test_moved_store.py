@@ -13,9 +13,10 @@ from coxless_traces.recordings.files import read_folder
 from coxless_traces.recordings.ranks import FOREVER, recordings_of
 from coxless_traces.validate.moves import untangled
 from coxless_traces.validate.verdict import validate
+from tests.project.docs.test_formats import check
 from tests.releases import unpack
 from tests.releases.job import UPDATES
-from tests.releases.test_files import each_stored
+from tests.releases.test_files import each_stored, lines_of
 
 
 @pytest.mark.slow
@@ -25,6 +26,8 @@ def test_the_recording_is_admitted_line_by_line_with_one_move_that_both_survivor
     verdict = validate(folder := tmp_path / "recording")
     assert verdict.holds and not verdict.void
     assert (verdict.explained, verdict.updates) == (verdict.lines, UPDATES)
+    for line in {frozenset(line): line for line in lines_of(*folder.iterdir())}.values():  # one of each shape
+        check("recording", line)
     recordings, flaws = recordings_of([each for each in read_folder(folder)[0] if each.name.startswith("rank")])
     stores = {one.rank: list(dict.fromkeys(name for _, name, _ in one.stores)) for one in recordings}
     old, new = stores[1]

@@ -25,7 +25,6 @@ from errno import EINVAL, ENOENT, ENOSYS, ENOTSUP, EOPNOTSUPP, EPERM, ESTALE, EX
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor
 
 from coxless._internal.pytorch import serialization
@@ -622,7 +621,7 @@ def _read(path: Path | Url) -> dict[str, Any]:
     with as_outage(path), path.open("rb") if isinstance(path, Path) else path.reading() as file:
         pieces = InPieces(file, path.name)
         try:
-            saved: dict[str, Any] = torch.load(pieces, map_location="cpu", weights_only=True, mmap=False)
+            saved: dict[str, Any] = serialization.load(pieces)
         finally:
             if pieces.failure is not None:
                 raise OutageError(f"{path} cannot be read: {pieces.failure}") from None

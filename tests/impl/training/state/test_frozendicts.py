@@ -13,6 +13,7 @@ from coxless.training import pack, unpack
 from coxless.training.state.transfer import digest_of
 from tests.impl.training.joining import TOTAL, learn, with_a_joiner
 from tests.impl.training.ranks import build
+from tests.impl.training.state.test_kept_values import steps_failing_at, trainer_alone
 
 pytestmark = pytest.mark.usefixtures("loopback")
 
@@ -94,3 +95,28 @@ def test_its_file_opens_with_plain_torch_and_has_the_same_digest_there():
     assert spelt_out(loaded) == spelt_out(nested(3))
     torch.testing.assert_close(plain, nested(3, dict), rtol=0, atol=0)
     assert digest_of(plain) == digest_of(loaded) == digest_of(nested(3, dict))
+
+
+def test_a_kept_one_reaches_a_rank_that_joins(store):
+    def body(trainer, step, rank):
+        if step.position == 1:
+            trainer.keep().held = nested(7)
+        learn(trainer, step, rank)
+
+    ranks = with_a_joiner(store, build, body, prepare=lambda trainer: trainer.keep(held=nested(-1)))
+    assert 0 < len(ranks[2].positions) < TOTAL - 1
+    assert [spelt_out(rank.trainer.keep().held) for rank in ranks] == [spelt_out(nested(7))] * 3
+
+
+def test_kept_and_registered_ones_come_back_after_a_failed_attempt_and_from_a_checkpoint(store, tmp_path):
+    def found_in_attempts(total, *failing):
+        trainer = trainer_alone(store, checkpoint=tmp_path, every=1)
+        kept, found = trainer.keep(held=nested(-1)), []
+        trainer.register("holder", holder := Holder())
+        for step in steps_failing_at(trainer, total, *failing):
+            found.append(spelt_out([kept.held, holder.held]))
+            kept.held, holder.held = nested(step.position), nested(step.position)
+        return found
+
+    assert found_in_attempts(2, 1) == [spelt_out([nested(number)] * 2) for number in (-1, 0, 0)]
+    assert found_in_attempts(3) == [spelt_out([nested(1)] * 2)]
