@@ -6,6 +6,7 @@ trees/          encodes, copies and hashes trees of values, tensors and RNG stat
 state/          parts of a training state that all front ends keep
 codec.py        typed messages and records as JSON
 garbage.py      pauses the garbage collector
+identity.py     compares lists of objects by identity
 page_lock.py    page-locks host memory for a GPU
 patching.py     replaces an attribute for a while
 reasons.py      the types of reasons why a step cannot complete

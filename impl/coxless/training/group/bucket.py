@@ -152,7 +152,7 @@ class Bucket:
             current.wait_stream(stream)
         yield
         pairs = zip(self.parameters, gradients, strict=True)
-        marks = [_mark(gradient, others.get(id(parameter))) for parameter, gradient in pairs if gradient is not None]
+        marks = [_mark(each, others.get(id(own)) if others else None) for own, each in pairs if each is not None]
         self._marked = all(marks)
 
     def disturbed(self) -> bool:

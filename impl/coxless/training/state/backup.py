@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from coxless._internal.identity import Identities
 from coxless._internal.pytorch.private import address_of, lazy_clone, storage_id, write_count
 from coxless._internal.trees.pieces import same_bits
 from coxless.training.state.flat_groups import FlatGroup, flat_groups
@@ -84,7 +85,7 @@ class ParameterBackup:
         undone. Those that `flat_groups` leaves out are copied even then.
         """
         self.release()
-        is_same = list(map(id, parameters)) == list(map(id, self._parameters))
+        is_same = Identities(parameters) == Identities(self._parameters)
         if not (is_same and all(group.is_current() for group in self._groups)):
             self._parameters, (self._groups, self._others) = parameters, flat_groups(parameters)
             on_device = (each for group in self._groups if not group.is_cpu for each in group.parameters)

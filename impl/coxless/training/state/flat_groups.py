@@ -17,7 +17,7 @@ _SMALL_ON_CPU = 32 << 10
 _ALONE = 16 << 20
 """In bytes. A larger tensor is a group by itself, so that its checksum needs no copy."""
 _GROUP_BYTES = 128 << 20
-_LAYOUT = (methodcaller("data_ptr"), methodcaller("stride"), attrgetter("shape"), attrgetter("dtype"))
+_LAYOUT = (methodcaller("data_ptr"), Tensor.stride, attrgetter("shape"), attrgetter("dtype"))
 
 
 class FlatGroup:

@@ -13,6 +13,7 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
+from coxless._internal.identity import Identities
 from coxless._internal.pytorch.private import version_of
 from coxless._internal.state.originals import IN_PLACE, Places
 from coxless._internal.trees.packing import pack
@@ -209,16 +210,21 @@ class _Weights:
         self._backup = ParameterBackup()
         self.named: Mapping[str, Tensor] = {}
         """All parameters of the model at the last snapshot, the frozen ones too."""
+        self._key: object = None  # the parameters, and which are trained, for which `_held` was listed
+        self._held: list[Tensor] = []
         self._is_written = False
         self._steps = 0
 
     def snapshot(self) -> None:
         self.named, self._steps = self._state.contents.parameters(), self._steps + 1
         parameters = [*self.named.values(), *self._state.parameters()]
-        held = dict(zip(map(id, parameters), parameters, strict=True))
-        for frozen in filterfalse(_IS_TRAINED, self.named.values()):  # `_FrozenObject` snapshots those
-            held.pop(id(frozen), None)
-        self._backup.take(list(held.values()), most_on_device=math.inf if self._is_written else DEVICE_WEIGHTS)
+        trained = list(map(_IS_TRAINED, self.named.values()))
+        if (key := (Identities(parameters), trained)) != self._key:
+            held = dict(zip(map(id, parameters), parameters, strict=True))
+            for frozen in filterfalse(_IS_TRAINED, self.named.values()):  # `_FrozenObject` snapshots those
+                held.pop(id(frozen), None)
+            self._key, self._held = key, list(held.values())
+        self._backup.take(self._held, most_on_device=math.inf if self._is_written else DEVICE_WEIGHTS)
 
     def release(self) -> None:
         self._backup.release()
@@ -467,14 +473,14 @@ class _FrozenObject(_Object):
         super().__init__("frozen parameters", _Frozen(state, weights), "model")
         self._copied_keys: set[object] = set()
         self._weights = weights
-        # If the last snapshot has only checksums: the names and ids of its parameters, and their `_looks`.
+        # If the last snapshot has only checksums: its parameters with their names, and their `_looks`.
         self._members: object = None
         self._watched: object = None
 
     def snapshot(self) -> None:
         """Keep the last snapshot if it has only checksums, and nothing shows a write. A base model has many tensors."""
         frozen = {name: each for name, each in self._weights.named.items() if not each.requires_grad}
-        members = list(frozen), list(map(id, frozen.values()))
+        members = list(frozen), Identities(frozen.values())
         is_same = members == self._members and self._watched == self._looks(frozen.values())
         if is_same and not _is_hashed(frozen.values(), self._steps + 1):
             self._steps, self._uncloned = self._steps + 1, list(self._shared.values())

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from coxless._internal.identity import Identities
 from coxless._internal.pytorch.dtensors import is_dtensor, local, offsets_of
 from coxless._internal.pytorch.private import buffers_of
 from coxless.training.state.buffers import unique_buffer_slots
@@ -97,7 +98,7 @@ def cheap_key(
     held = list(map(id, buffers.values()))
     places = dict(zip(reversed(held), reversed(range(len(held))), strict=True))  # each buffer's first index, by id
     return (
-        *(list(map(len, groups)), list(map(id, parameters)), list(map(_LOOK, parameters))),
+        *(list(map(len, groups)), Identities(parameters), list(map(_LOOK, parameters))),
         *(list(buffers), list(map(_LOOK, buffers.values())), list(map(places.__getitem__, held))),
         list(registered),
     )

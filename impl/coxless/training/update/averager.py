@@ -10,6 +10,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from coxless._internal.identity import Identities
 from coxless._internal.pytorch.private import write_count
 from coxless.errors import CollectiveError
 from coxless.training.group.agreement import exchange_rows
@@ -261,7 +262,7 @@ class Averager:
         """Whether the present gradients of the trained parameters have no NaN and no infinity."""
         if self._finite is not None:
             (then, versions), now = self._finite, self._gradients()
-            if list(map(id, now)) == list(map(id, then)) and list(map(write_count, now)) == versions:
+            if Identities(now) == Identities(then) and list(map(write_count, now)) == versions:
                 return True
         if self._in_buckets:
             return all_finite([each for bucket in self._reducer.buckets for each in bucket.gradients()])

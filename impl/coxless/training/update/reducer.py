@@ -155,10 +155,10 @@ class Reducer:
                 return
             self._order.append(parameter)
             self.buckets[number].note_stream(parameter)
-            left = self._left[number]
-            times = left.pop(id(parameter), 0)
+            left, key = self._left[number], id(parameter)
+            times = left.pop(key, 0)
             if times > 1:
-                left[id(parameter)] = times - 1
+                left[key] = times - 1
             elif times == 0:
                 self._planned = False
             elif not left:
