@@ -120,8 +120,8 @@ def doctor(
     job on one machine it tests two ranks, unless you give --ranks.
 
     It checks the store, the network interfaces, the links between the hosts and the checkpoint folder. Then it starts
-    test ranks on the backend, kills one, lets it rejoin, and compares the weights. The test ranks need torch 2.8, and
-    with a GPU backend some free GPU memory. A job may use the store meanwhile.
+    test ranks on the backend, kills one, lets it rejoin, and compares the weights. With a GPU backend the test ranks
+    need some free GPU memory. A job may use the store meanwhile.
     """
     from coxless.cli.doctor.examination import Examination, Job
     from coxless.cli.doctor.store import check_lookup

@@ -9,7 +9,6 @@ from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
 
 import torch
-from torch.distributed import PrefixStore
 
 from coxless.cli.doctor import drill, findings
 from coxless.cli.doctor.board import SILENCE, Board
@@ -242,8 +241,6 @@ class Examination:
             self._skip("it needs the store, all hosts and their links", "backend", "recovery")
         elif job.world_size < 2:
             self._skip("it needs two ranks", "backend", "recovery")
-        elif not hasattr(PrefixStore, "clone"):
-            self._skip("it needs torch 2.8, to keep its keys apart from those of a job", "backend", "recovery")
         else:
             orders = drill.Orders(board.crew_prefix, job.backend, job.device, job.timeout)
             ranks, ended = Ranks(board, self._address, orders), False

@@ -19,9 +19,8 @@ from coxless.training import DataParallel, generator
 from coxless_traces.testkit import CrewFailed
 from coxless_traces.testkit.gpu import FakeNccl, blocking_copies, gpu
 from tests.impl.training.gpu.jobs import X, loss_of, network, rows_of
-from tests.project.tiers.older_torch.marks import needs_imitated_gpu
 
-pytestmark = [pytest.mark.processes, pytest.mark.long, needs_imitated_gpu]
+pytestmark = [pytest.mark.processes, pytest.mark.long]
 SLOW = 0.3
 
 

@@ -14,9 +14,8 @@ from coxless.training.group import bucket
 from coxless_traces.testkit.gpu import FakeNccl, gpu
 from coxless_traces.testkit.gpu.device import numbers_of
 from tests.impl.training.gpu.jobs import X
-from tests.project.tiers.older_torch.marks import needs_imitated_gpu
 
-pytestmark = [pytest.mark.processes, needs_imitated_gpu]
+pytestmark = pytest.mark.processes
 STEPS = 4
 
 

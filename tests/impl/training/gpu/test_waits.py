@@ -78,5 +78,5 @@ def with_an_unusable_device():
     return attempts
 
 
-def test_an_error_that_leaves_the_device_unusable_is_not_retried_and_its_state_is_given_up(crew):
+def test_a_rank_whose_device_is_unusable_ends_and_gives_its_state_up(crew):
     assert crew(1, with_an_unusable_device).results == ([0, 0, 1],)

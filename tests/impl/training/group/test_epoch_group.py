@@ -26,7 +26,6 @@ from coxless.training.group.sealed_store import NamedPrefix, SealedStore, seal
 from tests.impl.crews import stopped
 from tests.impl.training.joining import train
 from tests.impl.training.ranks import Harbour, build, together, with_groups
-from tests.project.tiers.older_torch.marks import needs_list_keys
 
 pytestmark = pytest.mark.usefixtures("loopback")
 
@@ -153,7 +152,6 @@ def test_the_store_of_a_gloo_group_lives_as_long_as_the_group(store: Any, monkey
     ("backend", "left"),
     [("gloo", ["process_group:e/0/1", "process_group:e2/0/0"]), ("other", ["process_group:e2/0/0"])],
 )
-@needs_list_keys
 def test_clean_up_deletes_what_the_meeting_left_and_nothing_else(store: Any, backend: str, left: list[str]) -> None:
     for key in ("process_group:e/0/0", "process_group:e/0/1", "process_group:e2/0/0", "global_iteration"):
         store.set(key, "x")
@@ -161,7 +159,6 @@ def test_clean_up_deletes_what_the_meeting_left_and_nothing_else(store: Any, bac
     assert sorted(key for key in store.list_keys() if store.check([key])) == ["global_iteration", *left]
 
 
-@needs_list_keys
 def test_clean_up_deletes_the_address_of_each_interface(store: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo,lo")
     make_gloo(NamedPrefix("process_group:e", store), 0, 1, timedelta(seconds=5))
@@ -171,7 +168,6 @@ def test_clean_up_deletes_the_address_of_each_interface(store: Any, monkeypatch:
 
 
 @pytest.mark.slow
-@needs_list_keys
 def test_clean_up_goes_on_over_a_new_connection_when_the_old_one_has_broken(
     address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,7 +16,6 @@ from coxless_traces.testkit.gpu import gpu
 from tests.impl.training.loops.returning import assert_close, dies, job, loop, rows_at
 from tests.impl.training.ranks import TIMEOUT, Crew, Harbour, X, break_connection, build, loss_of
 from tests.impl.training.restart.test_restart import written
-from tests.project.tiers.older_torch.marks import needs_imitated_gpu
 
 pytestmark = pytest.mark.usefixtures("loopback")
 TOTAL = 5
@@ -288,7 +287,6 @@ def on_a_device():
 
 
 @pytest.mark.processes
-@needs_imitated_gpu
 def test_large_weights_on_a_device_are_copied_once_a_step_has_changed_them(crew):
     assert crew(1, on_a_device).results == ([(False, False), (True, True)],)
 
@@ -306,7 +304,6 @@ def reordered_on_a_device():
 
 
 @pytest.mark.processes
-@needs_imitated_gpu
 def test_weights_on_a_device_that_were_only_reordered_count_as_changed(crew):
     assert crew(1, reordered_on_a_device).results == ([True, False, False, False] * 3,)
 

@@ -18,9 +18,8 @@ from coxless.training.restart import staging
 from coxless.training.restart.saver import THREAD
 from coxless_traces.testkit.gpu import gpu
 from tests.impl.training.restart.lazy_gpu import LazyGpu
-from tests.project.tiers.older_torch.marks import needs_imitated_gpu
 
-pytestmark = [pytest.mark.processes, needs_imitated_gpu]
+pytestmark = pytest.mark.processes
 STEPS, EVERY, WIDTH = 10, 6, 48
 MATRIX = 4 * WIDTH * WIDTH
 

@@ -70,7 +70,7 @@ FAULTS: tuple[Fault, ...] = (
         "a rank that joins gets a frozen body with the adapter merged in",
         (f"{SWAPS}test_a_large_frozen_body_into_which_an_adapter_is_merged_is_not_sent",)),
     Fault("training.driver.step_effects:roll_back",
-        "context.feed(machine.Loading())", "pass",
+        "not has_ended and not needed.can_roll_back()", "False",
         "after an error, a checkpoint has the frozen body with the adapter merged in",
         (f"{SWAPS}test_a_large_frozen_body_that_an_error_has_left_merged_is_not_saved",)),
     Fault("training.driver.context:Context.keep_final",

@@ -4,6 +4,8 @@ from tests.project.faults.fault import Fault
 
 HOOKS = "impl/training/update/test_gradient_hooks.py::"
 STREAMS = "impl/training/gpu/test_streams.py::test_a_bucket_waits_for_the_streams_of_all_its_gradients"
+WAITS = "impl/training/gpu/test_waits.py::test_a_steady_step_waits_once_and_gives_what_it_gives_on_the_cpu"
+UNUSABLE = "impl/training/gpu/test_waits.py::test_a_rank_whose_device_is_unusable_ends_and_gives_its_state_up"
 COMPILED = f"{HOOKS}test_compiled_autograd_keeps_its_whole_graph_and_is_not_blamed"
 EXPERTS = f"{HOOKS}test_experts_that_change_from_step_to_step_are_not_blamed_on_the_loop_body"
 GOES_ON = f"{HOOKS}test_the_overlap_goes_on_after_a_step_with_more_experts_or_more_passes"
@@ -33,6 +35,19 @@ FAULTS: tuple[Fault, ...] = (
         "stream is None", "True",
         "with torch 2.16 a side stream ends the overlap",
         (STREAMS,)),
+    # --- one wait for the device
+    Fault("training.update.reducer:Reducer.finish",
+        "flags.pop() and check", "[flags.pop(), check][1]",
+        "on a GPU, an update with NaN gradients is applied",
+        (WAITS,)),
+    Fault("training.update.reducer:Reducer.start_rest",
+        "self._attachment.put_flags(len(present), moved)", "pass",
+        "on a GPU, the ranks keep their own buffers",
+        (WAITS,)),
+    Fault("training.driver.attempt:Attempt.failed",
+        "sticky_error(self._host.state.device) is not None", "False",
+        "after a device-side assert in `with step:`, the rank does not end with the script's error",
+        (UNUSABLE,)),
     # --- steps that differ
     Fault("training.update.reducer:Reducer._accumulated",
         "number < self._next", "False",

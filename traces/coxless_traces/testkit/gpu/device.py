@@ -36,14 +36,8 @@ def gpu() -> torch.device:
     The first call registers it for the whole process, and must precede any backward pass.
 
     As with CUDA, autograd has a thread for it, and Gloo takes its tensors.
-
-    Raises:
-        RuntimeError: This torch cannot register a device from Python.
     """
-    register = getattr(backend_registration, "_setup_privateuseone_for_python_backend", None)
-    if register is None:
-        raise RuntimeError(f"torch {torch.__version__} cannot register a device from Python: take a newer one")
-    register(NAME, _Module())
+    backend_registration._setup_privateuseone_for_python_backend(NAME, _Module())
     for name in ("empty.memory_format", "empty_strided", "arange.start_step"):
         packet, _, overload = name.partition(".")
         _library().impl(name, partial(_made, getattr(getattr(_aten, packet), overload or "default")), "PrivateUse1")
