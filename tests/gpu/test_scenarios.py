@@ -42,14 +42,14 @@ class Scenario:
 
 SHORT_HEARTBEAT = ("--heartbeat-timeout", 8, "--heartbeat-interval", 1)
 SCENARIOS = {
-    "assert": Scenario(3, "assert:1,assert:0", "checkpoint", 45, needs_gpu=True),
-    "assert-in-with": Scenario(3, "assert:1,assert:0", "with clip checkpoint", 45, needs_gpu=True),
+    "assert": Scenario(3, "assert:1,assert:0", "checkpoint", 45),
+    "assert-in-with": Scenario(3, "assert:1,assert:0", "with clip checkpoint", 45),
     "kills": Scenario(3, "kill-in-backward:1,kill-in-all-reduce:0,nan:2", "buffers clip", 45),
     "frozen": Scenario(3, "freeze:1", "", 45, SHORT_HEARTBEAT),
     "blocked": Scenario(2, "synchronize:1,empty-cache:1,pinned-allocation:1,new-kernel:1", "", 60),
     "ten-kills": Scenario(3, ",".join(["kill:2"] * 10), "one-bucket", 110),
     "replicas-kill": Scenario(4, "kill:3", "sharded clip", 55),
-    "replicas-assert": Scenario(4, "assert:1", "sharded clip", 55, needs_gpu=True),
+    "replicas-assert": Scenario(4, "assert:1", "sharded clip", 55),
     "compiled": Scenario(2, "kill:1", "compile", 100, needs_gpu=True),
     "optimizers": Scenario(2, "kill-in-all-reduce:0", "adam", 35),
     "scaler": Scenario(2, "kill:0", "scaler clip", 35, tolerance=1e-2),  # float16 magnifies the rounding
@@ -116,11 +116,12 @@ def test_the_others_go_on_without_a_victim_and_then_with_it(job, name):
 
 
 @of("assert", "assert-in-with", "replicas-assert")
-def test_a_rank_with_a_dead_context_exits_by_itself_and_names_the_assert(job):
+def test_a_rank_with_a_dead_context_exits_by_itself_and_names_the_assert(job, machine):
+    # The kernel's own message counts too, since the first error may be one of cuBLAS.
+    error = "uncorrectable ECC error" if machine.libraries else "device-side assert|Assertion .* failed"
     assert "rank_hung" not in [each["event"] for each in job.events]
     for struck in job.noted("struck"):
-        # The kernel's own message counts too, since the first error may be one of cuBLAS.
-        assert re.search(rf"\[rank {struck['rank']}\].*(device-side assert|Assertion .* failed)", job.log)
+        assert re.search(rf"\[rank {struck['rank']}\].*({error})", job.log)
         assert struck["pid"] in job.told("rank_exited", "pid")
 
 

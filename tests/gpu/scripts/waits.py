@@ -1,6 +1,7 @@
 """Lists the places at which the host waits for the GPU, in each step of a rank that is alone.
 
 torch's sync debug mode sees the waits within operators, such as `item`. A profile function sees the explicit ones.
+A poll is a wait if it finds work that has not ended.
 """
 
 import sys
@@ -10,7 +11,7 @@ from pathlib import Path
 
 import torch
 from classifier import Classifier, batch_of, clip, optimizers_of
-from harness import report
+from harness import on_stand_in, report
 from workload import device, set_up
 
 import coxless
@@ -18,7 +19,6 @@ from coxless.training import DataParallel
 
 STEPS, WARM_UP = 12, 4
 BLOCKING = {"synchronize", "_cuda_synchronize", "_accelerator_synchronizeDevice"}
-POLLING = {"query", "is_completed"}
 
 
 class Waits:
@@ -36,6 +36,8 @@ class Waits:
             warnings.showwarning = self._warned
             if device() == "cuda":
                 torch.cuda.set_sync_debug_mode("warn")
+            for kind in (torch.cuda.Event, torch.cuda.Stream):
+                kind.query = self._counting(kind.query)
             sys.setprofile(self._called)
             yield
             sys.setprofile(None)
@@ -45,14 +47,25 @@ class Waits:
             self._places.append(f"an operator at {Path(file).name}:{line}")
 
     def _called(self, frame, event, function):
-        if event.startswith("c_") and (name := function.__name__) in BLOCKING | POLLING:
+        if event.startswith("c_") and (name := function.__name__) in BLOCKING:
             self._is_inside = event == "c_call"
-            while "/torch/" in frame.f_code.co_filename:
-                frame = frame.f_back
-            place = f"{name} at {Path(frame.f_code.co_filename).name}:{frame.f_lineno}"
-            polls_again = name in POLLING and self._places[-1:] == [place]
-            if self._is_inside and not polls_again:
+            if self._is_inside:
+                self._places.append(place_of(name, frame))
+
+    def _counting(self, query):
+        def poll(polled):
+            place = place_of("query", sys._getframe(1))
+            if not (has_ended := query(polled)) and self._places[-1:] != [place]:
                 self._places.append(place)
+            return has_ended
+
+        return poll
+
+
+def place_of(name, frame):
+    while "/torch/" in frame.f_code.co_filename:
+        frame = frame.f_back
+    return f"{name} at {Path(frame.f_code.co_filename).name}:{frame.f_lineno}"
 
 
 def wait_in_six_ways():
@@ -63,7 +76,7 @@ def wait_in_six_ways():
     torch.cuda.synchronize()
     event.record()
     event.synchronize()
-    value.add_(1)
+    value.add_(1) if on_stand_in() else torch.cuda._sleep(10**8)
     event.record()
     while not event.query():
         pass

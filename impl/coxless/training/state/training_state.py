@@ -20,7 +20,7 @@ from coxless._internal.pytorch.private import buffers_of
 from coxless._internal.state.originals import IN_PLACE, Originals, Places
 from coxless._internal.state.placement import ON_DEVICE, moved, paths_on_device
 from coxless._internal.state.scaler import Scaler
-from coxless._internal.state.values import KeptValues
+from coxless._internal.state.values import KeptValues, Values
 from coxless._internal.trees.bits import storage_of
 from coxless._internal.trees.digests import WHOLE, is_small, sampled_digest, slices_of, weights_digest
 from coxless._internal.trees.packing import pack
@@ -82,7 +82,7 @@ class TrainingState:
         self.stamp = ""
         """The ID of the last update. A global step that is repeated from an earlier state gets another ID."""
         self.siblings = Alone()
-        self.values = KeptValues()
+        self.values: Values = KeptValues()
         self.originals = Originals()
         """The lists, dictionaries and tensors that the script has given to `keep`."""
         self._loaded_in_place: Places = {}
