@@ -116,12 +116,11 @@ def test_the_others_go_on_without_a_victim_and_then_with_it(job, name):
 
 
 @of("assert", "assert-in-with", "replicas-assert")
-def test_a_rank_with_a_dead_context_exits_by_itself_and_names_the_assert(job, machine):
-    # The kernel's own message counts too, since the first error may be one of cuBLAS.
-    error = "uncorrectable ECC error" if machine.libraries else "device-side assert|Assertion .* failed"
+def test_a_rank_with_a_dead_context_exits_by_itself_and_names_the_assert(job):
     assert "rank_hung" not in [each["event"] for each in job.events]
     for struck in job.noted("struck"):
-        assert re.search(rf"\[rank {struck['rank']}\].*({error})", job.log)
+        # The kernel's own message counts too, since the first error may be one of cuBLAS.
+        assert re.search(rf"\[rank {struck['rank']}\].*(device-side assert|Assertion .* failed)", job.log)
         assert struck["pid"] in job.told("rank_exited", "pid")
 
 

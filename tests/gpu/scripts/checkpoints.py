@@ -86,6 +86,7 @@ with coxless.join_from_env() as crew:
         if step.position == 6:
             kept = weight.clone()
             weight.neg_()
+            torch.cuda.current_stream().synchronize()  # first, or on the stand-in the copies race with this write
             torch.cuda.synchronize()
             weight.copy_(kept)
         if step.position == 12 and is_first_life:

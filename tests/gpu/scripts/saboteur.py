@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psutil
 import torch
-from harness import note, noted, on_stand_in, stand_in
+from harness import note, noted, on_stand_in
 from workload import device
 
 CALM = 3
@@ -119,10 +119,7 @@ class Saboteur:
             self._strike(signal.SIGSTOP)
         elif self._kind == "assert":
             self._strike()
-            if on_stand_in():  # its kernels run on the CPU, so it gets another error that ends the context
-                stand_in().stand_in_ecc_error()
-            else:
-                pairs[0, 0] = 10**6
+            pairs[0, 0] = 10**6
         elif self._kind in BLOCKING_CALLS:
             deadline = time.monotonic() + 15  # their backward pass may be what blocks, and the test then says so
             wait_until(lambda: self._have_noted("calling", self.world - 1) or time.monotonic() > deadline)
