@@ -634,7 +634,7 @@ def open_group(
 def _shared_gpu(device: torch.device | None, error: BaseException) -> ValueError:
     return ValueError(
         f"NCCL refuses to connect on {device} ({reason_of(error)}). It needs a GPU for each rank: select the device "
-        'by LOCAL_RANK, with torch.cuda.set_device. Ranks that share a GPU need backend="gloo"'
+        'by LOCAL_RANK, and move the model there. Ranks that share a GPU, or train on the CPU, need backend="gloo"'
     )
 
 

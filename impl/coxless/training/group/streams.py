@@ -1,6 +1,8 @@
-"""Looks at a device's current stream. On the CPU, which has none, each function returns at once."""
+"""Streams and events of a device. On the CPU, which has none, each function does nothing."""
 
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -10,6 +12,12 @@ def current_stream(device: torch.device) -> Any:
     """Returns this thread's stream on a device, or None if that has no streams."""
     get = None if device.type == "cpu" else getattr(getattr(torch, device.type, None), "current_stream", None)
     return None if get is None else get(device)
+
+
+def side_stream(device: torch.device) -> Callable[[], AbstractContextManager[object]]:
+    """Returns a function that gives a context in which one new stream of this device is the current one."""
+    module = torch.get_device_module(device)
+    return nullcontext if device.type == "cpu" else partial(module.stream, module.Stream(device))
 
 
 def record_events(devices: Iterable[torch.device]) -> Callable[[], None]:

@@ -66,11 +66,16 @@ class Attachment:
         """Overwrites the flags from index `first` on with booleans from a GPU, without waiting for it."""
         self._room.narrow(0, self._rows + first, flags.numel()).copy_(flags)
 
-    def read(self) -> tuple[list[tuple[float, ...]], list[bool]]:
+    def followed_by(self, flag: Tensor) -> Tensor:
+        """Returns a copy of the bucket's tail for `read`, with this boolean from the same GPU as its last flag."""
+        return torch.cat([self._room[:-1], flag.view(1)])
+
+    def read(self, tail: Tensor | None = None) -> tuple[list[tuple[float, ...]], list[bool]]:
         """Returns the metadata that the ranks gave to `write`. Call it after the gradient bucket's all-reduce.
 
         That is each rank's floats, in group order, and for each of the booleans whether it was true on any rank.
+        `tail` is a result of `followed_by`, to be read in place of the bucket.
         """
-        self._came.copy_(self._room)
+        self._came.copy_(self._room if tail is None else tail)
         rows = list(self._row.iter_unpack(self._read[_LOWEST : 4 * self._rows : 4]))
         return rows, list(map(bool, self._counts))

@@ -7,6 +7,7 @@ import threading
 import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 
@@ -18,6 +19,7 @@ from coxless._internal.pytorch.gradient_hooks import GradientHook
 from coxless.errors import CollectiveError
 from coxless.training.group.bucket import Bucket, buckets
 from coxless.training.group.epoch_group import EpochGroup
+from coxless.training.group.streams import side_stream
 from coxless.training.reports import Number
 from coxless.training.step import Step
 from coxless.training.update.attachment import Attachment
@@ -67,6 +69,7 @@ class Reducer:
         self.step: Step | None = None  # the hooks send buckets only while this is set
         self.buckets: list[Bucket] = []  # made when they are first needed
         self._attachment: Attachment | None = None
+        self._on_side: Callable[[], AbstractContextManager[object]] | None = None
         self._hooks: list[GradientHook] = []
         self._lock = threading.Lock()  # autograd has a thread for each device, and all ranks need one order of buckets
         self._order: list[Tensor] = []  # the parameters, in the order of the last step's backward passes
@@ -261,16 +264,22 @@ class Reducer:
             check: Whether to set `is_finite`, if the GPU can check the sums within this same wait.
         """
         assert self._attachment is not None
-        if check := check and self._options.dtype is None and self._group.order_stream():
-            norm = get_total_norm([bucket.flat_sums() for bucket in self.buckets])
-            self._attachment.put_flags(self._flags, norm.isfinite())
+        tail = None
+        if check and self._options.dtype is None and self._group.may_be_stale:
+            # Not on the training's stream: if an abort stalls, that must stay free for a rollback or a last save.
+            self._on_side = self._on_side or side_stream(self.buckets[-1].extra.device)
+            with self._on_side():
+                if self._group.order_stream():
+                    norm = get_total_norm([bucket.flat_sums() for bucket in self.buckets])
+                    tail = self._attachment.followed_by(norm.isfinite())
         drain()
         if self._group.may_be_stale:
             self._group.finish_unconfirmed()  # an ordinary step needs no `confirm`, which costs a collective
         else:
             self._group.finish()
-        numbers, flags = self._attachment.read()
-        self.is_finite = flags.pop() and check
+        with self._on_side() if self._on_side and tail is not None else nullcontext():
+            numbers, flags = self._attachment.read(tail)
+        self.is_finite = flags.pop() and tail is not None
         width = len(Row._fields)
         rows = [Row._make(each[:width]) for each in numbers]
         if self._group.may_be_stale and not (rows[self._group.index] == self._row and is_plain_update(rows)):

@@ -37,7 +37,7 @@ FAULTS: tuple[Fault, ...] = (
         (STREAMS,)),
     # --- one wait for the device
     Fault("training.update.reducer:Reducer.finish",
-        "flags.pop() and check", "[flags.pop(), check][1]",
+        "norm.isfinite()", "norm.isnan() | True",
         "on a GPU, an update with NaN gradients is applied",
         (WAITS,)),
     Fault("training.update.reducer:Reducer.start_rest",

@@ -6,7 +6,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial
 from typing import Any
 
@@ -237,6 +237,11 @@ class _Module:
 
     def current_stream(self, device: object = None) -> Any:
         return _STREAM
+
+    Stream = current_stream
+
+    def stream(self, stream: object) -> AbstractContextManager[None]:
+        return nullcontext()
 
     def manual_seed_all(self, seed: int) -> None:
         self.seed = seed
