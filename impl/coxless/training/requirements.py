@@ -17,7 +17,6 @@ from torch.optim import Optimizer
 from coxless._internal.pytorch.dtensors import is_dtensor, local
 from coxless._internal.pytorch.gradient_hooks import GradientHook
 from coxless._internal.pytorch.private import has_scheduler, notes_of, tree_leaves
-from coxless.training.cuda_graphs import refuse_capture
 
 _WRAPPERS = {
     "FullyShardedDataParallel": "its flat parameters cannot be sent to another replica. Shard the model with "
@@ -152,14 +151,6 @@ class LoopBodyGuard:
 
         for optimizer in optimizers:
             weakref.finalize(self, optimizer.register_step_pre_hook(refuse).remove).atexit = False
-
-        def accumulated(_: Tensor) -> None:
-            if (own := me()) is not None and own._refusing:
-                refuse_capture()
-
-        on_gpu = [each for each in self._trained() if each.is_cuda and not is_dtensor(each)]
-        for each in on_gpu[:1] + on_gpu[1:][-1:]:  # a hook on each would slow the backward pass down
-            weakref.finalize(self, GradientHook(each, accumulated).remove).atexit = False
 
     def watch(self, *, first: bool = False) -> None:
         """Start to detect calls that the loop body must leave to the trainer, such as `optimizer.step()`.

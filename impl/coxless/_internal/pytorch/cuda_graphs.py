@@ -7,7 +7,7 @@ import torch
 
 def own_graph_memory(device: torch.device) -> list[range]:
     """Returns the addresses of the device's graph pools, except that of `torch.compile`. It lists all allocations."""
-    if device.type != "cuda":
+    if device.type != "cuda" or torch.cuda.get_allocator_backend() != "native":  # no other lists its pools
         return []
     trees = sys.modules.get("torch._inductor.cudagraph_trees")
     manager = trees and trees.get_manager(device.index, create_if_none_exists=False)

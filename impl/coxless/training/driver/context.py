@@ -34,6 +34,7 @@ from coxless.runtime import recording
 from coxless.runtime.config import REJOIN_TIMEOUT, duration_from_env
 from coxless.runtime.crew import Crew, driver_of
 from coxless.runtime.moving import await_unless_lost
+from coxless.training.cuda_graphs import GraphGuard
 from coxless.training.data.generators import Generators
 from coxless.training.driver.attempt import Attempt, OnError
 from coxless.training.driver.journal import FinalState, Journal
@@ -142,6 +143,7 @@ class Context(ABC):
         self.prepared: Base | None = None
         """Checksums of this rank's state, computed before it joined. Dropped once that state may have changed."""
         self.snapshot = StepSnapshot(state)
+        self.graph_guard = GraphGuard()
         self.journal = Journal()
         self.report_names = Names()
         self.attempt: Attempt | None = None

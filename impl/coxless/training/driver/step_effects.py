@@ -10,7 +10,6 @@ from coxless.errors import (
     CollectiveError,
     NoProgressError,
 )
-from coxless.training.cuda_graphs import refuse_replays, refuse_static_gradients
 from coxless.training.driver.attempt import Attempt
 from coxless.training.driver.context import FLUSH, Context
 from coxless.training.driver.journal import Entry, scalars
@@ -43,8 +42,7 @@ def begin(context: Context) -> Event:
     state = context.state
     if context.machine.ballot is Ballot.UNUSED:
         context.count_attempt()
-    if not context.trained:
-        refuse_static_gradients(state.parameters())
+    context.graph_guard.install(state.optimized())
     drop_gradients(state.optimizer)
     if digest := due_digest(context):  # before the forward pass changes the buffers
         _check_weights(context, kind_of(digest) & WHOLE)
@@ -93,8 +91,7 @@ def reduce(context: Context) -> Event:
         _warn_of_lost_changes(context)
     if update.total > 0:
         context.body_guard.check_gradients()
-    if update.empty:
-        refuse_replays(context.state.device)
+        context.graph_guard.check(is_empty=update.empty)
     scaled = context.state.scaler is not None and context.state.scaler.scaler.is_enabled()
     checks = update.total > 0 and context.policy.check_finite and not scaled
     if not attempt.conclude(not checks or context.participants.averager.finite()):
@@ -241,6 +238,7 @@ def complete(context: Context) -> Event:
     if not context.broke:
         context.keep_final()
     context.seed("after", now.call + 1)
+    context.graph_guard.remove()
     context.snapshot.weights.forget_layout()
     if now.stopped:  # peers may still need the group for a collective that has finished here
         context.participants.drop_averager()

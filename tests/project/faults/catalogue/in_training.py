@@ -84,7 +84,7 @@ FAULTS: tuple[Fault, ...] = (
         (f"{LAST_FAULTS}test_a_job_that_may_start_over_does_not_after_its_last_update",)),
     # --- training.requirements
     Fault("training.requirements:LoopBodyGuard.__init__",
-        "own is not None and own._refusing", "False",
+        "own._refusing", "False",
         "a loop that still calls optimizer.step() makes each update twice on one rank, and several ranks drift apart",
         (f"{REQUIREMENTS}test_a_loop_that_still_has_the_step_of_the_optimizer_is_refused",)),
     Fault("training.requirements:LoopBodyGuard.check",
