@@ -20,11 +20,10 @@ from coxless.hosts import steps
 from coxless.hosts.decision import KEY, decode
 from coxless.hosts.lane import Lane
 from coxless.hosts.membership import Membership, evict_after, left_until
-from coxless.launcher.torch_environment import prepare_nccl
 from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.values import parse_published, published_text
 from coxless.runtime.abandoned_ranks import still_away
-from coxless.runtime.config import World
+from coxless.runtime.config import World, prepare_nccl
 from coxless.runtime.crew import Crew, LeaveCallbacks, checked_vote, driver_of, in_call, watch_deaths
 from coxless.runtime.iteration import Iteration
 from coxless.runtime.run_identity import prefix_of

@@ -21,13 +21,13 @@ from coxless.launcher.events import Event, Kind
 from coxless.launcher.output import OnLine, print_line
 from coxless.launcher.rank import Hang, Rank
 from coxless.launcher.supervisor import Supervisor
-from coxless.launcher.torch_environment import NCCL
 from coxless.launcher.watch.hangs import Hangs
 from coxless.launcher.watch.store_server import SupervisedServer
 from coxless.protocol import keys
 from coxless.protocol.notes import ProcessNote, parse_as
 from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.variables import variable
+from coxless.runtime.config import NCCL
 from coxless.runtime.launchers import JOB_RUN_ID, JOB_STORE
 from coxless.runtime.run_identity import prefix_of, wanted_run
 from coxless.stores.address import normalized, parse

@@ -49,21 +49,6 @@ MALLOC = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str
 """Where glibc's own thresholds end up after a large block is freed (mallopt(3)). Below them it gives back the gradients
 that each step frees, and the next backward pass faults their pages in again."""
 _MALLOC_SETTINGS = (*MALLOC, "MALLOC_TOP_PAD_", "MALLOC_MMAP_MAX_")
-NCCL = {
-    # Connect all links in the rendezvous, and none in a later launch, which cannot be aborted safely.
-    "NCCL_RUNTIME_CONNECT": "0",
-    # NVIDIA's own in-process restart requires this, and sums computed in the NVLink switch may differ from run to run.
-    "NCCL_NVLS_ENABLE": "0",
-    # While torch 2.11 waits for a communicator it holds a lock that an abort needs, by default for half an hour.
-    "TORCH_NCCL_NONBLOCKING_TIMEOUT": "30",
-}
-"""What an abortable communicator needs, and NCCL or torch reads only once in a process."""
-
-
-def prepare_nccl(environment: MutableMapping[str, str]) -> None:
-    """Set `NCCL` in `environment`, unless the user has set them already. Call it before the first communicator."""
-    for name, value in NCCL.items():
-        set_default(environment, name, value)
 
 
 def quiet_torch(environment: MutableMapping[str, str] = os.environ) -> None:

@@ -25,7 +25,7 @@ import logging
 import os
 import re
 import threading
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, MutableMapping
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -446,3 +446,20 @@ def _file_in_the_way(folder: Path) -> Path | None:
     looking.start()
     looking.join(1.0)
     return found[0] if found else None
+
+
+NCCL = {
+    # Connect all links in the rendezvous, and none in a later launch, which cannot be aborted safely.
+    "NCCL_RUNTIME_CONNECT": "0",
+    # NVIDIA's own in-process restart requires this, and sums computed in the NVLink switch may differ from run to run.
+    "NCCL_NVLS_ENABLE": "0",
+    # While torch 2.11 waits for a communicator it holds a lock that an abort needs, by default for half an hour.
+    "TORCH_NCCL_NONBLOCKING_TIMEOUT": "30",
+}
+"""What an abortable communicator needs, and NCCL or torch reads only once in a process."""
+
+
+def prepare_nccl(environment: MutableMapping[str, str]) -> None:
+    """Set `NCCL` in `environment`, unless the user has set them already. Call it before the first communicator."""
+    for name, value in NCCL.items():
+        variables.set_default(environment, name, value)

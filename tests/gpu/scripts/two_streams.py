@@ -23,7 +23,7 @@ def synchronize_unless_left_out(those, synchronize=devices.synchronize):
         synchronize(those)
 
 
-def lock_in_an_hour(lock, acquire=devices.PageLock.acquire):
+def lock_in_an_hour(lock, acquire=page_lock.PageLock.acquire):
     """By the clock of its thread, so that a pause that includes it stands out."""
     locked_by.append(threading.current_thread().name)
     return acquire(lock)
@@ -31,7 +31,7 @@ def lock_in_an_hour(lock, acquire=devices.PageLock.acquire):
 
 locked_by, clock = [], time.perf_counter
 time.perf_counter = lambda: clock() + 3600 * locked_by.count(threading.current_thread().name)
-devices.synchronize, devices.PageLock.acquire = synchronize_unless_left_out, lock_in_an_hour
+devices.synchronize, page_lock.PageLock.acquire = synchronize_unless_left_out, lock_in_an_hour
 page_lock.PIECE, frozen.SMALLEST_BASE = 48 << 10, 1  # so that copies span pieces, and frozen weights are kept apart
 
 model = nn.Module()

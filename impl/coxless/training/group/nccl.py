@@ -25,8 +25,8 @@ from torch.distributed.distributed_c10d import Store
 from coxless._internal.pytorch.c10d import communicator_of, set_timeout
 from coxless._internal.pytorch.private import custom_device_type
 from coxless._internal.reasons import Elsewhere
-from coxless.launcher.torch_environment import prepare_nccl
 from coxless.protocol.variables import set_within, variable
+from coxless.runtime.config import prepare_nccl
 from coxless.training.group.sealed_store import SealedStore
 
 ALIASES = {"nccl-legacy": "nccl", "nccl2": "nccl"}

@@ -10,6 +10,7 @@ work even aborts once more. So each call into the backend goes through the senti
 from __future__ import annotations
 
 import logging
+import os
 import threading
 import time
 import weakref
@@ -58,7 +59,7 @@ class Sentinel:
         self._pending: tuple[float, Any] | None = None  # the latest launch's time, and its work (None while launching)
         self._looked = 0.0
         self._backend, self._in_use, self._is_collecting, self._is_closed = backend, threading.Lock(), False, False
-        self._tripped = threading.Event()
+        self._tripped, self._pid = threading.Event(), os.getpid()
         self._thread = threading.Thread(target=self._run, args=(device,), name="coxless-sentinel", daemon=True)
         self._thread.start()
         _sentinels.add(self)
@@ -171,7 +172,7 @@ def await_aborts(timeout: float) -> bool:
     the kernels of a new group.
     """
     deadline = time.monotonic() + timeout
-    aborting = [sentinel for sentinel in list(_sentinels) if sentinel.failure is not None]
+    aborting = [each for each in list(_sentinels) if each.failure is not None and each._pid == os.getpid()]
     for sentinel in aborting:
         sentinel._thread.join(max(0.0, deadline - time.monotonic()))
     return not any(sentinel.is_running for sentinel in aborting)

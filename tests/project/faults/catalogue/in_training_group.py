@@ -159,7 +159,7 @@ FAULTS: tuple[Fault, ...] = (
         "the sentinel aborts a communicator that torch is aborting",
         (f"{ABORTS}test_no_abort_begins_while_torch_aborts_in_a_wait",)),
     Fault("training.group.sentinel:await_aborts",
-        "sentinel.failure is not None", "False",
+        "each.failure is not None", "False",
         "the next group opens during an abort, and the two wait for each other",
         (f"{ABORTS}test_the_next_group_opens_only_after_the_abort",)),
     Fault("training.group.epoch_group:EpochGroup._wait",

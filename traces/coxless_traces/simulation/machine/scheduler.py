@@ -188,6 +188,7 @@ class Scheduler:
                         break
                     self.current = task
                     task.greenlet.throw(Killed)
+                task.done = True  # the library's globals outlive this world, and the next must not wait for its threads
             self.kill(process)
             for file in list(process.files):
                 file.close()

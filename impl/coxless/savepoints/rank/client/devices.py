@@ -5,13 +5,18 @@ A savepoint waits for all streams, and a resume does so before and after it rest
 that the log reports leaves out the first wait, the page-locking and the one copy of frozen weights.
 """
 
+from __future__ import annotations
+
 import logging
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from typing import TYPE_CHECKING
 
 import torch
+from torch import Tensor
 
-from coxless._internal.page_lock import PageLock, module_of
+if TYPE_CHECKING:
+    from coxless._internal.page_lock import PageLock
 
 logger = logging.getLogger("coxless.tracking.client.devices")
 
@@ -19,7 +24,7 @@ logger = logging.getLogger("coxless.tracking.client.devices")
 def synchronize(devices: Iterable[torch.device]) -> None:
     """Wait for all streams of these devices."""
     for device in devices:
-        if hasattr(module := module_of(device), "synchronize"):
+        if hasattr(module := getattr(torch, device.type, None), "synchronize"):
             module.synchronize(device)
 
 
@@ -36,9 +41,13 @@ def between_synchronizations(devices: Iterable[torch.device]) -> Iterator[None]:
     synchronize(used)
 
 
-def lock(page_lock: PageLock) -> None:
-    """Lock a slot's pages, from any thread. A failure is logged."""
+def lock(memory: Tensor, device: torch.device) -> PageLock:
+    """Page-lock a slot's memory for a device, from any thread. A failure is logged."""
+    from coxless._internal.page_lock import PageLock  # a rank on the CPU starts without it
+
+    page_lock = PageLock(memory, device)
     if failure := page_lock.acquire():
         logger.warning(
             "%s, so savepoints pause the training for longer. Check 'ulimit -l' and the free memory", failure
         )
+    return page_lock

@@ -1,17 +1,18 @@
 """Copies a rank's tensors into one of its slots."""
 
+from __future__ import annotations
+
 import mmap
 import os
 import threading
 from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import torch
 import xxhash
 from torch import Tensor
 
-from coxless._internal.page_lock import PageLock
 from coxless._internal.pytorch.dtensors import local
 from coxless._internal.trees.digests import separate_digests, weights_digest
 from coxless.savepoints import slots, trees
@@ -19,6 +20,9 @@ from coxless.savepoints.messages import PRIVATE
 from coxless.savepoints.rank.client import devices
 from coxless.savepoints.slots import Base, Index, IndexEncoder, Stored
 from coxless.savepoints.vitals import Replica
+
+if TYPE_CHECKING:
+    from coxless._internal.page_lock import PageLock
 
 WORTH_SHARING = 16 << 10
 """Bytes. A smaller tensor is copied by each rank, and has no checksum of its own."""
@@ -162,8 +166,7 @@ class Mapped:
                 for start in range(0, len(pages), _PIECE):
                     np.maximum.reduce(pages[start : start + _PIECE : mmap.PAGESIZE])
             if self._may_pin and device is not None and self._page_lock is None:
-                self._page_lock = PageLock(self.bytes, device)
-                devices.lock(self._page_lock)
+                self._page_lock = devices.lock(self.bytes, device)
 
     def rooms(self, tensors: list[Stored]) -> list[Tensor]:
         """Where each tensor goes. The views of the last call are used again."""
