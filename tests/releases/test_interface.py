@@ -35,8 +35,6 @@ RELEASES_DISAGREE = {
         "coxless.training.average_gradients: bucket_bytes has another default",
     ]
 }
-NEVER_DOCUMENTED = "coxless.training.update.Averager"
-"""A part of `DataParallel` that is in its package's `__all__`, and in no manual."""
 BACKEND_FOLLOWS_THE_DEVICE = "coxless.training.DataParallel: backend has another default"
 """Releases before 0.9.0 gave Gloo to a model on a GPU: see CHANGELOG.md."""
 
@@ -45,7 +43,6 @@ BACKEND_FOLLOWS_THE_DEVICE = "coxless.training.DataParallel: backend has another
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 def test_every_name_argument_command_and_extra_of_a_release_is_still_there(release):
     released = json.loads((release / "interface.json").read_text())
-    released = {name: each for name, each in released.items() if not name.startswith(NEVER_DOCUMENTED)}
     assert len(released) > 300
     today = interface.describe([entry for entry in released if entry.replace(".", "").isidentifier()], PYPROJECT)
     meant = [BACKEND_FOLLOWS_THE_DEVICE] * (Version(version_of(release)) < Version("0.9.0"))

@@ -5,8 +5,8 @@ from __future__ import annotations
 import difflib
 import logging
 import math
-from collections.abc import Iterable, Mapping, Sequence
-from functools import lru_cache
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property, lru_cache
 from numbers import Real
 from typing import Any, NamedTuple
 
@@ -14,6 +14,8 @@ import numpy as np
 import torch
 import xxhash
 from torch import Tensor
+
+from coxless.training.group.streams import record_events
 
 logger = logging.getLogger(__name__)
 
@@ -146,6 +148,29 @@ def totals_of(rows: Sequence[Sequence[float]], weights: Sequence[float]) -> dict
         ]
         for key, parts in given.items()
     }
+
+
+class LazyTotals(Mapping[str, list[Any]]):
+    """The result of `totals_of` for numbers that may still be on a GPU. Only the first read waits for that."""
+
+    def __init__(self, rows: Sequence[Sequence[Number]], weights: Sequence[float]) -> None:
+        devices = [each.device for row in rows for each in row if isinstance(each, Tensor)]
+        self._rows = [[n.to("cpu", non_blocking=True) if isinstance(n, Tensor) else n for n in row] for row in rows]
+        self._weights, self._await_copies = weights, record_events(devices)
+
+    @cached_property
+    def _totals(self) -> dict[str, list[Any]]:
+        self._await_copies()
+        return totals_of([list(map(float, row)) for row in self._rows], self._weights)
+
+    def __getitem__(self, key: str) -> list[Any]:
+        return self._totals[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._totals)
+
+    def __len__(self) -> int:
+        return len(self._totals)
 
 
 def without_flags(totals: Mapping[str, Sequence[Any]]) -> dict[str, list[Any]]:

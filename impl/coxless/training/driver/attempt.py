@@ -38,7 +38,7 @@ from coxless.training.group.crew_interface import CrewLike
 from coxless.training.group.streams import record_events, sticky_error
 from coxless.training.health.quarantine import SumCadence
 from coxless.training.machine.state import Need, Plan, Verdict
-from coxless.training.reports import Names, Number, OwnReport, totals_of
+from coxless.training.reports import Names, Number, OwnReport
 from coxless.training.state.buffers import Snapshot, put_buffers
 from coxless.training.state.pending_buffers import PendingBuffers
 from coxless.training.state.rollback import StepSnapshot
@@ -135,9 +135,8 @@ class Attempt:
         self.failure: CollectiveError | None = None
         """The error that has failed this attempt, if any."""
         self.update: Update | None = None
-        self._reports: Any = [], []
-        """The ranks' `step.report()` numbers and their weights, once the gradients are averaged."""
-        self._await_report: Callable[[], None] = lambda: None
+        self.reported: Mapping[str, Any] = {}
+        """The totals of the ranks' `step.report()` numbers, once the gradients are averaged."""
         self._buffers_from: int | None = None
         """The rank that broadcasts its buffers after the loop body; None if they were sent with the gradients."""
         self.pending_buffers = PendingBuffers(host.state.contents, {})
@@ -170,13 +169,6 @@ class Attempt:
         return self._host.state.siblings.among(self._index, len(self.roster), self.first == self.rank)
 
     @property
-    def reported(self) -> Mapping[str, Any]:
-        """The totals of the ranks' `step.report()` numbers, once the gradients are averaged."""
-        rows, weights = self._reports
-        self._await_report()
-        return totals_of([list(map(float, row)) for row in rows], weights)
-
-    @property
     def collectives(self) -> int:
         """The number of collectives that the loop body has finished, including failed ones."""
         return len(self._log)
@@ -206,7 +198,6 @@ class Attempt:
         """
         buffers = self.pending_buffers.values if self._own_buffers else self._host.state.contents.buffers()
         buffers = {} if self._pending == AVERAGE else buffers
-        self._await_report()
         means = self._means()
         return {"log": self._log, "means": means, "buffers": buffers, "roster": self.roster, "first": self.first}
 
@@ -320,7 +311,7 @@ class Attempt:
         self._means = [None if mean is None else mean.clone() for mean in self._means()].copy  # buckets are used again
         need = self._host.average_needs if early and self.failure is None else None
         averaged = self.collective(AVERAGE, lambda: self._average(early=early), need)
-        fields, self._reports, self._buffers_from = averaged or (None, ([], []), None)
+        fields, self.reported, self._buffers_from = averaged or (None, {}, None)
         self.update = None if fields is None else Update(*fields)
         self._show_buffers()
         if early and self._own_buffers:
@@ -341,13 +332,10 @@ class Attempt:
                 weight,
             )
 
-    def _average(self, *, early: bool) -> tuple[Update, Any, int | None]:
+    def _average(self, *, early: bool) -> tuple[Update, Mapping[str, Any], int | None]:
         if self.failure is not None:
             raise self.failure
         host, group, report = self._host, self._host.participants.group, self._before_average()
-        if group.size == 1 and (devices := [each.device for each in report if isinstance(each, Tensor)]):
-            report = [each.to("cpu", non_blocking=True) if isinstance(each, Tensor) else each for each in report]
-            self._await_report = record_events(devices)
         first = host.state.optimized()[0]
         # The time of this rank's own backward pass must not count as waiting for the others.
         backward = [record_events([first.device])] if group.size > 1 and not first.is_cpu else []
@@ -375,7 +363,7 @@ class Attempt:
                 )
         finally:  # also after a failure, which is when ranks wait longest
             host.crew.waited(group.waited - waited)
-        self._means, self._digest = averager.lazy_means() if early else list, None
+        self._means, self._digest = averager.means if early else list, None
         if update.total == 0:
             host.snapshot.buffers.roll_back()
         if early and (postponed := averager.postponed) is not None:
@@ -383,7 +371,7 @@ class Attempt:
         elif early:
             self._postpone({})
         host.averaged(time.monotonic() - started)
-        return update, averager.reports, averager.buffers_from
+        return update, averager.reported, averager.buffers_from
 
     def _before_average(self) -> list[Number]:
         """Return this rank's `step.report()` numbers, to send with the gradients; empty if it has no batch share."""

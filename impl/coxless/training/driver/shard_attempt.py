@@ -45,16 +45,11 @@ class ShardAttempt(Attempt):
         share = None if self._pieces is None else self._pieces.share
         return self._replica.factor() * (1.0 if share is None else share)
 
-    def _average(self, *, early: bool) -> tuple[Update, Any, int | None]:
-        averaged = super()._average(early=early)
+    def _average(self, *, early: bool) -> tuple[Update, Mapping[str, Any], int | None]:
+        update, sums, buffers_from = super()._average(early=early)
         if early and self._state.has_split_buffers:
             self._share_pending_buffers()
-        return averaged
-
-    @property
-    def reported(self) -> Mapping[str, Any]:
-        """The totals of the `step.report()` numbers of all replicas' ranks, once the gradients are averaged."""
-        return reported_of(super().reported)
+        return update, reported_of(sums), buffers_from
 
     def _share_pending_buffers(self) -> None:
         """Give `pending_buffers` the values of the changed model buffers on this replica's first data-parallel rank.

@@ -127,7 +127,7 @@ def apply(context: Context) -> Event:
     context.seed_update()
     state.apply(update.total, update.metric, update.positions)
     iteration = context.crew.iteration
-    state.reported, state.stamp = context.attempt.reported, f"{iteration.epoch} {iteration.number}"
+    state.reported, state.stamp = dict(context.attempt.reported), f"{iteration.epoch} {iteration.number}"
     return machine.Applied(state.position)
 
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import compress
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -14,11 +14,11 @@ from coxless._internal.identity import Identities
 from coxless._internal.pytorch.private import write_count
 from coxless.errors import CollectiveError
 from coxless.training.group.agreement import exchange_rows
-from coxless.training.group.bucket import BUCKET_BYTES, has_gradient
+from coxless.training.group.bucket import BUCKET_BYTES, Bucket, has_gradient
 from coxless.training.group.crew_interface import IterationLike
 from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.group.gradients import all_finite, checked_weight
-from coxless.training.reports import WIDTH, Number
+from coxless.training.reports import WIDTH, LazyTotals, Number
 from coxless.training.state.buffers import Snapshot
 from coxless.training.state.delivery import Delivery
 from coxless.training.state.training_state import TrainingState
@@ -94,8 +94,9 @@ class Averager:
         self._flags: list[bool] = []  # for each trained parameter, whether any rank had a gradient of it
         self._in_buckets = False  # whether the gradients are views of the buckets
         self._finite: tuple[list[Tensor], list[int]] | None = None  # gradients known to be finite, and their versions
-        self.reports: tuple[list[Sequence[Number]], list[float]] = [], []
-        """The participants' reports in the last `average`, and their weights: the arguments of `totals_of`."""
+        self._with_means: list[Bucket] = []  # the buckets of an early average, which `close` does not drop
+        self.reported: Mapping[str, Any] = {}
+        """The totals of the participants' reports in the last `average`."""
         self.buffers_from: int | None = None
         """The rank whose model buffers `sync_buffers` still has to broadcast after the last `average`, or None."""
         self.postponed: Postponed | None = None
@@ -133,7 +134,7 @@ class Averager:
         model's buffers from before the forward pass, to find those that the step changes.
         """
         self._step, self._digest, self._before, self._in_buckets = step, digest, buffers, False
-        self.postponed = self._finite = None
+        self.postponed, self._finite, self._with_means = None, None, []
         self._reducer.begin(step)
 
     def stop_overlap(self) -> None:
@@ -201,7 +202,7 @@ class Averager:
             came.take()
         self.postponed = self._buffers.postpone(came) if came is not None and is_late else None
         self.buffers_from = step.iteration.participants[source].rank if has_buffers and is_late else None
-        self.reports = (reports, weights) if any(said.reports) else ([], [])
+        self.reported = LazyTotals(reports, weights) if any(said.reports) else {}
         metric = _mean_metric(weights, rows) if any(said.has_metric) else None
         return Update(total, metric, step.positions, goes_on, total > 0 and not some, agreed)
 
@@ -236,22 +237,17 @@ class Averager:
             came.take()
         return len({each.settings for each in rows}) == 1
 
-    def lazy_means(self) -> Callable[[], list[Tensor | None]]:
-        """Returns a function that gives the mean gradients of the last `average(early=True)`, as before any clipping.
+    def means(self) -> list[Tensor | None]:
+        """Returns the mean gradients of the last `average(early=True)`, unaffected by later changes such as clipping.
 
         Each of `state.parameters()` has an entry, which is None if no rank had a gradient of it. The tensors may be
-        views of the buckets: they stay valid after `close`, but not after `free_buckets`, the next `average`, or a
-        backward pass after the next `begin`. In a group of one rank they are the `.grad` tensors, which may change.
+        views of the buckets: they stay valid after `close`, but not after `free_buckets` or the next `begin`. In a
+        group of one rank they are the `.grad` tensors, so later changes do show.
         """
-        trained, buckets, flags = self._reducer.trained, self._reducer.buckets, self._flags
-        parameters, own = self._consistency.parameters, [] if buckets else [p.grad for p in trained]
-
-        def means() -> list[Tensor | None]:
-            sums = [each for bucket in buckets for each in bucket.sums()] or own
-            by_id = dict(compress(zip(map(id, trained), sums, strict=True), flags))
-            return [by_id.get(id(parameter)) for parameter in parameters]
-
-        return means
+        trained = self._reducer.trained
+        sums = [each for bucket in self._with_means for each in bucket.sums()] or [p.grad for p in trained]
+        means = dict(compress(zip(map(id, trained), sums, strict=True), self._flags))
+        return [means.get(id(parameter)) for parameter in self._consistency.parameters]
 
     def free_buckets(self) -> None:
         """Frees the buckets on a GPU for the optimizer's use, until the next `begin`, if the gradients are copies."""
@@ -380,6 +376,7 @@ class Averager:
             for bucket in reducer.buckets:
                 bucket.scale(whole, total)
         self._flags, self._in_buckets = flags[:count], bool(reducer.buckets) and not early
+        self._with_means = reducer.buckets if early else []
         reducer.give(self._flags, copy=early)
         if reducer.is_finite and whole == total:
             self._finite = (gradients := self._gradients()), list(map(write_count, gradients))

@@ -138,10 +138,10 @@ def test_an_early_average_copies_the_means_and_keeps_them(store, steps, reduce_d
         assert early.model[2].weight.grad.stride() == early.model[2].weight.stride()
         nn.utils.clip_grad_norm_(early.model.parameters(), 1e-3)
         early.backward(11)
-        means = early.averager.lazy_means()
+        means = early.averager.means()
         early.averager.close()
-        assert values(means()) == late.gradients() != early.gradients()
-        assert sum(mean is None for mean in means()) == 2
+        assert values(means) == late.gradients() != early.gradients()
+        assert sum(mean is None for mean in means) == 2
 
     run(store, 2, body)
 
@@ -165,7 +165,7 @@ def test_a_further_average_adds_the_mean_of_what_is_new(store, size, early):
             rank.averager.begin(rank.step, None, rank.before)
             rank.averager.average(early=early)
             torch.testing.assert_close(rank.model[3].weight.grad, sum(parts))
-            assert values(rank.averager.lazy_means()()) == rank.gradients()
+            assert values(rank.averager.means()) == rank.gradients()
 
     run(store, size, body)
 

@@ -24,8 +24,8 @@ logger = logging.getLogger("coxless.tracking.client.devices")
 def synchronize(devices: Iterable[torch.device]) -> None:
     """Wait for all streams of these devices."""
     for device in devices:
-        if hasattr(module := getattr(torch, device.type, None), "synchronize"):
-            module.synchronize(device)
+        if wait := getattr(getattr(torch, device.type, None), "synchronize", None):
+            wait(device)
 
 
 @contextmanager
