@@ -88,7 +88,7 @@ def test_a_model_on_two_gpus_trains(gpus, backend, groups):
 def test_ranks_that_share_a_gpu_are_told_the_way_out_at_once(gpus):
     job = gpus.run("nccl_models.py", 2, "--min-ranks", 2, "--restarts", 0, "--no-standby", PLACE="one GPU for all")
     assert job.code != 0
-    assert 'Ranks that share a GPU need backend="gloo"' in job.log
+    assert 'Ranks that share a GPU, or train on the CPU, need backend="gloo"' in job.log
     assert "while the group was made" not in job.log
 
 

@@ -416,7 +416,7 @@ def test_a_model_on_the_cpu_connects_on_the_current_gpu_and_a_shared_one_is_no_r
 
     torch_nccl.connect = connect
     greet(PrefixStore("process_group:e", store))
-    with pytest.raises(ValueError, match=r'connect on cuda:3 .* share a GPU need backend="gloo"'):
+    with pytest.raises(ValueError, match=r'connect on cuda:3 .* share a GPU, or train on the CPU, need backend="gloo"'):
         opened(store, "nccl", device=torch.device("cpu"))
 
 
