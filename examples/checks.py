@@ -1,7 +1,5 @@
 """Checks and prints the claims that the demos make about their runs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass

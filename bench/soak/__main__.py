@@ -3,8 +3,6 @@
 bench/README.md has the method and the result.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import json

@@ -3,8 +3,6 @@
 Each check is a pure function of the history, and returns the violations that it finds.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from itertools import pairwise, takewhile

@@ -1,7 +1,5 @@
 """The logs of the ranks, and the faults that were done to them."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from pathlib import Path

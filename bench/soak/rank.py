@@ -5,8 +5,6 @@ order does not matter, and a single process that makes the same updates ends wit
 gradients of real training it would end with the same numbers up to rounding.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -1,7 +1,5 @@
 """Runs one soak: starts the store, the proxy and the ranks, injects the faults, and ends all processes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

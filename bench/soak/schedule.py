@@ -1,7 +1,5 @@
 """The schedule of the faults: a pure function of the length of the run and the seed."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

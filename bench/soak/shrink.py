@@ -1,7 +1,5 @@
 """Finds the smallest part of a schedule that still fails."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`python -m examples.digits`: trains while ranks crash, shows the progress, and checks the result."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -4,8 +4,6 @@ A SIGKILL from outside cannot hit a point that lasts microseconds. So the proces
 exact point, and no code of it runs afterwards. For the other ranks and for the kernel there is no difference.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Reads what happened in a run from the lines that its processes wrote."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from itertools import pairwise

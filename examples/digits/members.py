@@ -1,7 +1,5 @@
 """Runs the demo on an etcd cluster of three members, and kills some of them during the training."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The plan of a run: which ranks are killed at which point, and whether they come back."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -6,8 +6,6 @@
 Kill a rank while it runs: the others go on. `coxless run` restarts the rank, which then catches up and takes part.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import sys

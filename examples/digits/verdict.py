@@ -1,7 +1,5 @@
 """Checks the digits demo's claims: that the ranks agreed, survived the kills, and trained the right weights."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from pathlib import Path

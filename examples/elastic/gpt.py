@@ -3,8 +3,6 @@
 torchrun --nproc-per-node 2 examples/elastic/gpt.py
 """
 
-from __future__ import annotations
-
 import math
 import os
 

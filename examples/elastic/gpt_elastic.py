@@ -4,8 +4,6 @@
 coxless run --ranks 2 examples/elastic/gpt_elastic.py
 """
 
-from __future__ import annotations
-
 import math
 import os
 

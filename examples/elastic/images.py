@@ -3,8 +3,6 @@
 torchrun --nproc-per-node 3 examples/elastic/images.py
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

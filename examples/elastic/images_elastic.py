@@ -3,8 +3,6 @@
 coxless run --ranks 3 examples/elastic/images_elastic.py
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

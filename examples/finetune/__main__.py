@@ -1,7 +1,5 @@
 """`python -m examples.finetune`: fine-tunes without faults and then with kills, and compares the two."""
 
-from __future__ import annotations
-
 import sys
 import time
 from importlib.util import find_spec

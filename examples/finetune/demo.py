@@ -1,7 +1,5 @@
 """Runs the job twice, kills ranks in the second one, and says whether the results are the same."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """The record of one fine-tuning job: its updates, its kills and its results."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 

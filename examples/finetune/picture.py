@@ -1,7 +1,5 @@
 """Draws the losses of both jobs over the updates, and their updates over time."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from examples.finetune.history import History

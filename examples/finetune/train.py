@@ -5,8 +5,6 @@
 It is an ordinary transformers script, except for the marked line. Kill a rank while it runs.
 """
 
-from __future__ import annotations
-
 import argparse
 from pydoc_data.topics import topics
 from typing import Any

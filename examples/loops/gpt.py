@@ -6,8 +6,6 @@ It learns the lines of Python's built-in help, byte by byte. Kill ranks while it
 logged losses stay those of one process with the whole batch, up to rounding.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 from pydoc_data.topics import topics

@@ -6,8 +6,6 @@ Kill a rank while it runs: the others go on. Kill everything, and start the same
 checkpoint.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import os

@@ -3,8 +3,6 @@
 torchrun --nproc-per-node 2 examples/port/ddp.py
 """
 
-from __future__ import annotations
-
 import os
 
 import torch

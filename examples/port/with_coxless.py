@@ -3,8 +3,6 @@
 coxless run --ranks 2 examples/port/with_coxless.py
 """
 
-from __future__ import annotations
-
 import os
 
 import coxless.distributed as dist  # before torch

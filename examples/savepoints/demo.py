@@ -3,8 +3,6 @@
 Exits with 1 when a claim does not hold.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """`python -m examples.text`: trains while ranks are killed, and then the whole job, and checks the result."""
 
-from __future__ import annotations
-
 import sys
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs the job, kills a rank and then everything, and starts it again."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

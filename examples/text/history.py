@@ -1,7 +1,5 @@
 """Reads what the processes of a job have written about their updates."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Runs `coxless run` as a subprocess that can be killed together with everything that it has started."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

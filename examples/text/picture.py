@@ -1,7 +1,5 @@
 """Draws the loss over the updates, and marks who was killed when."""
 
-from __future__ import annotations
-
 import math
 from itertools import groupby
 from pathlib import Path

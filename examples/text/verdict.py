@@ -1,7 +1,5 @@
 """Checks the text demo's claims: that the job survived the kills, resumed, and learned as it does without faults."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """Early checks of the `--checkpoint` folder: an unsafe mount, or a path one level above or below the checkpoints."""
 
-from __future__ import annotations
-
 import shlex
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """The flags that say which ranks run on this machine, and with which store: ours, and those of torchrun."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -1,7 +1,5 @@
 """`coxless run`."""
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 import gc

@@ -1,7 +1,5 @@
 """`CrewOfHosts`: one rank's handle on a two-level crew, with the methods that training code calls."""
 
-from __future__ import annotations
-
 import math
 import os
 import sys

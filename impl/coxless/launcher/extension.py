@@ -4,8 +4,6 @@ By itself a supervisor restarts each failed rank alone. A script that turns out 
 restarted together, so the extension then *takes over* the restarts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from importlib.util import find_spec

@@ -6,8 +6,6 @@ At the end they wait for each other, so that the store stays while a rank needs 
 not meet this one's store.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The temporary folder of a run."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ It knows savepoints only as an `Extension`. If the supervisor is killed itself (
 end too (Linux only). Processes that the ranks had started go on, and the run's temporary folder stays.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """The numbers as a page that Prometheus reads."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import shutil

@@ -19,8 +19,6 @@ Variables:
     - `GLOO_SOCKET_IFNAME`: the network interface for Gloo, and for the probes of the links between ranks.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

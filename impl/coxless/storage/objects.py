@@ -4,8 +4,6 @@ When a token has expired, the file of credentials is read again. The clients' lo
 set their levels. A hierarchical bucket of GCS keeps empty folders unless the job may delete folders.
 """
 
-from __future__ import annotations
-
 import io
 import logging
 import operator

@@ -44,8 +44,6 @@ The store contract:
     outlast their timeout, define `StoreKind.socket_of`, so that the watchdog can end them.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ TCPStore itself listens on all interfaces, whatever its host_name says, and it h
 bound here, and the server is given the socket.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import logging

@@ -4,8 +4,6 @@ With COXLESS_TRACE=FOLDER, `DataParallel` writes one file more for each process,
 shows these times. The driver adds the events of the training state machine, which `coxless validate` checks.
 """
 
-from __future__ import annotations
-
 import logging
 import weakref
 from collections.abc import Mapping

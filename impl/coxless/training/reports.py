@@ -1,7 +1,5 @@
 """Numbers that a loop body reports, such as its loss. They travel with the gradients, so nothing waits for them."""
 
-from __future__ import annotations
-
 import difflib
 import logging
 import math

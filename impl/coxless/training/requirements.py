@@ -3,8 +3,6 @@
 Each of these mistakes would otherwise end all ranks later.
 """
 
-from __future__ import annotations
-
 import inspect
 import weakref
 from collections.abc import Iterable, Sequence

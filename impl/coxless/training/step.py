@@ -1,7 +1,5 @@
 """What a training loop gets for each attempt at an update: a `Step`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from types import TracebackType

@@ -1,7 +1,5 @@
 """Data-parallel training that goes on when ranks die, leave, return or join."""
 
-from __future__ import annotations
-
 import math
 import os
 import weakref

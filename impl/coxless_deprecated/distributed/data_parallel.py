@@ -1,7 +1,5 @@
 """The model of a script that was written for torch's DistributedDataParallel."""
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The epochs of a training whose loop makes each update itself."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Generator
 from contextlib import suppress

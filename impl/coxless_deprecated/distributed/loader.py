@@ -1,7 +1,5 @@
 """The samples of a training, divided among the ranks that take part now."""
 
-from __future__ import annotations
-
 import logging
 import weakref
 import zlib

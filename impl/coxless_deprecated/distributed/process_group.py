@@ -1,7 +1,5 @@
 """The functions of torch.distributed that a training script calls, for the ranks that take part now."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass
 from datetime import timedelta

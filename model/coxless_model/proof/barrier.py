@@ -4,8 +4,6 @@
 without looking.
 """
 
-from __future__ import annotations
-
 from coxless_model.proof.effects import has_record, truth
 from coxless_model.proof.logic import And, Formula, Implies, Not, Or, Value, among, equal, when
 from coxless_model.proof.promises import came, early, open_to, past

@@ -1,7 +1,5 @@
 """A state of the model as a state of the proof, in which every formula has an answer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from itertools import product
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """What several steps do to the state of the proof."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -5,8 +5,6 @@ register moves only by an exact compare_set, so who takes part knows the one dec
 content, so it cannot change under its name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The text of a formula is the same for both. With terms of the solver as argument
 With Python's own values, they compute the answer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

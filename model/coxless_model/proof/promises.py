@@ -5,8 +5,6 @@
 Some are read off a state. Others are about a step: what it may do to the register, and to those who take part.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from coxless_model.proof.effects import decision, has_record

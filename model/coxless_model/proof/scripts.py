@@ -1,7 +1,5 @@
 """The obligations of the proof, written as scripts that any solver for SMT-LIB reads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache, partial
 from typing import NamedTuple

@@ -4,8 +4,6 @@ This is what the protocol asks of a store (see `coxless.stores.kinds`). So a pro
 goes by.
 """
 
-from __future__ import annotations
-
 from coxless_model.proof.effects import has_record
 from coxless_model.proof.logic import And, Formula, Implies, Not, Value, equal, when
 from coxless_model.proof.promises import open_to, past

@@ -5,8 +5,6 @@ epoch, and never changes. What only speeds the protocol up is left out: lists in
 their place, every answer is possible that a process may get.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -8,8 +8,6 @@ does not matter for safety (does a heartbeat arrive, is a list still there), bot
 relation allows more than the model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import NamedTuple

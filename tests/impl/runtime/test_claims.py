@@ -3,8 +3,6 @@
 Whole crews are in test_run_identity.py.
 """
 
-from __future__ import annotations
-
 import pytest
 import torch.distributed as dist
 

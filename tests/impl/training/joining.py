@@ -1,7 +1,5 @@
 """Two founders and a third rank that joins in the middle, for the tests of joining."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Ranks for the tests of training: threads with a crew that decides in memory, and something to train."""
 
-from __future__ import annotations
-
 import hashlib
 import threading
 import time

@@ -3,8 +3,6 @@
 (One rank, which makes the same mistakes as many.)
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any

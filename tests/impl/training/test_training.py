@@ -3,8 +3,6 @@
 The crew is a stand-in that decides in memory; a thread is a rank.
 """
 
-from __future__ import annotations
-
 import threading
 from functools import partial
 from typing import Any

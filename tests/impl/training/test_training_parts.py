@@ -1,7 +1,5 @@
 """What training is made of: dividing data, moving the state, averaging. On real Gloo groups over a real TCPStore."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The checks of the soak: a good history passes all of them, and each check refuses a history with its violation."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The schedule of the soak is a function of length and seed, can be saved and loaded, and is shrunk when it fails."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The pytest plug-in: crews of real processes, with faults at exact points."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import re

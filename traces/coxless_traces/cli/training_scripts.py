@@ -1,7 +1,5 @@
 """Implements `coxless hypothesis training --target`: generated scripts on the real `DataParallel`."""
 
-from __future__ import annotations
-
 import math
 import random
 from pathlib import Path

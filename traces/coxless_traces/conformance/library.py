@@ -1,7 +1,5 @@
 """`Library`, with which a user's test checks coxless against the model on a scenario, a trace or Hypothesis runs."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, closing

@@ -4,8 +4,6 @@ A *line* is the store connection of one process. It performs every operation at 
 exists, because the trace, not a clock, decides when a wait times out.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from datetime import timedelta

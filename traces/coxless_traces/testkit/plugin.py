@@ -9,8 +9,6 @@ Fixtures:
       its data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The stack, as a traceback shows it: modules, functions and lines."""
 
-from __future__ import annotations
-
 import inspect
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """The private state of `torch.distributed`. Nothing is looked up at import: an older torch lacks some of it."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """What `torch.compile` needs: it must not trace the guard, and two collectives that it writes must reach the guard."""
 
-from __future__ import annotations
-
 import inspect
 import warnings
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """DTensors, without the import of their package, which takes a second."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, TypeGuard

@@ -1,7 +1,5 @@
 """Gradient hooks that `torch.compile` stays out of."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from torch import Tensor

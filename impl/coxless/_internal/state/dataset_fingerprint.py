@@ -4,8 +4,6 @@ A loaded sample would prove nothing, since augmentation may draw from any genera
 job. So only what defines the samples is looked at, and nothing that could be a cache.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Loads values into the lists, dictionaries and tensors that the script has given, so its variables stay valid."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ Parameters, most buffers and the state of optimizers are copied into place. But 
 forward pass, a kept value, and what a registered object takes as it is, have no place yet.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """A gradient scaler that can be rolled back."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any

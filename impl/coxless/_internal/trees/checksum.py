@@ -1,7 +1,5 @@
 """A checksum of a batch or a sample that is the same in every process."""
 
-from __future__ import annotations
-
 from pickle import Pickler
 from types import FunctionType
 from typing import Any

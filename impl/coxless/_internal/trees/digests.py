@@ -5,8 +5,6 @@ device has no XXH3: there torch reduces the bytes to a few numbers, and only tho
 with its kind, which says how it was made and of which slices, and only digests of one kind can be compared.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """RNG states as text, which compares at little cost, fits into JSON, and leaves a worker without shared memory."""
 
-from __future__ import annotations
-
 import base64
 import json
 import random

@@ -1,7 +1,5 @@
 """A tree as JSON and tensors. Nothing is unpickled, so a peer or a file can give wrong numbers but no code."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -1,7 +1,5 @@
 """How a tensor is cut. It follows from shape and dtype alone, so ranks with other strides or devices cut alike."""
 
-from __future__ import annotations
-
 import cmath
 import itertools
 import math

@@ -1,7 +1,5 @@
 """The command line of `coxless doctor`."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

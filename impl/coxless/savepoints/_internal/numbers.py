@@ -1,7 +1,5 @@
 """Trees for values that hold numbers and nothing else: constants, arrays, and generators of random numbers."""
 
-from __future__ import annotations
-
 import datetime
 import importlib
 import json

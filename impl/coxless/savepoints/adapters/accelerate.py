@@ -5,8 +5,6 @@ Patches:
       Accelerate would refuse to write twice.
 """
 
-from __future__ import annotations
-
 import functools
 import shutil
 from collections.abc import Callable

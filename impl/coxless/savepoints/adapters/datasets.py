@@ -5,8 +5,6 @@ shuffle again from before its oldest row, with placeholders for the rows that it
 all shuffling, and a position holds no data.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 import itertools

@@ -1,7 +1,5 @@
 """`coxless.elastic`."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import os

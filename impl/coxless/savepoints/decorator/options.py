@@ -1,7 +1,5 @@
 """The arguments of `coxless.elastic`."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from datetime import timedelta

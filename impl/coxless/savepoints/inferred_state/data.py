@@ -4,8 +4,6 @@ A pass is resumed by running it again, from what they held when it began: a list
 the weights of a sampler, or the attributes with which the workers were forked.
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable, Mapping
 from functools import partial

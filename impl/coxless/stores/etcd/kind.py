@@ -1,7 +1,5 @@
 """The `StoreKind` of an EtcdStore. It imports gRPC only when a store is created."""
 
-from __future__ import annotations
-
 import sys
 from datetime import timedelta
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Prefetches a rank's parts of the next global batches, with torch's DataLoader."""
 
-from __future__ import annotations
-
 import multiprocessing
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """A prefetching data loader whose global batches do not depend on the number of ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sized
 from functools import partial
 from typing import Any, Protocol

@@ -1,7 +1,5 @@
 """Seeds the global random generators of torch, Python and numpy, so that a repeated step draws the same numbers."""
 
-from __future__ import annotations
-
 import random
 import sys
 import zlib

@@ -1,7 +1,5 @@
 """The code that runs in a DataLoader worker: it loads and collates a rank's part of each batch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from multiprocessing.sharedctypes import RawValue
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Cuts a batch into micro-batches, whose gradients add up to that of the batch."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections import UserDict

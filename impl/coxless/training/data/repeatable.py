@@ -1,7 +1,5 @@
 """Keeps the last batch, so that a retried step need not load it again."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

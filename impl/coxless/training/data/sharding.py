@@ -1,7 +1,5 @@
 """Chooses each rank's samples as a pure function of the global step, so that faults do not change the data."""
 
-from __future__ import annotations
-
 import hashlib
 from functools import lru_cache
 

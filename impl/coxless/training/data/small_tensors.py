@@ -4,8 +4,6 @@ torch gives each tensor a piece of shared memory, and hands it over on a new con
 whatever the size. Labels and tokens are quicker in the DataLoader's message itself.
 """
 
-from __future__ import annotations
-
 import ctypes
 from multiprocessing.reduction import ForkingPickler
 from typing import Any

@@ -1,7 +1,5 @@
 """Makes an IterableDataset indexable, so that it can be sharded by the global step."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """Sets a DataLoader worker up so that it holds none of its rank's connections, and exits when the rank dies."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Compares the checksums of the participants' weights, and finds the first tensor in which they differ."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 

@@ -9,8 +9,6 @@ it covers. If those differ, all ranks compare the whole model in the next step. 
 a checkpoint, or when a rank has joined and does not know the previous step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

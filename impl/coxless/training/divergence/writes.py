@@ -6,8 +6,6 @@ shared and mapped memory cannot have the flag, any kernel that takes their addre
 writes without clearing it.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

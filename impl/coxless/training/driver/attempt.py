@@ -13,8 +13,6 @@ The wait lasts at most `--rejoin-timeout`. Without `coxless run` only sums wait,
 Inside `with step:` nothing is suspended: the failure leaves the block, and the step is repeated at once.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 import traceback

@@ -1,7 +1,5 @@
 """`Context`: the objects and helper methods that the actions (effects) of one rank's training state machine share."""
 
-from __future__ import annotations
-
 import logging
 import operator
 import os

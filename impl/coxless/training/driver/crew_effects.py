@@ -1,7 +1,5 @@
 """The training state machine's actions that involve the whole crew: vote, rendezvous, wait and state transfer."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Runs the training state machine: performs the action (effect) that each phase asks for, and decides nothing."""
 
-from __future__ import annotations
-
 import logging
 import os
 import time

@@ -4,8 +4,6 @@ The update minimizes sum(w·L) / sum(w), with each rank's loss L and weight w. S
 the gathered tensor. Each rank takes its own rows of that, divided by its w, which the gradient average multiplies in.
 """
 
-from __future__ import annotations
-
 import weakref
 import zlib
 from collections.abc import Callable

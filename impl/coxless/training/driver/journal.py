@@ -9,8 +9,6 @@ journal keeps the weights with which the last loop has ended. What is sent or sa
 script's changes apart from them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The process group of the ranks that train together: their rendezvous, and the state transfer between them."""
 
-from __future__ import annotations
-
 import logging
 import time
 import weakref

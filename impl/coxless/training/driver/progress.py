@@ -1,7 +1,5 @@
 """Publishes the job's global step and its end in the store, for ranks that start later."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 

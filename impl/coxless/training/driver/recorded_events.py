@@ -5,8 +5,6 @@ that do not come from the state machine, such as a hook on the optimizer. docs/r
 lists them.
 """
 
-from __future__ import annotations
-
 import weakref
 from functools import partial
 from typing import Protocol

@@ -1,7 +1,5 @@
 """The state machine's actions that recover a rank without the training state, or raise an error that says why not."""
 
-from __future__ import annotations
-
 import copy
 import logging
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Counts failed attempts and skipped updates, and ends the training after too many."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

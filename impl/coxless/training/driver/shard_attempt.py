@@ -1,7 +1,5 @@
 """One attempt at an update on a rank of a sharded replica. The replica counts as one rank in the gradient average."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, cast
 

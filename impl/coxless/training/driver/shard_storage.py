@@ -1,7 +1,5 @@
 """Saves and loads one shard of the training state. A checkpoint counts only if the replica has all its shards."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The state machine's actions for one optimizer update (begin, reduce, apply, roll back), and for a call's end."""
 
-from __future__ import annotations
-
 import logging
 import time
 

@@ -3,8 +3,6 @@
 The launcher, `coxless run`, provides the rescue folder, for a state that would be lost otherwise.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import math

@@ -4,8 +4,6 @@ Gloo aborts a process that receives more bytes than it expects, even if the send
 precedes each collective whose size depends on the model. Afterwards all ranks have every row, bit for bit.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Sequence
 

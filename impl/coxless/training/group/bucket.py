@@ -1,7 +1,5 @@
 """Gradient buckets: flat buffers in which the gradients of several parameters are all-reduced together."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager

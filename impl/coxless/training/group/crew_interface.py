@@ -1,7 +1,5 @@
 """The parts of `coxless.Crew` and `coxless.Iteration` that the training uses, as protocols for other crews."""
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 from torch.distributed.distributed_c10d import Store

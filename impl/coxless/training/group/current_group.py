@@ -1,7 +1,5 @@
 """The crew's present process group, which is replaced at each rendezvous."""
 
-from __future__ import annotations
-
 import os
 import weakref
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 For a small tensor this takes half as long as Gloo's ring. For a large one the ring is quicker.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

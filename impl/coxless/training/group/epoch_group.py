@@ -9,8 +9,6 @@ abort its collectives complete with wrong results, on the other ranks too. So a 
 all-reduce has shown that no rank aborted (`EpochGroup.confirm`), or after all ranks have voted for the step.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """Averaging gradients over the participants, each by its weight."""
 
-from __future__ import annotations
-
 import cmath
 import hashlib
 import math

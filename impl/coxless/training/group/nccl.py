@@ -5,8 +5,6 @@ older one's ends the process after a CUDA error, and sleeps for a minute after a
 each abort, and it may be stuck in the driver until that abort. So `link_error` asks NCCL itself for network errors.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import threading

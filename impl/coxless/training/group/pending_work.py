@@ -1,7 +1,5 @@
 """Short waits for pending collectives, and a background thread for those that were abandoned."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

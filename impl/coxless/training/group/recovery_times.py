@@ -1,7 +1,5 @@
 """Logs how long each part of a recovery took, from the events of `DataParallel`."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ message. Where all cores compute, the one that was interrupted may then wait for
 cores, that was a tenth of a small model's step.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -5,8 +5,6 @@ allocate gigabytes. So a value without a valid checksum never reaches Gloo. The 
 foreign data, not forgery.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from datetime import timedelta

@@ -7,8 +7,6 @@ An abort frees the communicator, and torch does not keep other threads from usin
 work even aborts once more. So each call into the backend goes through the sentinel, which refuses it after a failure.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

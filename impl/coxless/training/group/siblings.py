@@ -1,7 +1,5 @@
 """The interface to the other ranks of this replica (its *siblings*), which have the other shards of the model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any

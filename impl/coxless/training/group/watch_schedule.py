@@ -1,7 +1,5 @@
 """The schedule on which a rank that waits in a collective polls the crew for faults."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 

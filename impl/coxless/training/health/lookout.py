@@ -1,7 +1,5 @@
 """Polls the store for the thread that aborts NCCL, while the training thread is stuck in its loop body."""
 
-from __future__ import annotations
-
 import threading
 import time
 import weakref

@@ -10,8 +10,6 @@ Format:
     A resume needs no file that begins with a dot. A folder that has only checkpoints of savepoints is refused.
 """
 
-from __future__ import annotations
-
 import cmath
 import json
 import logging

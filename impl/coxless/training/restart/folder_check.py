@@ -1,7 +1,5 @@
 """Finds out whether a folder can hold checkpoints, before a job depends on it."""
 
-from __future__ import annotations
-
 import os
 
 from coxless.errors import CheckpointError

@@ -1,7 +1,5 @@
 """Copies the training state to host memory for a checkpoint."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ writes a checkpoint. That rank and the lowest participants then renew a lease ea
 some of its ranks are dead.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

@@ -4,8 +4,6 @@ Such a call never fails, and cannot be interrupted. So each task is an `Errand` 
 only while it makes progress. The task reports progress by calling `doing` before each operation.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

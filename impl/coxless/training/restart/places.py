@@ -1,7 +1,5 @@
 """Lists folders on a disk or in object storage, and distinguishes an outage from a damaged file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from errno import EINVAL, EISDIR, ENOENT, ENOTDIR, EROFS

@@ -1,7 +1,5 @@
 """Saves checkpoints while the training continues."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

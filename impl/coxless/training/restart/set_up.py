@@ -1,7 +1,5 @@
 """Detects edited hyperparameters at a resume: a checkpoint records what the script had set before its first loop."""
 
-from __future__ import annotations
-
 import copy
 import logging
 import os

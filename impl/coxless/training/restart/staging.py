@@ -5,8 +5,6 @@ loop body, which may write to the tensor meanwhile, even through `.data`, and ev
 training's stream first computes a checksum of each such tensor, and the host's bytes count only if they have the same.
 """
 
-from __future__ import annotations
-
 import logging
 import mmap
 import threading

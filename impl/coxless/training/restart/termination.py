@@ -1,7 +1,5 @@
 """SIGTERM handling: the rank finishes its loop body and exits, and the other ranks continue."""
 
-from __future__ import annotations
-
 import _thread
 import os
 import signal

@@ -1,7 +1,5 @@
 """Gradient clipping for a model under tensor parallelism."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import torch

@@ -1,7 +1,5 @@
 """Runs a replica's health monitor on its leader (local rank 0), so that a hung or cut-off replica is evicted whole."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """How a model is sharded over the ranks of its replica, and the layouts that are refused."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import torch.distributed as dist

@@ -6,8 +6,6 @@ Format:
       same update: they have the same `stamp` in their entry `shard`.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Collectives among the ranks of one replica, by which they agree on each failure and on SIGTERM, and exit together."""
 
-from __future__ import annotations
-
 import json
 import logging
 import math

@@ -1,7 +1,5 @@
 """The training state of a sharded model. Whatever reads it gets this rank's shards, as plain tensors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ FSDP takes the plain mean over its ranks. Their parts of the batch differ in len
 as after the loss of a replica. So each rank's gradient is first multiplied by its `Step.weight`, over the mean weight.
 """
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections.abc import Callable, Mapping, Sequence

@@ -4,8 +4,6 @@ On the CPU a large tensor's backup is a copy-on-write clone, so it costs memory 
 the tensor to another address, which a CUDA graph does not survive. So a device gets real copies, or only checksums.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ As in torch's DistributedDataParallel, all ranks take the buffers of one rank, b
 complex numbers and infinities, and let constants drift by rounding in each step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from itertools import compress
 from operator import attrgetter

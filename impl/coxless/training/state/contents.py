@@ -3,8 +3,6 @@
 A model can have thousands of modules, so the lookup uses a few bulk calls instead of a loop in Python.
 """
 
-from __future__ import annotations
-
 from itertools import chain, repeat
 from operator import attrgetter
 from typing import Any

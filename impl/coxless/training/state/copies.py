@@ -3,8 +3,6 @@
 For a small tensor, torch's call overhead exceeds the copying. Here one call copies all tensors, and one compares all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 

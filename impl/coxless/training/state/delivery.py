@@ -1,7 +1,5 @@
 """Broadcasts model buffers from one rank to all."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -4,8 +4,6 @@ A failed transfer ends the joining rank, never one that has the training state. 
 and continues, and so does every rank except the one that could not load the state.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The snapshot of the optimizer's parameter group options, such as the learning rate."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

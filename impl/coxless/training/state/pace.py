@@ -3,8 +3,6 @@
 That way no collective times out, and there is progress to log. All ranks take part in each, and agree on its size.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

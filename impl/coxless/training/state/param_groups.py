@@ -4,8 +4,6 @@ torch's `load_state_dict` replaces the list of groups, each group, and each opti
 as in `group = optimizer.param_groups[0]`, would set its learning rate in vain after a state transfer or a resume.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager

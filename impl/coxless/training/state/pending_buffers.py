@@ -4,8 +4,6 @@ Without a fault, `step.first` is true on the lowest rank, whose buffers are broa
 another rank. That rank has to save the same with `model.state_dict()`, so hooks there put in the lowest rank's buffers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 from weakref import WeakKeyDictionary

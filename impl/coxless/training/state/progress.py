@@ -1,7 +1,5 @@
 """Logs the progress of a transfer that is long or large. The training stands still meanwhile."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The snapshot from which a failed step is rolled back: everything that a loop body can change, except gradients."""
 
-from __future__ import annotations
-
 import copy
 import logging
 import math

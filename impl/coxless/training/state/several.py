@@ -1,7 +1,5 @@
 """Several optimizers or schedulers that are used as one."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

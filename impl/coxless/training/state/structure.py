@@ -3,8 +3,6 @@
 Ranks whose structures differ must not exchange anything else.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterable, Mapping

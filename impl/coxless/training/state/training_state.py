@@ -1,7 +1,5 @@
 """The training state: everything that a checkpoint contains, and that a joining rank receives."""
 
-from __future__ import annotations
-
 import cmath
 import logging
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ The chunks depend only on the header, never on the devices of a rank's tensors, 
 way. A checksum is sent along, so that memory which was never written is not taken for the state.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import struct

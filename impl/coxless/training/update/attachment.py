@@ -1,7 +1,5 @@
 """Metadata that is sent within a gradient bucket: a row of numbers and some flags from each rank."""
 
-from __future__ import annotations
-
 import struct
 import sys
 from collections.abc import Sequence

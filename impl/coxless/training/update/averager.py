@@ -1,7 +1,5 @@
 """The weighted gradient average of a step, with the consistency check and the buffer broadcast that go with it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from itertools import compress

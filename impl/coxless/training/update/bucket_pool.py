@@ -1,7 +1,5 @@
 """Keeps the memory of gradient buckets across process groups, since its page faults cost more than a step."""
 
-from __future__ import annotations
-
 import mmap
 from collections.abc import Iterable
 

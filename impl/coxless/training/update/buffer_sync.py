@@ -1,7 +1,5 @@
 """The buffer broadcast: after each step, all ranks have the model buffers of one of them, as in DDP."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import compress
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The consistency check: all participants train the same model, on the same samples, from the same weights."""
 
-from __future__ import annotations
-
 import operator
 import zlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """The gradient reducer: all-reduces the gradients in buckets, overlapped with the backward pass."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import weakref

@@ -1,7 +1,5 @@
 """The steps of the proof that one step of the model may consist of."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from typing import NamedTuple

@@ -5,8 +5,6 @@ imply. `admitted` finds the steps of the proof that a transition of the model co
 solvers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

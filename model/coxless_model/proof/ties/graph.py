@@ -1,7 +1,5 @@
 """Within bounds: the invariant in the states that the model reaches, and the proof's steps in its transitions."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Hashable, Iterator

@@ -9,8 +9,6 @@ that are missing, and may wait only if one of them is beating or too few have co
 some size is not proved either.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache, partial

@@ -4,8 +4,6 @@ It says of the proof's state what `spec/store.py` says of a mapping. A read is a
 process, which may be the past.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from coxless_model.proof import state

@@ -4,8 +4,6 @@ A collection is a few formulas about one unknown member. So it has no first or f
 compared with nothing but another size. On values the model uses Python's own collections.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Iterator
 from typing import Any

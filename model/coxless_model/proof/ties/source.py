@@ -9,8 +9,6 @@ Besides what proof/__init__.py lists, a step may use `(*these, one)` and `dict.f
 built over sorted members, so that its values do not depend on the order of a list.
 """
 
-from __future__ import annotations
-
 import ast
 import builtins
 import copy

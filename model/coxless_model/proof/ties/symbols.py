@@ -4,8 +4,6 @@ Where a function branches on such a value, it takes one side, and is run again f
 with the condition under which it comes about. What a symbol cannot answer for all sizes, it refuses.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn

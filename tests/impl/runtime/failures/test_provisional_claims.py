@@ -1,7 +1,5 @@
 """A rank without a run_id reaches a store that has lost its data before the ranks that hold the state do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Two runs on one store never mix, and a finished run does not hinder the next one."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

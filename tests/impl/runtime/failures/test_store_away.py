@@ -3,8 +3,6 @@
 The model and the optimizer are unchanged, and can be saved.
 """
 
-from __future__ import annotations
-
 import io
 import threading
 import time

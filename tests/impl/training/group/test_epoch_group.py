@@ -1,7 +1,5 @@
 """Process groups that give up together: real Gloo groups over a real TCPStore, in threads."""
 
-from __future__ import annotations
-
 import gc
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The thread that keeps pending work, and makes the calls that nobody waits for."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 from functools import partial

@@ -1,7 +1,5 @@
 """Training while the store dies, comes back empty, or hangs: every update is made exactly once."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The demo: its plans, and itself with real processes and real kills."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

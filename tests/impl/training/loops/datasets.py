@@ -1,7 +1,5 @@
 """Datasets and steps for the tests of loading."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Rank 1 kills itself once in each: after its first all-gather of a step, or else 
 until it is back. Arguments: a folder, and the scripts.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import signal

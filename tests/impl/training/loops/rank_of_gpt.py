@@ -4,8 +4,6 @@ Rank 0 is killed for good between two micro-batches. Rank 2 is killed once, insi
 Arguments: a folder, the script, and the script's arguments.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import signal

@@ -1,7 +1,5 @@
 """Which samples a rank gets, by the position of the training and by who takes part."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import Any

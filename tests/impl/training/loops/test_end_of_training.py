@@ -1,7 +1,5 @@
 """A training that ends, or goes on: not for ever in vain, and not as a failure when all is done."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """Every sample counts once in each pass, while ranks are killed, leave and join."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The examples of loops: after the kill of a rank they end with the weights of one process that nothing happened to."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import subprocess

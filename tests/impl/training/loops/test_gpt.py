@@ -1,7 +1,5 @@
 """The GPT example through two kills, against plain torch in one process. They share only the model and the data."""
 
-from __future__ import annotations
-
 import copy
 import os
 import re

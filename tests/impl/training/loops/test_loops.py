@@ -1,7 +1,5 @@
 """What people do in a training loop besides a forward and a backward pass."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What people train, and what they do with it: the update is that of one process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The recipe for torchdata's StatefulDataLoader in docs/training.md."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The demo that learns to write: what it claims, and itself with real processes and real kills."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 

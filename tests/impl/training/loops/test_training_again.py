@@ -3,8 +3,6 @@
 Every update is made once.
 """
 
-from __future__ import annotations
-
 import threading
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Batches from workers: what a rank gets when a step is repeated, a sample cannot be read, or a worker dies."""
 
-from __future__ import annotations
-
 import gc
 import os
 import random

@@ -1,7 +1,5 @@
 """Data that would silently cost samples: it is refused, or told."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

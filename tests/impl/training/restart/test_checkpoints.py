@@ -1,7 +1,5 @@
 """Checkpoints are whole or not there, whenever a process dies. Damage is told, and never trained on."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -1,7 +1,5 @@
 """A checkpoint folder whose mount hangs costs its checkpoints, and not the training. A FIFO stands in for the mount."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

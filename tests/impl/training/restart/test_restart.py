@@ -1,7 +1,5 @@
 """A job whose ranks have all died goes on from its checkpoints. Saving does not hold the training up."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import threading

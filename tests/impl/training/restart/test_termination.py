@@ -1,7 +1,5 @@
 """SIGTERM ends a rank where nothing is lost by it: after its loop body, or while it waits for others."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """The script in docs/training.md survives a kill, and a job that runs it goes on after the death of all."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Buffers: the same on all ranks, to the bit, and never damaged on the way."""
 
-from __future__ import annotations
-
 import copy
 import math
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What a model holds is looked at in each step, in few calls. No change may be missed."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

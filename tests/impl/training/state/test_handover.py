@@ -1,7 +1,5 @@
 """Whose state counts, by what the participants say of themselves."""
 
-from __future__ import annotations
-
 import pytest
 
 from coxless.training import DivergedError

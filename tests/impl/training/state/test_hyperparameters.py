@@ -1,7 +1,5 @@
 """A learning rate that the loop body sets, when its step fails or is saved."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -3,8 +3,6 @@
 It is trained like the one before, by all ranks together.
 """
 
-from __future__ import annotations
-
 import copy
 from functools import partial
 from typing import Any

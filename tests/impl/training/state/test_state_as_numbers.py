@@ -1,7 +1,5 @@
 """The state of a training as numbers: what comes back is what was taken apart, and a digest tells every difference."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The state of the training on its way to a rank that joins: whole or not at all, and at the expense of nobody else."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections import deque

@@ -1,7 +1,5 @@
 """What changes in training, and what is said of it: on one rank, without any process group."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Ranks that differ in what they train: the one that differs is told in what, and nobody exchanges anything with it."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Gradients travel during the backward pass. Whatever the loop body does, the update is the right one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

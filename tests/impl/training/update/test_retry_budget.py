@@ -1,7 +1,5 @@
 """When an attempt at a position is one too many, and what the error then says. Without any process group."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """A backend that fails as torch's ProcessGroupNCCL does. Gloo carries its numbers."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

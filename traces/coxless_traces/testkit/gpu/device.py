@@ -1,7 +1,5 @@
 """A second device. Its tensors keep their numbers in tensors on the CPU, and refuse to be mixed with those."""
 
-from __future__ import annotations
-
 import threading
 import time
 import weakref

@@ -1,7 +1,5 @@
 """What kind of thing a value is, and so whether and how it can be carried."""
 
-from __future__ import annotations
-
 import collections
 import ctypes
 import datetime

@@ -1,7 +1,5 @@
 """What is known about libraries: whose code is the script's, and which objects and attributes are the process's own."""
 
-from __future__ import annotations
-
 import functools
 import sys
 import sysconfig

@@ -1,7 +1,5 @@
 """Counts the hooks on the tracked modules, parameters and optimizers. They are code, which no savepoint holds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from torch import Tensor, nn

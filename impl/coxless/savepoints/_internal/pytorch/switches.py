@@ -1,7 +1,5 @@
 """torch's global switches that decide which numbers a step gives."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from operator import attrgetter

@@ -4,8 +4,6 @@ So the ranks compare checksums first, and send only the tensors that differ, in 
 after torch's broadcast. Tensors on an accelerator are left to torch: NCCL sends them faster than they could be hashed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any

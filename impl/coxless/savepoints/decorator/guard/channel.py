@@ -1,7 +1,5 @@
 """What the guard asks of a backend: results that are true, waits that can be left, and a way to close it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 

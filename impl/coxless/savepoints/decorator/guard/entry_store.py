@@ -1,7 +1,5 @@
 """The store of the default group, for scripts and libraries that use it directly."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Gloo behind the guard. Its results are always true, but it has no abort, and some of its waits cannot be left."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """Has every process group that torch makes within one entry guarded."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """What entries leave behind, and threads clear away: closed backends, connections, and keys in the store."""
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

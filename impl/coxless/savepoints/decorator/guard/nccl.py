@@ -1,7 +1,5 @@
 """NCCL behind the guard: launches its operations, has them confirmed (`receipts.py`), and aborts it."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The process group that the script sees. Torch calls its methods from Python and from C++."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ A result counts only when each rank that had a part in it has sent a receipt: th
 an abort. Receipts travel over Gloo, whose results are always true.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

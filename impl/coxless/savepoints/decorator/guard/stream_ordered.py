@@ -10,8 +10,6 @@ savepoint is committed only with the slots of all ranks, so it does not matter t
 have spread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from datetime import timedelta

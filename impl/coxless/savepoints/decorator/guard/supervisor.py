@@ -1,7 +1,5 @@
 """Watches the pending work of all process groups of an entry, and aborts them all on the first failure."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """What an operation returns: work and futures that have the true result, or raise."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

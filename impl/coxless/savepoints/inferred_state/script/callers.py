@@ -1,7 +1,5 @@
 """How the script drives an iterator of ours."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import types

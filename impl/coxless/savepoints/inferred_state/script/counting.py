@@ -8,8 +8,6 @@ Patches:
     - `builtins.enumerate`, in a resume until the first batch: it counts on from the resumed batch.
 """
 
-from __future__ import annotations
-
 import builtins
 import sys
 import threading

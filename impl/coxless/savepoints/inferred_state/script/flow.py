@@ -1,7 +1,5 @@
 """The control flow graph of a code object."""
 
-from __future__ import annotations
-
 import dis
 import functools
 import inspect

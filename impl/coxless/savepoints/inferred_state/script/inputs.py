@@ -4,8 +4,6 @@ A restarted rank finds all that as the script has made it, so a survivor has to 
 `args.batch_size //= world_size` would divide again in each entry.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 import logging

@@ -1,7 +1,5 @@
 """Which variables the rest of a function can read, and what a loop does with them."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator
 from dataclasses import dataclass

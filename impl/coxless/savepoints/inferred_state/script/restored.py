@@ -1,7 +1,5 @@
 """The attributes of a tracked object that are left to its own `load_state_dict`, and a check that it restores them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from inspect import unwrap
 from types import CodeType, FunctionType

@@ -1,7 +1,5 @@
 """The state that lies in some objects without a `state_dict`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext

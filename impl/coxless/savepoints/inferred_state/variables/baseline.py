@@ -4,8 +4,6 @@ Each has a path, which names its counterpart when the function is entered again.
 only what changed is restored.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import gc

@@ -1,7 +1,5 @@
 """The state of a loop that lies in its variables."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Saves, restores and undoes the changes of the objects in a baseline. `Carried` and `Attributes` fill that."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
 from functools import partial

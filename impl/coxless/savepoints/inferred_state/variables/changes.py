@@ -1,7 +1,5 @@
 """Changes in place as trees: of an object or a dictionary only the fields that changed, of all else the whole."""
 
-from __future__ import annotations
-
 from types import FunctionType, ModuleType
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checksums of what is too large to copy, or shows no attributes. What is serialized is never read back."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import warnings

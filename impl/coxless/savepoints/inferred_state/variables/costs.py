@@ -1,7 +1,5 @@
 """The processor time that large data cost a savepoint, and the warning that names them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager

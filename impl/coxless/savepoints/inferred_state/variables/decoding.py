@@ -4,8 +4,6 @@ A tree can name a class, but only one that is loaded already and whose instances
 and no constructor of the script's is called.
 """
 
-from __future__ import annotations
-
 import copy
 import enum
 import json

@@ -5,8 +5,6 @@ two names for one object are that again afterwards. What is large or long goes i
 several moments, and they share a part for as long as its objects do not change.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import json

@@ -4,8 +4,6 @@ A write through `.data`, numpy or a collective leaves no trace but the numbers. 
 the first loop that could reach it. Nothing is copied when a loop begins.
 """
 
-from __future__ import annotations
-
 import heapq
 import io
 import itertools

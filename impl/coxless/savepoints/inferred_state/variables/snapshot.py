@@ -1,7 +1,5 @@
 """Telling whether objects have changed in place, by the identity of their entries and the bits of their numbers."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, ValuesView
 from itertools import chain

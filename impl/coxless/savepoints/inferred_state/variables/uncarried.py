@@ -1,7 +1,5 @@
 """State that is not carried, and the warnings that name it."""
 
-from __future__ import annotations
-
 import gc
 import io
 import re

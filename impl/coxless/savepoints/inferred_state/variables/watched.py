@@ -1,7 +1,5 @@
 """One mutable object, and what it held when a loop began."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """One launcher's share of a job, and the configuration of its state machine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from pathlib import Path

@@ -5,8 +5,6 @@ A savepoint waits for all streams, and a resume does so before and after it rest
 that the log reports leaves out the first wait, the page-locking and the one copy of frozen weights.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

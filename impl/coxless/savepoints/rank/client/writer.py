@@ -1,7 +1,5 @@
 """Copies a rank's tensors into one of its slots."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import threading

@@ -1,7 +1,5 @@
 """What a loader is made of. All that is known of the loaders of other libraries is here."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import itertools

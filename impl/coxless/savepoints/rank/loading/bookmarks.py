@@ -8,8 +8,6 @@ Patches:
       is made: a stream of `datasets` resumes near its place.
 """
 
-from __future__ import annotations
-
 import itertools
 import weakref
 from collections import deque

@@ -1,7 +1,5 @@
 """The place of one rank in a loader."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext

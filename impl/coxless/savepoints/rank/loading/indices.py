@@ -4,8 +4,6 @@ Patches:
     - A tracked loader's sampler has a wrapper that counts its indices. A pickle of it is that of the script's sampler.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any

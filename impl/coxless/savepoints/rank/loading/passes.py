@@ -5,8 +5,6 @@ Patches:
       in its middle. `in_order=False` is switched off, with a warning, since a resume needs the same order.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 import os

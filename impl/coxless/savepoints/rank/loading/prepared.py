@@ -5,8 +5,6 @@ Patches:
       is padded with the same samples.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """What runs where a stream is read, in a worker or in the training process: each batch gets a `Report`."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import logging

@@ -5,8 +5,6 @@ update are joined and cut anew. So neither the batch size that the script comput
 orders its samples.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, islice, pairwise

@@ -4,8 +4,6 @@ A state is a flat dictionary of strings and numbers. So two are compared at litt
 without shared memory.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping

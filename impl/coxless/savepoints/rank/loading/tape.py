@@ -3,8 +3,6 @@
 The model draws from the global generators between two batches, so their state at the start of a pass is not enough.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

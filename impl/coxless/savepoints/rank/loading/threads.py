@@ -4,8 +4,6 @@ A savepoint has the generators as of any moment of that thread. But a resume has
 the pass. So the thread is held while the savepoint is restored, and then goes on with the generators that it had.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

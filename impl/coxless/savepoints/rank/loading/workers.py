@@ -8,8 +8,6 @@ A persistent worker also sends a stamp when its stream ends. That one has all th
 of the dataset, such as the epoch that a shuffling stage counts.
 """
 
-from __future__ import annotations
-
 import itertools
 import weakref
 from collections import deque

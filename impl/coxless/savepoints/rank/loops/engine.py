@@ -1,7 +1,5 @@
 """What the tracked loops need of whoever takes their savepoints."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from types import FrameType

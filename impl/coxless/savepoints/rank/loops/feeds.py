@@ -4,8 +4,6 @@ A pass that a `for` statement drives is a loop. Any other is a stream: the scrip
 does, and takes batches with `next`. After a resume, the script's new iterator is moved to where the old one was.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import FrameType

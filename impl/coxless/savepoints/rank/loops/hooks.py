@@ -14,8 +14,6 @@ Patches:
       about it, in a resume until its loop: code that runs again on later weights gets a warning.
 """
 
-from __future__ import annotations
-
 import functools
 import weakref
 from collections.abc import Callable, Container, Iterable, Iterator

@@ -1,7 +1,5 @@
 """What the script's `for` statements get: ranges, and passes over tracked loaders."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import threading

@@ -4,8 +4,6 @@ The replay skips the loops that were completed. Of each loop around the resume p
 again, from the small state that this iteration began with. At the resume point all state is restored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial

@@ -4,8 +4,6 @@ A body is the function, or one iteration of a tracked loop. A loop is known by i
 begun there in the same body. If the script was edited since a checkpoint, it is known by its kind instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """The object that `coxless.track` returns."""
 
-from __future__ import annotations
-
 import builtins
 import operator
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The state of torch's helpers that have no `state_dict`: model averagers, and the states of communication hooks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import Tensor

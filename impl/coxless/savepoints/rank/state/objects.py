@@ -1,7 +1,5 @@
 """The state that may differ between ranks: values, generators, metrics, and whatever has a `state_dict`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

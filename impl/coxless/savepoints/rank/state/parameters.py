@@ -1,7 +1,5 @@
 """Finds the parameters of the tracked objects, and names them alike in each process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import chain
 

@@ -1,7 +1,5 @@
 """The small state that is the same on all ranks: parameter groups, schedulers, scalers, modes and frozen parameters."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

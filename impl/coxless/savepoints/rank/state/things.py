@@ -1,7 +1,5 @@
 """Sorts what a script gives to `track`, and names each piece the same on all ranks."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field

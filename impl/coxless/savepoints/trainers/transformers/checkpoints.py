@@ -1,7 +1,5 @@
 """The Trainer's own checkpoints, after a kill in the middle of saving or rotating them."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

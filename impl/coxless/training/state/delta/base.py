@@ -1,7 +1,5 @@
 """The receiver's side of a delta transfer: the tensors that it has, and the assembly of the new state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checks that a state is unchanged by a round trip through `load_state_dict` and `state_dict`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """The manifest that begins a delta transfer: the structure of the state, without the bytes of its tensors."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Preallocates memory for a state transfer, since a page fault costs more than sending the page's bytes."""
 
-from __future__ import annotations
-
 import math
 import mmap
 from collections import defaultdict

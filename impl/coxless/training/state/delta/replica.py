@@ -1,7 +1,5 @@
 """Prepares a rank's training state for a delta transfer: its writable tensors, checksums and reserved memory."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re

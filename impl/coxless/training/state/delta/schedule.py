@@ -1,7 +1,5 @@
 """Plans which rank hashes and sends each piece of a state, and in which collective. All ranks get the same plan."""
 
-from __future__ import annotations
-
 import itertools
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence

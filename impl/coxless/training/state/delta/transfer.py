@@ -6,8 +6,6 @@ that differ go to that receiver alone, by all-to-all; with NCCL, or many receive
 in a staging buffer, and then copied into place.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any

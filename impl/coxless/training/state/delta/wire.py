@@ -4,8 +4,6 @@ Data is received into a staging buffer, never into the model: an abandoned recei
 still complete before that.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial

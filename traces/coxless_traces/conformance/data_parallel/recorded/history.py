@@ -1,7 +1,5 @@
 """Merges the updates of all processes into one history, ordered by the decisions and not by any clock."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple

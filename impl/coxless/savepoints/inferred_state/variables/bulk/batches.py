@@ -1,7 +1,5 @@
 """Objects of one type that are compared together, each without what its entries hold in turn."""
 
-from __future__ import annotations
-
 import functools
 import threading
 from collections import OrderedDict, deque

@@ -1,7 +1,5 @@
 """One copy of a large container's entries for all loops, for as long as the container does not change."""
 
-from __future__ import annotations
-
 import functools
 import weakref
 from array import array

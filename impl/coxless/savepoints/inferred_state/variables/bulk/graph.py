@@ -1,7 +1,5 @@
 """All that the items of a large container reach, and which items have changed in any of it."""
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping

@@ -11,8 +11,6 @@ Patches:
       at once. If the probe fails, they are compared one by one.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import sys

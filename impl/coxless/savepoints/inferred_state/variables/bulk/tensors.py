@@ -1,7 +1,5 @@
 """Checksums of many small tensors, without Python code for each."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import suppress
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Keeps a launcher's crew to its term, where the store can move. See `launcher.failover`."""
 
-from __future__ import annotations
-
 import json
 import logging
 import math
