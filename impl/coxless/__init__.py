@@ -24,22 +24,18 @@ Public:
     - The commands with their options and exit codes, the environment variables, and the extras.
     - The file formats, state dicts and checkpoints.
 
-    These stay backward compatible from release to release, except that a wrong result may be corrected. A name that
-    moves stays as a deprecated alias. Everything else, such as other modules and the wording of messages, can change.
+    A program that uses these keeps working in the next release, unless the changelog has an upgrade step for it. Stored
+    files open in every later release. Everything else, such as other modules and the wording of messages, can change.
 """
 
 from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
-import coxless_deprecated as deprecated
 from coxless._internal import stacks as _stacks
 from coxless.launcher.torch_environment import quiet_torch
-from coxless.protocol import state as _state
 from coxless.protocol.version import __version__ as __version__
-from coxless_deprecated.signatures import add_former_names
 
-add_former_names(_state)
 quiet_torch()  # before torch is imported
 if _stacks.is_supervised():  # a set-up may hang before `track`
     _stacks.print_stacks_on_request()
@@ -103,7 +99,7 @@ _HOME = {
 
 def __getattr__(name: str) -> object:
     if name not in __all__:
-        return deprecated.getattr_of(__name__)(name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     home = _HOME.get(name, "errors")
     if home.startswith("savepoints.") and find_spec(f"{__name__}.savepoints") is None:
         raise AttributeError(

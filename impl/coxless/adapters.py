@@ -3,4 +3,3 @@
 from coxless.savepoints.adapters import Adapter, FlatShard, register
 
 __all__ = ["Adapter", "FlatShard", "register"]
-__path__: list[str] = []  # pickles name its former submodules, which `coxless_deprecated` finds

@@ -137,8 +137,3 @@ class UnfinishedJobError(CoxlessError):
 
 class CollectiveError(CoxlessError):
     """A collective, or the creation of its process group, cannot complete. The group is closed."""
-
-
-# Earlier names, for the `except` clauses of users.
-CrewFinished = TrainingFinishedError
-CollectiveFailed = CollectiveError

@@ -15,9 +15,8 @@ import logging
 import os
 import time
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-import coxless_deprecated as deprecated
 from coxless.protocol.variables import path_variable
 
 EVENTS = {
@@ -144,7 +143,3 @@ def _write(path: str, fields: dict[str, object]) -> None:
         if path not in _failed:
             _failed.add(path)
             _logger.warning("events cannot be written to %s: %s", path, error.strerror or error)
-
-
-if not TYPE_CHECKING:  # a type checker would accept every name
-    __getattr__ = deprecated.getattr_of(__name__)

@@ -2,7 +2,6 @@
 
 from torch.distributed import DistError
 
-import coxless.training
 from coxless import errors
 
 ALL = [value for value in vars(errors).values() if isinstance(value, type)]
@@ -19,8 +18,3 @@ def test_every_error_is_a_runtime_error_and_none_is_one_of_torch() -> None:
     for error in ALL:
         assert issubclass(error, RuntimeError)
         assert not issubclass(error, DistError)
-
-
-def test_the_earlier_names_can_still_be_caught() -> None:
-    assert coxless.training.CrewFinished is errors.TrainingFinishedError
-    assert coxless.training.CollectiveFailed is errors.CollectiveError

@@ -10,13 +10,13 @@ import warnings
 from datetime import timedelta
 from pathlib import Path
 
+import coxless_deprecated as deprecated
 import pytest
 import torch
 from click.testing import CliRunner
 from packaging.version import Version
 from torch.distributed import HashStore
 
-import coxless_deprecated as deprecated
 from coxless.cli import main
 from coxless.launcher.supervisor import Exited, Supervisor, backoff
 from coxless.protocol import Phase, RankState

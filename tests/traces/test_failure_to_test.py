@@ -17,8 +17,8 @@ from coxless_model.cli import commands
 from coxless_model.runs import itf
 from coxless_model.runs.opening import open_trace
 from coxless_model.runs.scripted_run import ScriptedRun
-from coxless_model.spec.drawn import drawn
 from coxless_model.spec.environment import hardened
+from coxless_model.spec.naive import naive
 from coxless_traces.conformance.data_parallel import system as training
 from coxless_traces.conformance.data_parallel.mutants import guards, mutated
 from coxless_traces.conformance.protocol import transitions
@@ -141,7 +141,7 @@ def test_a_random_failure_of_the_naive_protocol_replays(bounds):
 
 
 def test_a_rank_of_the_naive_protocol_that_dies_before_its_first_heartbeat_is_missed_on_the_store():
-    run = ScriptedRun(drawn(2, 1, crashes=1))
+    run = ScriptedRun(naive(2, 1, crashes=1)._replace(cold_start=True))
     run.do(1, "crash")
     for name in (
         "send_heartbeat",

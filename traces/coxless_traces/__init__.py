@@ -8,8 +8,6 @@ these for the second way to train.
 """
 
 from importlib import import_module
-from importlib.util import find_spec
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -34,7 +32,3 @@ else:
 
 
 __all__ = ["CodeFailure", "History", "Library", "UncheckableCodeError", "check_code"]
-
-# Deprecated modules of this package. Not by an import: every run of pytest loads this file, with the plug-in.
-if (_deprecated := find_spec("coxless_deprecated")) and _deprecated.origin:
-    __path__.append(str(Path(_deprecated.origin).with_name("traces")))

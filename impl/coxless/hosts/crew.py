@@ -82,7 +82,7 @@ class CrewOfHosts:
 
     def device_mesh(
         self, device_type: str, shape: Sequence[int] | None = None, *, names: Sequence[str] | None = None
-    ) -> DeviceMesh:
+    ) -> "DeviceMesh":
         """Return a device mesh of this host's ranks, over which a model can be sharded. The host is then one replica.
 
         All ranks of the host call it before the first `advance` or training loop. Unless the script has done so, it

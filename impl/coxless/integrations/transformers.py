@@ -10,7 +10,6 @@ if TYPE_CHECKING:
     from coxless.savepoints.trainers.transformers.trainer import Seq2SeqTrainer, Trainer
 
 __all__ = ["Seq2SeqTrainer", "Trainer", "elastic"]
-__path__: list[str] = []  # pickles name its former submodules, which `coxless_deprecated` finds
 
 
 def __getattr__(name: str) -> Any:

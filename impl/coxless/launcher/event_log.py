@@ -9,7 +9,7 @@ from coxless.events import happened
 from coxless.launcher.events import Event, Kind
 from coxless.runtime.recording import Recorder
 
-logger = logging.getLogger("coxless.launcher.supervisor")
+logger = logging.getLogger(__name__)
 
 
 class EventLog:

@@ -9,7 +9,7 @@ from coxless.launcher.placement.nodes import Census
 from coxless.runtime.moving import Whereabouts
 from coxless.stores.connection import Connection
 
-logger = logging.getLogger("coxless.launcher.rendezvous")
+logger = logging.getLogger(__name__)
 
 _AGAIN = 60.0
 """Seconds after which a job without a quorum says so again."""

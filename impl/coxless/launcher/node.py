@@ -41,7 +41,7 @@ from coxless.stores.connect import connect
 from coxless.stores.connection import Connection, quiet_connection
 from coxless.stores.torch_stores import CONNECT_TIMEOUT, close_store
 
-logger = logging.getLogger("coxless.launcher.rendezvous")
+logger = logging.getLogger(__name__)
 
 Say = Callable[[str], None]
 _PATIENCE = timedelta(minutes=10)

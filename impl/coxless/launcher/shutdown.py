@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 
 from coxless.launcher.rank import Rank
 
-logger = logging.getLogger("coxless.launcher.supervisor")
+logger = logging.getLogger(__name__)
 
 _TO_DIE = 10.0
 """Seconds for which a stop waits after its SIGKILL."""

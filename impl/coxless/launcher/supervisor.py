@@ -49,7 +49,6 @@ from coxless.runtime.recording import recorder_from_env
 from coxless.runtime.run_identity import prefix_of, wanted_run, without_run
 from coxless.stores.address import normalized, parse
 from coxless.stores.server import StoreServer
-from coxless_deprecated.signatures import with_max_restarts
 
 if TYPE_CHECKING:  # a job on one machine does not load it
     from coxless.launcher.failover.service import Failover
@@ -70,7 +69,6 @@ _CALM_TICK = 0.1
 _JOIN_TIMEOUT = timedelta(minutes=5)  # as that of `join`
 
 
-@with_max_restarts(RestartPolicy, backoff)
 class Supervisor:
     """Runs `command` in one process for each rank of this machine, and restarts the ranks that fail.
 

@@ -525,7 +525,6 @@ def place_of(thread: int) -> str:
 _LIBRARY = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 _NOT_THE_USERS = (
     _LIBRARY + os.sep,
-    f"{_LIBRARY}_deprecated{os.sep}",
     "<frozen",
     *{sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib")},
 )

@@ -25,7 +25,7 @@ from coxless.errors import (
 from coxless.protocol.values import Member
 from coxless.protocol.variables import path_variable, variable
 
-logger = logging.getLogger("coxless.runtime.crew")
+logger = logging.getLogger(__name__)
 
 MEMBER_FILE = "COXLESS_MEMBER_FILE"
 END_FILE = "COXLESS_END_FILE"

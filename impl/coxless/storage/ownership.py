@@ -27,7 +27,7 @@ from coxless.protocol.text import printable
 from coxless.storage import files
 from coxless.storage.files import Place
 
-logger = logging.getLogger("coxless.savepoints.checkpoints.ownership")
+logger = logging.getLogger(__name__)
 
 OWNER = ".owner"
 _LEASE = ".lease-"

@@ -117,7 +117,7 @@ class StoreKind:
         """
         raise NotImplementedError
 
-    def connect(self, address: str, timeout: timedelta) -> Store:
+    def connect(self, address: str, timeout: timedelta) -> "Store":
         """Return a client of the store at `address`. Raises StoreUnreachableError if it cannot connect in `timeout`."""
         raise NotImplementedError
 
@@ -129,45 +129,45 @@ class StoreKind:
         """
         return self.connect(address, timeout)  # type: ignore[no-any-return]  # torch's types are not followed
 
-    def clone(self, store: Store) -> Store:
+    def clone(self, store: "Store") -> "Store":
         """Return another store with the same keys, with a connection of its own, even if that of `store` is broken.
 
         `store` may be a PrefixStore. Raises RuntimeError or OSError. Called in a thread of its own: it may block.
         """
         return store.clone()
 
-    def close(self, store: Store) -> None:
+    def close(self, store: "Store") -> None:
         """Close a store that nobody uses any more. The default calls `store.close()` if there is such a method."""
         if hasattr(store, "close"):
             store.close()
 
-    def refuse_unfit(self, store: Store, timeout: timedelta) -> None:
+    def refuse_unfit(self, store: "Store", timeout: timedelta) -> None:
         """Raise UnfitStoreError if `store` lacks a guarantee that the protocol needs. The default accepts every store.
 
         `timeout` is how long the check may take.
         """
 
-    def address_of(self, store: Store) -> str:
+    def address_of(self, store: "Store") -> str:
         """Return where the store is, without a password, for messages. The default is the name of its class."""
         return type(store).__name__
 
-    def list_keys(self, store: Store) -> list[str]:
+    def list_keys(self, store: "Store") -> list[str]:
         """Return all keys. `store` may be a PrefixStore."""
         keys: list[str] = store.list_keys()
         return keys
 
-    def lack_of_space(self, store: Store, timeout: timedelta) -> str | None:
+    def lack_of_space(self, store: "Store", timeout: timedelta) -> str | None:
         """Return a warning with advice if the store is full or nearly so; None if not, or if unknown.
 
         `store` may be what `connect_to_read` returns. The method must not raise, and must end within `timeout`.
         """
         return None
 
-    def runs_server(self, store: Store) -> bool:
+    def runs_server(self, store: "Store") -> bool:
         """Whether the server runs in this process and ends with it, so that this rank should exit after the others."""
         return False
 
-    def socket_of(self, store: Store) -> socket.socket | None:
+    def socket_of(self, store: "Store") -> socket.socket | None:
         """Return a duplicate of the socket that the store's calls wait for, or None.
 
         The watchdog shuts the socket down to end a call whose reply is overdue; that call must then raise

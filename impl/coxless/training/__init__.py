@@ -37,18 +37,13 @@ The pure function `machine.steps.transition` chooses the next part, and `Driver.
 the guide, and docs/limits.md has the limits.
 """
 
-from typing import TYPE_CHECKING
-
-import coxless_deprecated as deprecated
 from coxless._internal.state.values import Values
 from coxless._internal.trees.packing import pack, unpack
 from coxless.errors import (
     AttemptsFailedError,
     CheckpointError,
     CollectiveError,
-    CollectiveFailed,
     CorruptStateError,
-    CrewFinished,
     DivergedError,
     IncompleteSumError,
     NoProgressError,
@@ -76,9 +71,7 @@ __all__ = [
     "Batches",
     "CheckpointError",
     "CollectiveError",
-    "CollectiveFailed",
     "CorruptStateError",
-    "CrewFinished",
     "DataParallel",
     "DivergedError",
     "EpochGroup",
@@ -104,7 +97,3 @@ __all__ = [
     "unpack",
     "whole_weights",
 ]
-
-if not TYPE_CHECKING:  # a type checker would accept every name
-    __getattr__ = deprecated.getattr_of(__name__)
-    __all__ += ["average_buffers"]

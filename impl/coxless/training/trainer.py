@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -15,7 +15,6 @@ from torch.amp import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-import coxless_deprecated as deprecated
 from coxless._internal.state.scaler import Scaler
 from coxless._internal.state.values import Values
 from coxless.errors import TrainingFinishedError
@@ -510,7 +509,3 @@ def _as_shard(
     patience = timeout.total_seconds() / 2
     saver = None if checkpoints is None else ShardSaver(checkpoints, every, siblings, patience=patience)
     return lane, state, ShardStorage(state, saver, lane)
-
-
-if not TYPE_CHECKING:  # a type checker would accept every name
-    __getattr__ = deprecated.getattr_of(__name__)

@@ -7,12 +7,11 @@ The changed functions get the code of the mutated source, so modules that have a
 import importlib
 import inspect
 from collections.abc import Iterator
-from types import CodeType, FunctionType, SimpleNamespace
+from types import CodeType, FunctionType
 from typing import Any, NamedTuple
 
 import pytest
 
-from coxless_deprecated.signatures import add_former_names
 from tests.project.faults.fault import replaced
 
 
@@ -425,8 +424,6 @@ def apply(given: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
             source = replaced(source, *edit)
         names: dict[str, Any] = dict(vars(module))
         exec(compile(source, str(module.__file__), "exec"), names)
-        if name == "protocol.state":  # as `import coxless` has done
-            add_former_names(SimpleNamespace(**names))
         for function, code in changed(vars(module), names):
             monkeypatch.setattr(function, "__code__", code)
 

@@ -6,13 +6,12 @@ from coxless_model.checker.search import explore
 from coxless_model.checker.system import describe
 from coxless_model.runs.corpus import shortest
 from coxless_model.runs.opening import open_trace
-from coxless_model.spec.drawn import drawn
 from coxless_model.spec.naive import FLAWS, naive
 from coxless_model.spec.store import PROBE
 
 
 def test_the_first_rank_to_start_trains_alone() -> None:
-    result = explore(drawn(2, 1))
+    result = explore(naive(2, 1)._replace(cold_start=True))
     found = next(each for each in result.counterexamples if each.property == "S3")
     assert found.wrong == "iteration 1 is decided before a rank that was never seen has arrived"
     assert [describe(action) for action in found.trace.actions] == [

@@ -26,7 +26,7 @@ from typing import NamedTuple
 from bench import command_line, provenance
 
 from tests.project.faults.catalogue import FAULTS
-from tests.project.faults.fault import DEPRECATED, LIBRARY, Fault
+from tests.project.faults.fault import LIBRARY, Fault
 from tests.project.faults.running import run
 
 PATIENCE = 45.0
@@ -80,8 +80,7 @@ def _run_with(path: Path, source: str, tests: Sequence[str], seconds: float) -> 
     with tempfile.TemporaryDirectory(prefix="coxless-fault-") as folder:
         copy = Path(folder) / "coxless"
         # The bytecode comes along, or each process would compile the library. "*.pyc.*" is being written just now.
-        for package in (LIBRARY, DEPRECATED):
-            shutil.copytree(package, Path(folder, package.name), ignore=shutil.ignore_patterns("*.pyc.*"))
+        shutil.copytree(LIBRARY, copy, ignore=shutil.ignore_patterns("*.pyc.*"))
         Path(cache_from_source(str(copy / path))).unlink(missing_ok=True)
         (copy / path).write_text(source)
         return run(tests, folder, seconds)

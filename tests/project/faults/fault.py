@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 LIBRARY = Path(__file__).parents[3] / "impl" / "coxless"
-DEPRECATED = LIBRARY.with_name("coxless_deprecated")
 
 
 class Fault(NamedTuple):
@@ -39,15 +38,13 @@ class Fault(NamedTuple):
     @property
     def package(self) -> str:
         """The row of the report: the package below `coxless`, or below `training`, which is as large as the rest."""
-        folders = tuple(each for each in self.path.parent.parts if each not in ("..", DEPRECATED.name))
+        folders = self.path.parent.parts
         return ".".join(("coxless", *folders[: 2 if folders[:1] == ("training",) else 1]))
 
     @property
     def path(self) -> Path:
         """The file of the module, below the folder of the library."""
         path = Path(*self.module.split("."))
-        if path.parts[0] == "distributed":
-            path = Path("..", DEPRECATED.name, path)
         return path / "__init__.py" if (LIBRARY / path).is_dir() else path.with_suffix(".py")
 
     @property

@@ -19,7 +19,7 @@ TESTS = Path(__file__).parents[2]
 NOT_RUN = 70
 """The exit code if the tests did not begin. Those of pytest go up to 5."""
 
-_OURS = ("coxless", "coxless_deprecated", "coxless_model", "coxless_traces", "tests")
+_OURS = ("coxless", "coxless_model", "coxless_traces", "tests")
 
 _processes = multiprocessing.get_context("forkserver")
 _processes.set_forkserver_preload(["torch.distributed", "torch._dynamo", "pytest", "hypothesis"])

@@ -26,7 +26,7 @@ from coxless_traces.provenance import commit
 ROOT = Path(__file__).resolve().parents[3]
 PYTEST = ("-m", "pytest", "-n", "3", "--dist", "worksteal", "-r", "fE", "-m", "not long")
 """Both tiers of the gate."""
-TRAINING = ("tests/impl/training", "tests/releases/distributed")
+TRAINING = ("tests/impl/training",)
 _APART = (
     "adapters",
     "inferred_state",

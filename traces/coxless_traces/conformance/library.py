@@ -49,7 +49,7 @@ class Library:
         CoxlessError: The store cannot be started or reached, or a crew cannot run on it.
     """
 
-    def __init__(self, store: str | Store | Callable[[], Store] = "tcp", *, address: str | None = None) -> None:
+    def __init__(self, store: "str | Store | Callable[[], Store]" = "tcp", *, address: str | None = None) -> None:
         if isinstance(store, str):
             others = f"give one of {', '.join(NAMES)}, a torch.distributed.Store, or a function that returns one"
             self._store = names.named(store, NAMES, "store", others)

@@ -36,7 +36,7 @@ _NO_FILES = ("/proc/", "/sys/", "/dev/fd/", "/dev/std", os.devnull)
 _OF_THE_SYSTEM = ("/run/", "/var/run/", "/etc/ssl/", "/usr/share/")
 _NO_READERS = (
     *("shutil.", "tarfile.", "zipfile.", "tokenize.", "importlib.metadata."),
-    *("coxless.", "coxless_deprecated.", "torch.", "triton.", "mlflow.", "wandb.sdk.lib.hashutil."),
+    *("coxless.", "torch.", "triton.", "mlflow.", "wandb.sdk.lib.hashutil."),
 )
 """These open a file to archive it, to show a source line, or for their own records."""
 _EDITED = (

@@ -94,7 +94,7 @@ class SourceSnapshot:
         ledger = Ledger(launch.ledger)
         ledger.refresh()
         if self._sources is None:
-            self._installed = (*installed_in(["", *(each for each in sys.path if each != os.getcwd())]), *OURS)
+            self._installed = (*installed_in(["", *(each for each in sys.path if each != os.getcwd())]), OURS)
             self._sources = Sources(
                 launch, ledger, self._installed, lambda: self.stage().replays and self.stage().can_stop
             )

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 _LIBRARY = str(Path(__file__).parents[2])
-OURS = (_LIBRARY + os.sep, f"{_LIBRARY}_deprecated{os.sep}")
-"""The folders of coxless itself."""
+OURS = _LIBRARY + os.sep
+"""The folder of coxless itself."""
 
 
 def installed_in(path: Sequence[str]) -> tuple[str, ...]:

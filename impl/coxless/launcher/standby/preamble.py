@@ -70,7 +70,7 @@ def _executed(nodes: Iterable[ast.AST]) -> Iterator[ast.AST]:
 class UpToTorch:
     """The preamble with explicit state, where no source is read: it ends with torch, or at any other library."""
 
-    _REQUIRED = frozenset({"torch", "numpy", "xxhash", "coxless", "coxless_deprecated", *sys.stdlib_module_names})
+    _REQUIRED = frozenset({"torch", "numpy", "xxhash", "coxless", *sys.stdlib_module_names})
 
     def __init__(self) -> None:
         self._has_torch = False
@@ -121,7 +121,7 @@ class Preamble:
             return True
         if sys.path != self._path:
             self._path, self._installed = sys.path[:], installed_in([*map(str, sys.path)])
-        if not file or file.startswith(("<", *OURS)) or (module != "__main__" and file.startswith(self._installed)):
+        if not file or file.startswith(("<", OURS)) or (module != "__main__" and file.startswith(self._installed)):
             return False
         try:
             text = "".join(linecache.getlines(file)) or Path(file).read_bytes()  # the cache has the snapshot

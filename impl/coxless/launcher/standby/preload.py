@@ -137,7 +137,7 @@ class Preloader:
         return ""
 
     def _is_installed(self, spec: ModuleSpec) -> bool:
-        if spec.name.partition(".")[0] in {"coxless", "coxless_deprecated", *self._named}:
+        if spec.name.partition(".")[0] in {"coxless", *self._named}:
             return True
         places = [spec.origin] if spec.has_location and spec.origin else spec.submodule_search_locations or []
         added = tuple(os.path.join(each, "") for each in sys.path if each not in self._path)  # by a library

@@ -63,7 +63,7 @@ from coxless.stores.connection import Connection
 from coxless.stores.outage import Outage
 from coxless.stores.torch_stores import CONNECT_TIMEOUT, address, runs_server
 
-logger = logging.getLogger("coxless.runtime.crew")
+logger = logging.getLogger(__name__)
 
 LEAVE_PATIENCE = 2.0
 """How long (s) leaving may take when the store does not answer."""

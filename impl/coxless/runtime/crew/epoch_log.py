@@ -5,7 +5,7 @@ import logging
 from coxless.events import happened
 from coxless.runtime.iteration import Iteration
 
-logger = logging.getLogger("coxless.runtime.crew")
+logger = logging.getLogger(__name__)
 
 
 def log_epoch(rank: int, iteration: Iteration, previous: Iteration | None, seconds: float) -> None:

@@ -26,7 +26,7 @@ from coxless.runtime.run_identity import (
 from coxless.stores.connect import address_from_env, connect, refuse_unfit, store_from_env
 from coxless.stores.torch_stores import CONNECT_TIMEOUT, close_store, runs_server
 
-logger = logging.getLogger("coxless.runtime.crew")
+logger = logging.getLogger(__name__)
 
 
 def join(

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 from coxless.errors import CoxlessError
 
-logger = logging.getLogger("coxless._internal.observers")
+logger = logging.getLogger(__name__)
 
 _logged: set[str] = set()
 

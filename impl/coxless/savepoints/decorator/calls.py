@@ -31,7 +31,7 @@ from coxless.savepoints.rank.session import go_on_without, warn_once
 from coxless.stores.connect import connect
 from coxless.training.health.verdict import backoff
 
-logger = logging.getLogger("coxless.reentry.calls")
+logger = logging.getLogger(__name__)
 
 _LONGEST_BACKOFF = 10.0
 

@@ -34,7 +34,7 @@ from coxless.savepoints.messages import SIGNALLED
 from coxless.stores.connect import address_from_env, store_from_env
 from coxless.stores.listening import bind, listen
 
-logger = logging.getLogger("coxless.reentry.own_launcher")
+logger = logging.getLogger(__name__)
 
 _TICK = 0.01
 _LOOPBACK = "127.0.0.1"

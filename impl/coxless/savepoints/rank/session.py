@@ -29,7 +29,7 @@ from coxless.savepoints.rank.state.ddp import Wrappers
 from coxless.savepoints.rank.state.objects import LARGE, size_of
 from coxless.savepoints.rank.state.things import Things
 
-logger = logging.getLogger("coxless.tracking.track")
+logger = logging.getLogger(__name__)
 
 _OTHER_STATE = (
     "the state to resume was saved with --state {0}, and the other mode would lose a part of it. Launch all machines "

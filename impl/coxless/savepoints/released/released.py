@@ -15,7 +15,7 @@ from coxless.savepoints.released import shards
 from coxless.storage.objects import Url, locate
 from coxless.training.restart.checkpoints import Checkpoints
 
-logger = logging.getLogger("coxless_deprecated.checkpoints.released")
+logger = logging.getLogger(__name__)
 
 Tree = dict[str, Any]
 _TRAINS = {"the training": "coxless.elastic"}

@@ -21,7 +21,7 @@ from coxless.storage.objects import Url
 from coxless.training.restart.places import as_outage, names_in
 from coxless.training.state.transfer import digest_of
 
-logger = logging.getLogger("coxless_deprecated.checkpoints.shards")
+logger = logging.getLogger(__name__)
 
 Tree = dict[str, Any]
 _NAME = re.compile(r"position-(\d{9,})-[0-9a-f]{15}")

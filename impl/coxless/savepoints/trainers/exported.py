@@ -13,7 +13,7 @@ from torch import Tensor
 from coxless.errors import StateMismatchError
 from coxless.savepoints._internal import numbers
 from coxless.savepoints._internal.introspection.kinds import ATOMS, Kind, fields, kind_of, set_field
-from coxless_deprecated import present_name
+from coxless.savepoints._internal.moved_modules import present_name
 
 _SEQUENCES: dict[str, Any] = {each.__name__: each for each in (list, tuple, set, frozenset)}
 _FACTORIES: dict[str, Any] = {each.__name__: each for each in (int, float, str, list, set, dict, Counter)}

@@ -11,7 +11,7 @@ from coxless.protocol.variables import variable
 from coxless.savepoints.trainers.children.advice import TRACK, Child, warning_about
 from coxless.savepoints.trainers.children.reports import report
 
-logger = logging.getLogger("coxless.integrations.unprotected")
+logger = logging.getLogger(__name__)
 
 _ADVICE = (
     "%s, so --savepoints protects nothing, and a fault loses all training. It protects the Trainers of transformers "

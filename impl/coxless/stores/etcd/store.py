@@ -31,7 +31,6 @@ from coxless.stores.etcd.cluster import GRACE, Deadline, Refused
 from coxless.stores.etcd.session import Outcome, Session, join, leave
 from coxless.stores.etcd.space import FULL, Space
 from coxless.stores.etcd.waiting import SLICE, Interrupt, wait_until_there
-from coxless_deprecated.signatures import Constant
 
 DEFAULT_TIMEOUT = timedelta(seconds=300)  # as in TCPStore
 _REQUEST_BYTES = 1 << 20
@@ -55,8 +54,6 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
     A forked child must not fork again, or gRPC may abort it: start such a child with `spawn` or `forkserver`.
     `GRPC_ENABLE_FORK_SUPPORT=0` avoids that too, but a child that uses gRPC then hangs. Data loaders may fork.
     """
-
-    native_barrier = Constant(True, "an EtcdStore always has `barrier`")
 
     def __init__(self, address: str, timeout: timedelta = DEFAULT_TIMEOUT) -> None:
         """Connect to etcd, and find or create the lease of the run: the key namespace that the address names.

@@ -166,5 +166,4 @@ def _classes(thing: object) -> str:
 
 
 def _class(thing: object) -> str:
-    # Checkpoints name the classes of `coxless.distributed` as they were released.
-    return f"{type(thing).__module__.replace('coxless_deprecated.', 'coxless.')}.{type(thing).__qualname__}"
+    return f"{type(thing).__module__}.{type(thing).__qualname__}"

@@ -224,12 +224,12 @@ def ends(files):
     return {int(each.split()[1]) for each in entries(files) if each.startswith("Applied")}
 
 
-@pytest.mark.long_after_first
 @pytest.mark.processes
-@pytest.mark.parametrize("script", ["releases/distributed/scripts/by_crew.py", "impl/training/job/scripts/phases.py"])
-def test_processes_that_are_killed_apply_each_update_once(differential, tmp_path, monkeypatch, script):
+def test_processes_that_are_killed_apply_each_update_once(differential, tmp_path, monkeypatch):
     monkeypatch.setenv("COXLESS_TRACE", str(tmp_path / "trace"))
-    differential(2, ROOT / "tests" / script, points=3, logs=["*.log"], ignore=["checkpoints"])
+    differential(
+        2, ROOT / "tests/impl/training/job/scripts/phases.py", points=3, logs=["*.log"], ignore=["checkpoints"]
+    )
     files, _ = read_folder(tmp_path / "trace")
     runs = {line["record"].split()[1] for file in files for _, line in file.lines if line["t"] == "decision"}
     assert sum(file.kind == "training" for file in files) > 2 * len(runs)

@@ -306,7 +306,7 @@ def plain(*, main=finetune, **options):
 
 def print_warnings():
     (handler := logging.StreamHandler(sys.stdout)).setFormatter(logging.Formatter("warning: %(message)s"))
-    logging.getLogger("coxless.tracking").addHandler(handler)
+    logging.getLogger("coxless.savepoints.rank").addHandler(handler)
 
 
 def of_a_library(name, *, protected):

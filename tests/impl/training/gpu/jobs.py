@@ -4,11 +4,11 @@ import os
 import signal
 from datetime import timedelta
 
+import coxless_deprecated.distributed as dist
 import torch
 from torch import nn
 
 import coxless
-import coxless_deprecated.distributed as dist
 from coxless.training import DataParallel, batch_at
 from coxless_traces.testkit.gpu import FakeNccl, gpu, synchronize
 

@@ -10,11 +10,11 @@ from datetime import timedelta
 from functools import partial
 from types import SimpleNamespace
 
+import coxless_deprecated.distributed as dist
 import pytest
 import torch
 
 import coxless
-import coxless_deprecated.distributed as dist
 from coxless.training import DataParallel, generator
 from coxless_traces.testkit import CrewFailed
 from coxless_traces.testkit.gpu import FakeNccl, blocking_copies, gpu

@@ -72,7 +72,6 @@ AREAS = {
             "impl/savepoints/checkpoints",
             "impl/storage",
             "impl/stores/test_blocking_calls.py",
-            "releases/distributed",
             "releases/test_[efi]*.py",
             "conformance/data_parallel",
             "traces/simulation/generated",

@@ -37,7 +37,7 @@ _FRAMEWORKS = frozenset(
     | {"transformers", "tokenizers", "lightning", "pytorch_lightning", "lightning_fabric", "deepspeed", "_pytest"}
 )
 _MACHINERY = frozenset(
-    {"coxless", "coxless_deprecated", "coxless_traces", "torch", "numpy", "_pytest", "accelerate.state"}
+    {"coxless", "coxless_traces", "torch", "numpy", "_pytest", "accelerate.state"}
     | {"tokenizers", "pyarrow", "datasets.table", "triton", "litdata.streaming.item_loader"}
     | {f"{each}.{part}" for each in _LIGHTNING for part in ("trainer", "loops", "strategies", "plugins", "connector")}
     | sys.stdlib_module_names

@@ -39,7 +39,7 @@ from coxless.training.group.epoch_group import (
 )
 from coxless.training.group.nccl import ALIASES, abortable, current_accelerator, make_current
 
-logger = logging.getLogger("coxless.reentry.guard.groups")
+logger = logging.getLogger(__name__)
 
 LONGEST_TIMEOUT = timedelta(days=20)
 """Sockets count milliseconds in 31 bits, and Lightning asks for 10,000 days."""

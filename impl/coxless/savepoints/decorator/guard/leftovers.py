@@ -13,7 +13,7 @@ from coxless.stores.torch_stores import close_store, kind_of
 from coxless.training.group.pending_work import Background
 from coxless.training.group.spare_connections import Spares
 
-logger = logging.getLogger("coxless.reentry.guard.leftovers")
+logger = logging.getLogger(__name__)
 
 
 class Leftovers:

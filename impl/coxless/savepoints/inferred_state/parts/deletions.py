@@ -29,7 +29,7 @@ from coxless.savepoints.rank.client.client import Client
 from coxless.savepoints.rank.extensions.layer import Files
 from coxless.savepoints.rank.parts.part import Draft, Resume
 
-logger = logging.getLogger("coxless.inference.parts.deletions")
+logger = logging.getLogger(__name__)
 
 _JOURNAL, _FILES, _FOLDERS = 16384, 1024, 8
 """How many of the latest deletions, files and folders are remembered."""

@@ -22,7 +22,7 @@ from coxless.savepoints._internal.introspection.libraries import is_script
 from coxless.savepoints.inferred_state.variables.baseline import Baseline
 from coxless.savepoints.inferred_state.variables.watched import Watched
 
-logger = logging.getLogger("coxless.inference.script.inputs")
+logger = logging.getLogger(__name__)
 
 _PLAIN = (bool, int, float, str)
 _CONTAINERS = (Kind.COLLECTION, Kind.MAPPING)

@@ -26,7 +26,7 @@ from coxless.savepoints.inferred_state.script.frame_variables import loop_target
 from coxless.savepoints.inferred_state.script.liveness import targets_at
 from coxless.savepoints.rank.extensions.sites import Site
 
-logger = logging.getLogger("coxless.inference.script.sites")
+logger = logging.getLogger(__name__)
 
 _SHOWN = 60
 _DEEPEST = 6

@@ -7,7 +7,7 @@ from typing import Any
 
 from coxless.savepoints.inferred_state.variables.carrier import CarriedVariables, Carrier
 
-logger = logging.getLogger("coxless.inference.variables.attributes")
+logger = logging.getLogger(__name__)
 
 
 class Attributes(CarriedVariables):

@@ -20,7 +20,7 @@ from coxless.savepoints.inferred_state.script.liveness import Place, place_of
 from coxless.savepoints.inferred_state.variables.carrier import CarriedVariables, Carrier, is_complete
 from coxless.savepoints.inferred_state.variables.watched import MISSING
 
-logger = logging.getLogger("coxless.training.elastic.variables.carried")  # as released
+logger = logging.getLogger(__name__)
 
 _TEMPORARY = "temporary"
 """The key of the saved variables that no later iteration reads."""

@@ -23,11 +23,11 @@ from coxless._internal.pytorch.private import buffers_of, is_view
 from coxless._internal.trees.bits import memory_of
 from coxless.savepoints._internal import numbers
 from coxless.savepoints._internal.introspection.kinds import WEAK, Kind, NotCarriedError, contents, fill, kind_of
+from coxless.savepoints._internal.moved_modules import present_name
 from coxless.savepoints.inferred_state.variables import encoding
 from coxless.savepoints.inferred_state.variables.baseline import Baseline
 from coxless.savepoints.inferred_state.variables.uncarried import has_position
 from coxless.savepoints.inferred_state.variables.watched import overwrite
-from coxless_deprecated import present_name
 
 _BUILT_IN = (list, set, deque, defaultdict, dict, SimpleNamespace, threading.local, object)
 

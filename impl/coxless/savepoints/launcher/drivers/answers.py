@@ -28,7 +28,7 @@ from coxless.savepoints.messages import TICK, Result
 from coxless.savepoints.progress import count
 from coxless.savepoints.vitals import Finding
 
-logger = logging.getLogger("coxless.launcher.drivers.answers")
+logger = logging.getLogger(__name__)
 
 _NOT_EXACT = (
     "the resume at step %d is not exact, and --exact forbids that. Mend the difference that the log names. Only if "

@@ -29,7 +29,7 @@ from coxless.storage.files import Place
 from coxless.storage.objects import Url
 from coxless.storage.ownership import FolderTakenError, JobEndedError
 
-logger = logging.getLogger("coxless.launcher.drivers.archiver")
+logger = logging.getLogger(__name__)
 
 Progress = Callable[[], None]
 UNSEEDED = "Seed the script and sort its sets, or its data split may change at a resume"

@@ -34,7 +34,7 @@ from coxless.savepoints.machine import Saved
 from coxless.savepoints.progress import Meter
 from coxless.savepoints.records import Part
 
-logger = logging.getLogger("coxless.launcher.drivers.driver")
+logger = logging.getLogger(__name__)
 
 WriteEffect = do.Adopted | do.BeginWrite | do.TellWrite | do.TellRescue | do.DiscardBackup
 _FOR_THE_CALLER = do.ProcessEffect | do.CrewTask | do.ControlTask

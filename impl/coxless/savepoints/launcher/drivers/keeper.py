@@ -23,7 +23,7 @@ from coxless.savepoints.launcher.lifecycle.planning import reads_remotely
 from coxless.savepoints.launcher.lifecycle.state import Phase
 from coxless.savepoints.messages import BOUNDARY, IN_CALL, RELEASED, STEP, TICK, Elastic
 
-logger = logging.getLogger("coxless.launcher.drivers.keeper")
+logger = logging.getLogger(__name__)
 
 _OTHER_RANKS = "RANK and WORLD_SIZE are not those of its launcher, as with --sharded, which savepoints do not need"
 _TOO_LATE = (

@@ -16,7 +16,7 @@ from coxless.savepoints.messages import memory_file
 from coxless.savepoints.slots import Base
 from coxless.storage.disks import mount_of
 
-logger = logging.getLogger("coxless.launcher.drivers.memory")
+logger = logging.getLogger(__name__)
 
 _NEW_BASE = -1
 """In place of a slot's number: the base that a rank is filling."""

@@ -13,7 +13,7 @@ from coxless.savepoints.launcher.drivers.driver import Driver
 from coxless.savepoints.launcher.lifecycle import events as on
 from coxless.savepoints.launcher.lifecycle.state import GroupPhase
 
-logger = logging.getLogger("coxless.launcher.drivers.out_of_memory")
+logger = logging.getLogger(__name__)
 
 _KILLED = "the job is out of memory: the kernel's OOM killer has ended %s in its cgroup. %s"
 _MAKES_ROOM = "A restart keeps the savepoints in files to make room"

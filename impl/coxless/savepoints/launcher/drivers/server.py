@@ -16,7 +16,7 @@ from coxless.savepoints import calls, messages
 from coxless.savepoints.exit_codes import ExitCode
 from coxless.savepoints.faults import Raised
 
-logger = logging.getLogger("coxless.launcher.drivers.server")
+logger = logging.getLogger(__name__)
 
 Reply = tuple[object, Sequence[int]]
 """An answer, and descriptors that are closed when it is sent."""

@@ -10,7 +10,7 @@ from coxless.savepoints.launcher.drivers.history import History, Report
 from coxless.savepoints.launcher.drivers.server import Start
 from coxless.savepoints.messages import NO_UPDATE, Result
 
-logger = logging.getLogger("coxless.launcher.drivers.verdicts")
+logger = logging.getLogger(__name__)
 
 _SHOWN = 3
 """So many differences are told again at the end."""

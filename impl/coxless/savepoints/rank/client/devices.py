@@ -16,7 +16,7 @@ from torch import Tensor
 if TYPE_CHECKING:
     from coxless._internal.page_lock import PageLock
 
-logger = logging.getLogger("coxless.tracking.client.devices")
+logger = logging.getLogger(__name__)
 
 
 def synchronize(devices: Iterable[torch.device]) -> None:

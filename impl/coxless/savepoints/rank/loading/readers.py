@@ -17,7 +17,7 @@ from coxless.savepoints.rank.loading.sources import Generators, State
 from coxless.savepoints.rank.loading.tape import digest
 from coxless.savepoints.rank.loading.workers import bare
 
-logger = logging.getLogger("coxless.tracking.loading.readers")
+logger = logging.getLogger(__name__)
 
 ENDED: State = {}
 """In place of the bookmark of a worker whose stream has ended before."""

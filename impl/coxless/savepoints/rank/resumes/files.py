@@ -22,7 +22,7 @@ from typing import Any
 from coxless._internal.pytorch.private import wrapping_torch_archiving, wrapping_torch_save
 from coxless.protocol.variables import variable
 
-logger = logging.getLogger("coxless.tracking.resumes.files")
+logger = logging.getLogger(__name__)
 
 Writer = AbstractContextManager[Any]
 _IN_PLACE = (

@@ -16,7 +16,7 @@ from coxless.protocol.text import printable
 from coxless.protocol.variables import path_variable, variable
 from coxless.savepoints.messages import is_own_user
 
-logger = logging.getLogger("coxless.integrations.children.reports")
+logger = logging.getLogger(__name__)
 
 ADDRESS = "COXLESS_CHILD_REPORTS"
 """The variable with the socket's name in the abstract namespace."""

@@ -5,7 +5,7 @@ import re
 from importlib import import_module
 from typing import Any
 
-logger = logging.getLogger("coxless.integrations.lightning.packages")
+logger = logging.getLogger(__name__)
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 TESTED = (2, 6)

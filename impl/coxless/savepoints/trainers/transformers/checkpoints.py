@@ -12,7 +12,7 @@ from typing import Any
 from coxless.savepoints.rank.client.client import Client
 from coxless.savepoints.trainers.rollback import is_same
 
-logger = logging.getLogger("coxless.integrations.transformers.checkpoints")
+logger = logging.getLogger(__name__)
 
 _NAME = re.compile(r"checkpoint-(\d+)")
 

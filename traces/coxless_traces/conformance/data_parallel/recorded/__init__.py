@@ -84,7 +84,7 @@ def check_updates(trainings: Sequence[RecordedLines], ranks: Sequence[RecordedLi
     elif trainings:
         unchecked = ("the training files have no events: they are cut off, or an earlier version wrote them",)
     else:
-        unchecked = ("there is no training file; only DataParallel and coxless.distributed write one",)
+        unchecked = ("there is no training file; only DataParallel writes one",)
     updates = Updates(*history.counts(), (*wrong, *history.disagreements()), tuple(unreadable))
     return updates, Scope(savepoints, unchecked)
 

@@ -25,7 +25,7 @@ from coxless.savepoints.records import Ending
 from coxless.stores.connect import connect
 from coxless.stores.torch_stores import close_store
 
-logger = logging.getLogger("coxless.launcher.drivers.cluster.alone")
+logger = logging.getLogger(__name__)
 
 
 _TIMING = Timing(

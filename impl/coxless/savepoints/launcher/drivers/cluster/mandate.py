@@ -18,7 +18,7 @@ from coxless.stores.connection import Connection
 if TYPE_CHECKING:  # a job on one machine does not load it
     from coxless.launcher.failover.service import Failover
 
-logger = logging.getLogger("coxless.launcher.drivers.cluster.mandate")
+logger = logging.getLogger(__name__)
 
 _APPLICANTS = 3
 """The first so many members apply for the crew's term, and so does the host."""

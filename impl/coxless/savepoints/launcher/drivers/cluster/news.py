@@ -9,7 +9,7 @@ from coxless.savepoints.launcher.drivers.job import Job
 from coxless.savepoints.launcher.lifecycle.planning import parts_of
 from coxless.savepoints.records import Action, Plan
 
-logger = logging.getLogger("coxless.launcher.drivers.cluster.news")
+logger = logging.getLogger(__name__)
 
 
 class News:

@@ -41,7 +41,7 @@ from coxless.storage.ownership import JobEndedError, read_owner
 from coxless.stores.blocking_calls import Attempt
 from coxless.stores.listening import bind, listen
 
-logger = logging.getLogger("coxless.launcher.drivers.cluster.node")
+logger = logging.getLogger(__name__)
 
 
 LOOPBACK = "127.0.0.1"

@@ -11,7 +11,7 @@ from coxless.metrics.counts import COUNTS
 from coxless.protocol.text import printable
 from coxless.savepoints.vitals import Finding, HostOf, Kind
 
-logger = logging.getLogger("coxless.launcher.drivers.health.board")
+logger = logging.getLogger(__name__)
 
 ADVICE = {
     Kind.HUNG: "If this is long work, such as an evaluation, nothing is wrong. Only the timeout of the collectives "
