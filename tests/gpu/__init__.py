@@ -2,8 +2,8 @@
 
     make test-gpu                                              on this machine's GPUs, within 8 minutes
     make test-gpu OPTIONS="-k 'frozen or test_waits'"          a part of that
-    make test-long AREA=platforms/gpu                          on the stand-in, with torch 2.15.0 and 2.16.0
-    make test-gpu OPTIONS="--stand-in 2.16.0 -k lightning"     a part of that
+    make test-long AREA=platforms/gpu                          on the stand-in, with the newest torch
+    make test-gpu OPTIONS="--stand-in 2.15.0 -k lightning"     a part of that, with an older one
 
 The report, pytest's JUnit file and the log of each job go to `out/gpu`. The log of a job that hangs ends with the
 stacks of its ranks. To test another torch, install it into `.venv` after `make install`.
@@ -14,8 +14,8 @@ with other tests. On real GPUs the jobs run side by side, so no test there asser
 A job with more ranks than GPUs shares them. Each rank then has its own `NCCL_HOSTID`, so NCCL takes the ranks for hosts
 and connects them by sockets. That covers neither NVLink, shared memory nor InfiniBand. Only a test in which one process
 uses two devices is skipped. Tests with the mark `stand_in` are deselected on real GPUs: injected faults of a device,
-races, DeepSpeed and `@coxless.elastic`. Those with `real_gpu` are deselected on the stand-in. Savepoints have inferred
-state where the interpreter supports it, and explicit state elsewhere.
+races and DeepSpeed. Those with `real_gpu` are deselected on the stand-in. Savepoints have inferred state where the
+interpreter supports it, and explicit state elsewhere.
 
 The stand-in is a preloaded library, `stand_in`, that replaces the CUDA runtime, NVML and NCCL. torch's own allocator,
 generators, argument checks, process groups, watchdogs and flight recorder run, and its CPU kernels supply the values.

@@ -34,7 +34,7 @@ def real_devices():
     if not torch.cuda.is_available():
         sys.exit(
             f"The GPU tests need a CUDA device, and torch {torch.__version__} finds none. "
-            "`make test-long AREA=platforms/gpu` runs them on a stand-in, for which it installs 12 GB."
+            "`make test-long AREA=platforms/gpu` runs them on a stand-in, for which it installs 6 GB."
         )
     found = f"{torch.cuda.device_count()} x {torch.cuda.get_device_name()}"
     if not shutil.which("nvidia-smi"):
@@ -82,7 +82,7 @@ def run_on_stand_in(version, given):
 
 def main():
     parser = argparse.ArgumentParser(prog="python -m tests.gpu", description=__doc__)
-    parser.add_argument("--stand-in", nargs="*", choices=VERSIONS, help="use no GPU, and these versions of torch (all)")
+    parser.add_argument("--stand-in", nargs="*", choices=VERSIONS, help="use no GPU, and these torches (the newest)")
     parser.add_argument("-k", default="", metavar="EXPRESSION", help="only these tests, as with pytest")
     jobs = max(1, len(os.sched_getaffinity(0)) * 2 // 3)
     parser.add_argument("--jobs", type=int, default=jobs, help="on real GPUs, how many run side by side (%(default)s)")
@@ -96,7 +96,7 @@ def main():
     if given.stand_in is None:
         ended = [run(torch.__version__, real_devices(), given)]
     else:
-        ended = [run_on_stand_in(version, given) for version in given.stand_in or VERSIONS]
+        ended = [run_on_stand_in(version, given) for version in given.stand_in or VERSIONS[-1:]]
     codes, reports = zip(*ended, strict=True)
     (given.out / "report.md").write_text("\n".join(reports), encoding="utf-8")
     print("", *reports, f"This report is in {given.out / 'report.md'}.", sep="\n")

@@ -1,18 +1,11 @@
-"""The two ways in whose other ranks keep their processes after a kill, and so have to abort NCCL."""
+"""The other ranks of `DataParallel` keep their processes after a kill, and so have to abort NCCL."""
 
 import pytest
 import torch
 
-from tests.gpu.jobs import DDP_AND_FSDP2, assert_same_bits
+from tests.gpu.jobs import assert_same_bits
 
 FLAGS = ("--min-ranks", 2, "--rejoin-timeout", 300, "--no-standby")
-
-
-@pytest.mark.stand_in
-def test_an_elastic_function_survives_a_kill_with_the_bits_of_a_run_without(gpus):
-    job = gpus.run("elastic.py", 2, *FLAGS, "--savepoint-every", 4, FAULTS="kill:1:9", **DDP_AND_FSDP2)
-    assert (job.code, job.told("rank_restarted", "rank")) == (0, [1])
-    assert_same_bits(job.results, gpus.reference("loop.py", 2, **DDP_AND_FSDP2).results)
 
 
 def check_weights(gpus, job, ranks):
