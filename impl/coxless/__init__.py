@@ -11,7 +11,7 @@ There are two ways to train.
                crew.vote(ok)
 
 2. An existing script, with any parallelism: `coxless run`, with `track` or a Trainer. After a fault all ranks restart
-   from a savepoint, which is a checkpoint in memory. The decorator `elastic` is an option of this way.
+   from a savepoint, which is a checkpoint in memory.
 
 To read the code, start with `protocol/`, which decides and does no I/O. Then read `runtime/`, which runs it on one of
 the `stores/`. `training/` and `hosts/` are `DataParallel`, `storage/` has files and buckets, and `launcher/` is
@@ -55,7 +55,6 @@ if TYPE_CHECKING:
     from coxless.protocol.values import Member
     from coxless.runtime.crew import Crew, join, join_from_env
     from coxless.runtime.iteration import Iteration
-    from coxless.savepoints.decorator.elastic import elastic
     from coxless.savepoints.rank.resumes.job import job_info
     from coxless.savepoints.rank.track import savepoint, track
     from coxless.stores.connect import connect
@@ -74,7 +73,6 @@ __all__ = [
     "SupersededError",
     "UnfitStoreError",
     "connect",
-    "elastic",
     "job_info",
     "join",
     "join_from_env",
@@ -90,7 +88,6 @@ _HOME = {
     "Iteration": "runtime.iteration",
     "Member": "protocol.values",
     "connect": "stores.connect",
-    "elastic": "savepoints.decorator.elastic",
     "job_info": "savepoints.rank.resumes.job",
     "savepoint": "savepoints.rank.track",
     "track": "savepoints.rank.track",
@@ -98,6 +95,11 @@ _HOME = {
 
 
 def __getattr__(name: str) -> object:
+    if name == "elastic":
+        raise AttributeError(
+            "@coxless.elastic is gone: remove that line and start with 'coxless run', or use "
+            "coxless.training.DataParallel if the survivors of a fault have to go on"
+        )
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     home = _HOME.get(name, "errors")

@@ -6,15 +6,12 @@ from typing import TYPE_CHECKING, Any
 from coxless.savepoints.trainers.transformers import protect as protect
 
 if TYPE_CHECKING:
-    from coxless import elastic
     from coxless.savepoints.trainers.transformers.trainer import Seq2SeqTrainer, Trainer
 
-__all__ = ["Seq2SeqTrainer", "Trainer", "elastic"]
+__all__ = ["Seq2SeqTrainer", "Trainer"]
 
 
 def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(
-        import_module("coxless" if name == "elastic" else "coxless.savepoints.trainers.transformers.trainer"), name
-    )
+    return getattr(import_module("coxless.savepoints.trainers.transformers.trainer"), name)

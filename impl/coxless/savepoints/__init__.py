@@ -25,7 +25,6 @@ checkpoints/     committed savepoints on disk, and released/ the checkpoints of 
 inferred_state/  finds the state that a script has not passed to `track`
 trainers/        the Trainers of transformers and Lightning
 adapters/        where other libraries keep their state
-decorator/       `@coxless.elastic`
 _internal/       private names of torch, and the inspection of the script's values
 
 The modules beside them are what ranks and launchers share:

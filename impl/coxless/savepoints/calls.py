@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 from coxless._internal.codec import Decoder, message
 from coxless.savepoints.faults import Raised
 from coxless.savepoints.machine import Saved
-from coxless.savepoints.messages import Elastic, Result
+from coxless.savepoints.messages import Result
 from coxless.savepoints.slots import Base
 from coxless.savepoints.vitals import Replica
 
@@ -64,9 +64,9 @@ class Hello(Call[Welcome]):
     """As in the environment, and so is `world_size`."""
     world_size: str | None
     only_asks: bool
-    elastic: Elastic | None
     seeded: bool = False
     """The process has got its share of the job's entropy."""
+    elastic: None = None
 
 
 @message

@@ -17,7 +17,6 @@ from typing import Any, NamedTuple
 from coxless.errors import CollectiveError
 from coxless.runtime import fault_injection
 from coxless.runtime.fault_injection import COLLECTIVE, VOTE
-from coxless.savepoints.decorator import calls
 from coxless_traces.testkit.faults import EveryCollective, Failed
 
 _LOG = "collectives"
@@ -108,8 +107,6 @@ def check(wanted: Sequence[EveryCollective], ranks: int) -> None:
 def prepare(wanted: EveryCollective, folder: Path) -> None:
     """Make this process of a rank take part."""
     fault_injection.watching.append(_Observer(wanted, folder))
-    # The pause between the attempts at one position grows, and would be most of the job.
-    vars(calls)["backoff"] = lambda attempt, longest: 0.0
 
 
 def failed(folder: Path) -> tuple[Failed, ...]:

@@ -25,7 +25,6 @@ _BEGIN = "import sys; sys.path[:] = {!r}; from coxless_traces.testkit.fork_serve
 _IMPORTS = (
     *(
         "coxless.savepoints.inferred_state.plugin",
-        "coxless.savepoints.decorator.elastic",
         "coxless.runtime.crew",
         "coxless.savepoints.rank.track",
     ),

@@ -27,7 +27,6 @@ from coxless.savepoints.frozen import Frozen, without_gradient, write_base
 from coxless.savepoints.messages import (
     BOUNDARY,
     DUE,
-    IN_CALL,
     IN_LOOP,
     PRIVATE,
     READY,
@@ -35,7 +34,6 @@ from coxless.savepoints.messages import (
     SEGMENT,
     STEP,
     TICK,
-    Elastic,
 )
 from coxless.savepoints.rank.client import devices
 from coxless.savepoints.rank.client.last_weights import LastWeights
@@ -80,7 +78,7 @@ def connected(name: str) -> socket.socket:
 class Client:
     """For one start. Its methods are the training thread's, and raise CoxlessError if the launcher is gone."""
 
-    def __init__(self, address: str | None = None, *, only_asks: bool = False, elastic: Elastic | None = None) -> None:
+    def __init__(self, address: str | None = None, *, only_asks: bool = False) -> None:
         """Connect to the launcher. address: by default that of `messages.ADDRESS`. only_asks: it does not train.
 
         Raises:
@@ -91,7 +89,7 @@ class Client:
         rank, size = (variable(key, os.environ) for key in ("RANK", "WORLD_SIZE"))
         with ExitStack() as unless_welcome:
             unless_welcome.callback(self._socket.close)
-            hello = calls.Hello(start, process, rank, size, only_asks, elastic, seeding.is_seeded())
+            hello = calls.Hello(start, process, rank, size, only_asks, seeding.is_seeded())
             welcome, descriptors = self.exchange(hello)
             if welcome.refusal:
                 raise NotProtectedError(welcome.refusal)
@@ -375,7 +373,7 @@ class Client:
             if saved:  # a resume of the copy repeats the step after the original, and compares it
                 first_run = self.call(calls.GetExpected(saved.number, self.rank)).entries
                 self.call(calls.Fingerprint(self._grant.number, first_run, complete=False))
-            self._write(self._grant, layout, digests, ["end", saved and saved.number], at_exit=not self.row[IN_CALL])
+            self._write(self._grant, layout, digests, ["end", saved and saved.number], at_exit=True)
             self._grant = None
 
     def _write(
