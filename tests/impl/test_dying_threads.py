@@ -12,6 +12,8 @@ from unittest.mock import Mock
 import pytest
 import torch
 import torch.distributed as dist
+from coxless.savepoints.decorator import elastic as decorator
+from coxless.savepoints.decorator.guard.nccl import NcclChannel
 
 import coxless
 from coxless._internal.threads import ThreadFailure
@@ -20,8 +22,6 @@ from coxless.launcher.output import OutputForwarder
 from coxless.launcher.supervisor import Supervisor
 from coxless.launcher.watch.watcher import Watcher
 from coxless.runtime.housekeeping import Housekeeper
-from coxless.savepoints.decorator import elastic as decorator
-from coxless.savepoints.decorator.guard.nccl import NcclChannel
 from coxless.savepoints.launcher.drivers.archiver import Archiver
 from coxless.savepoints.launcher.drivers.cluster.messenger import Messenger
 from coxless.savepoints.launcher.drivers.cluster.node import Node

@@ -9,13 +9,13 @@ from types import SimpleNamespace
 
 import numpy as np
 import torch
+from coxless.savepoints.decorator.calls import Calls
+from coxless.savepoints.decorator.options import Options
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import coxless
 from coxless.protocol.variables import set_within
-from coxless.savepoints.decorator.calls import Calls
-from coxless.savepoints.decorator.options import Options
 
 
 def untracked(*_, **named):

@@ -1,1 +1,0 @@
-"""The guard around the process groups of an entry."""
