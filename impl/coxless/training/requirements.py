@@ -120,7 +120,7 @@ def check_scheduled(optimizers: Iterable[Optimizer], schedulers: Iterable[object
 
 _LEAVE_OUT = (
     "the loop body called step() of the {}: leave that out. DataParallel makes the update itself, once the crew has "
-    "committed it, and the scheduler's step after it. A script on coxless.distributed calls step() of the model instead"
+    "committed it, and the scheduler's step after it"
 )
 
 

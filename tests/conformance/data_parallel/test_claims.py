@@ -384,14 +384,14 @@ def test_each_level_of_waiting_includes_those_before_it(machine):
 
         return {waiting for waiting in Waiting if waits(waiting)}
 
-    from_collectives = {Waiting.IN_COLLECTIVES, Waiting.BETWEEN_CALLS, Waiting.ALWAYS}
+    from_collectives = {Waiting.IN_COLLECTIVES, Waiting.BETWEEN_CALLS}
     assert levels(Kind.LOOP, need=Need.ROSTER) == levels(Kind.SUM) == from_collectives
-    assert levels(Kind.ONCE, gap=True) == levels(Kind.CLOSE) == {Waiting.BETWEEN_CALLS, Waiting.ALWAYS}
-    assert levels(Kind.LOOP) == levels(Kind.LOOP, need=Need.ANYBODY) == {Waiting.ALWAYS}
+    assert levels(Kind.ONCE, gap=True) == levels(Kind.CLOSE) == {Waiting.BETWEEN_CALLS}
+    assert levels(Kind.LOOP) == levels(Kind.LOOP, need=Need.ANYBODY) == set()
 
 
 def test_nobody_waits_twice_in_vain_for_a_rank(machine):
-    (state,) = meet(machine, holder(waiting=Waiting.ALWAYS, expected=BOTH, ranks=ONLY_0))
+    (state,) = meet(machine, holder(waiting=Waiting.BETWEEN_CALLS, gap=True, expected=BOTH, ranks=ONLY_0))
     assert state.phase is Phase.WAIT
     state = after(machine, state, Waited(ONLY_1), ABORT._replace(ranks=ONLY_0))
     assert meet(machine, state)[0].phase is Phase.SYNC

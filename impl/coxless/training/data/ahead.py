@@ -19,7 +19,7 @@ Numbers = Callable[[Part], list[int]]
 class Ahead:
     """Loads a rank's part of a batch, and prefetches its parts of the following steps.
 
-    The workers start with `start`, or else with the first part. They live until `stop`, or as long as this object.
+    The workers start with `start`, or else with the first part. They live as long as this object.
     """
 
     def __init__(self, dataset: Any, numbers: Numbers, *, seed: int, **options: Any) -> None:
@@ -59,10 +59,6 @@ class Ahead:
     def start(self) -> None:
         """Starts the DataLoader's workers, each with a copy of the dataset as it is now."""
         self._results = self._start()
-
-    def stop(self) -> None:
-        """Ends the DataLoader's workers, and drops the batches that they have prefetched."""
-        self._results = self._expected = None
 
     def load(self, part: Part) -> Any:
         """Returns the collated samples of `part`, one rank's share of a global batch.

@@ -14,51 +14,34 @@ from torch import Tensor
 from coxless._internal.pytorch.private import tree_map
 
 
-def micro_batch_count(batch: Any, max_samples: int) -> int:
-    """Return how many micro-batches of at most `max_samples` samples a batch is cut into.
-
-    Raises TypeError or ValueError if `max_samples` is no int of 1 or more, or the batch cannot be cut.
-    """
-    if isinstance(max_samples, bool) or not isinstance(max_samples, int):
-        raise TypeError(f"max_samples is {max_samples!r}: it must be an int")
-    if max_samples < 1:
-        raise ValueError(f"max_samples is {max_samples}: a micro-batch has at least 1 sample")
-    return -(-_length(batch) // max_samples)
-
-
-def micro_batches(batch: Any, max_samples: int, parameters: Iterable[Tensor]) -> Iterator[Any]:
-    """Cut a batch along dimension 0 into the fewest pieces of at most `max_samples`, as even as possible.
-
-    While the caller has a piece, the gradients that reach `parameters` are scaled by its share of the samples. So a
-    backward pass on the mean loss of each piece accumulates the gradient of the mean loss of the batch.
-
-    The scaling ends when the iterator is exhausted, closed or dropped. A `for` loop drops it when it is left; whoever
-    keeps it in a variable has to close it.
-
-    Args:
-        batch: A tensor, or tuples, lists and mappings of tensors. Arrays are cut like tensors, and so are lists of
-            strings or numbers that are as long as the batch. Any other value is passed uncut in every piece. A batch of
-            None yields nothing.
-        max_samples: The most samples in a piece.
-        parameters: The parameters whose gradients are scaled. Frozen ones are skipped.
-
-    Raises:
-        TypeError: `max_samples` is not an int, or the batch has nothing that can be cut.
-        ValueError: `max_samples` is below 1, or the tensors differ in length.
-    """
-    return MicroBatches(batch, max_samples).scaled(parameters)
-
-
 class MicroBatches:
-    """A batch cut into micro-batches, each with its weight in the gradient. See `micro_batches`."""
+    """A batch cut into micro-batches, each with its weight in the gradient.
+
+    While the caller has a piece from `scaled`, the gradients are scaled by its share of the weight. So a backward pass
+    on the mean loss of each piece accumulates the gradient of the mean loss of the batch.
+    """
 
     def __init__(self, batch: Any, max_samples: int, weight: Callable[[Any], Any] | None = None) -> None:
-        """Cuts the batch along dimension 0 into the fewest micro-batches of at most `max_samples` samples.
+        """Cuts the batch along dimension 0 into the fewest micro-batches, as even as possible.
 
-        `weight(piece)` returns a micro-batch's weight in the gradient; with None that is its number of samples.
-        Micro-batches of weight 0 are dropped.
+        Args:
+            batch: A tensor, or tuples, lists and mappings of tensors. Arrays are cut like tensors, and so are lists of
+                strings or numbers that are as long as the batch. Any other value is passed uncut in every piece. A
+                batch of None has no pieces.
+            max_samples: The most samples in a piece.
+            weight: Returns a piece's weight in the gradient; with None that is its number of samples. Pieces of weight
+                0 are dropped.
+
+        Raises:
+            TypeError: `max_samples` is not an int, or the batch has nothing that can be cut.
+            ValueError: `max_samples` is below 1, or the tensors differ in length.
         """
-        count, length = micro_batch_count(batch, max_samples), _length(batch)
+        if isinstance(max_samples, bool) or not isinstance(max_samples, int):
+            raise TypeError(f"max_samples is {max_samples!r}: it must be an int")
+        if max_samples < 1:
+            raise ValueError(f"max_samples is {max_samples}: a micro-batch has at least 1 sample")
+        length = _length(batch)
+        count = -(-length // max_samples)
         self._pieces: list[tuple[Any, float]] = []
         self._filler = batch
         for number in range(count):
@@ -83,7 +66,7 @@ class MicroBatches:
     def scaled(self, parameters: Iterable[Tensor]) -> Iterator[Any]:
         """Yields the micro-batches, and scales the gradients that reach `parameters` by each one's share of the weight.
 
-        The scaling lasts until the caller asks for the next micro-batch, or closes the iterator.
+        The scaling lasts until the caller asks for the next micro-batch, or closes or drops the iterator.
         """
         # A set, so that a tied parameter is scaled once.
         trained = {each for each in parameters if each.requires_grad} if len(self._pieces) > 1 else set()

@@ -1,7 +1,7 @@
 """Performs the I/O of `DataParallel`: the collectives, votes and checkpoints that its state machine asks for.
 
 That state machine is `training.machine`, and each action that it asks for is an *effect*. A *trainer call* is a
-training loop, `evaluate`, `once`, or a sum outside a loop. The deprecated `coxless.distributed` uses this package too.
+training loop, `evaluate`, `once`, or a sum outside a loop.
 
 driver.py           reports what the script does to the state machine, and performs the effects
 context.py          the objects that the effects share

@@ -28,7 +28,7 @@ from coxless.protocol.notes import RAISED
 from coxless.protocol.text import encode_text
 from coxless.training.data.micro_batches import MicroBatches
 from coxless.training.driver.gather import Gathers
-from coxless.training.driver.participants import Participants, barrier, sum_of
+from coxless.training.driver.participants import Participants, sum_of
 from coxless.training.driver.retry_budget import first_line
 from coxless.training.group.agreement import exchange_rows
 from coxless.training.group.bucket import with_strides_of
@@ -47,7 +47,7 @@ from coxless.training.update import Averager, Update
 logger = logging.getLogger(__name__)
 
 OnError = Literal["retry", "leave"]
-AVERAGE, SUM, BARRIER = "an average of the gradients", "a sum", "the end of an epoch"
+AVERAGE, SUM = "an average of the gradients", "a sum"
 
 
 class Host(Protocol):
@@ -104,9 +104,7 @@ class _Unwind(BaseException):
 class Attempt:
     """One run of the loop body. It implements the methods of `Step`, and logs their collectives for a replay."""
 
-    def __init__(
-        self, host: Host, digest: int | None, on_error: OnError, parcel: dict[str, Any] | None, *, own_buffers: bool
-    ) -> None:
+    def __init__(self, host: Host, digest: int | None, on_error: OnError, parcel: dict[str, Any] | None) -> None:
         """Create the `Step` for one run of the loop body, and arm the hooks that all-reduce its gradients.
 
         Args:
@@ -115,9 +113,8 @@ class Attempt:
             on_error: Whether an exception in `with step:` retries the step, or is raised on this rank ("leave").
             parcel: The logged collectives of a rank that is blocked in this attempt after a failure, to replay them;
                 None for a new attempt. The method `parcel` returns them.
-            own_buffers: If true, the model's buffers are broadcast after the loop body; otherwise with each average.
         """
-        self._host, self._digest, self._on_error, self._own_buffers = host, digest, on_error, own_buffers
+        self._host, self._digest, self._on_error = host, digest, on_error
         iteration = host.crew.iteration
         self.rank: int = iteration.participants[iteration.index].rank
         self.roster: list[int] = parcel["roster"] if parcel else [row.rank for row in host.participants.rows]
@@ -148,7 +145,7 @@ class Attempt:
         self._log: list[tuple[str, Any]] = []
         """The name and the result of each collective so far. The result of a failed one is None."""
         self._means: Callable[[], list[Tensor | None]] = list
-        self._pending, self._agreed, self._connected = "", False, True
+        self._pending, self._connected = "", True
         self._parcel: dict[str, Any] = {"log": []}
         self._waited_before = host.participants.waited
         self._begun: Averager | None = host.participants.averager
@@ -194,8 +191,7 @@ class Attempt:
         That is the results of the collectives so far, the mean gradients, the model's buffers, the ranks that share the
         batch, and the rank that writes logs.
         """
-        buffers = self.pending_buffers.values if self._own_buffers else self._host.state.contents.buffers()
-        buffers = {} if self._pending == AVERAGE else buffers
+        buffers = {} if self._pending == AVERAGE else self.pending_buffers.values
         means = self._means()
         return {"log": self._log, "means": means, "buffers": buffers, "roster": self.roster, "first": self.first}
 
@@ -273,10 +269,7 @@ class Attempt:
             for parameter, mean in zip(self._host.state.parameters(), self._means(), strict=True):
                 own = None if mean is None else mean.to(parameter.device, copy=True)
                 parameter.grad = None if own is None else with_strides_of(parameter, own)
-            if self._own_buffers:
-                self._postpone(self._parcel["buffers"])
-            else:
-                put_buffers(self._host.state.model, self._parcel["buffers"])
+            self._postpone(self._parcel["buffers"])
         return result
 
     def _postpone(self, buffers: Mapping[str, Tensor], own: Snapshot | None = None) -> None:
@@ -312,7 +305,7 @@ class Attempt:
         fields, self.reported, self._buffers_from = averaged or (None, {}, None)
         self.update = None if fields is None else Update(*fields)
         self._show_buffers()
-        if early and self._own_buffers:
+        if early:
             self._host.seed("averaged", self.collectives)  # reseed: the ranks have drawn unequally many random numbers
 
     def _saying(self) -> tuple[float, float | None, int]:
@@ -351,14 +344,7 @@ class Attempt:
         try:
             settings = host.snapshot.settings_digest()
             with host.state.siblings.together(AVERAGE) as agree:
-                update = averager.average(
-                    early=early,
-                    settings=settings,
-                    report=report,
-                    drain=drain,
-                    own_buffers=self._own_buffers,
-                    agree=agree,
-                )
+                update = averager.average(early=early, settings=settings, report=report, drain=drain, agree=agree)
         finally:  # also after a failure, which is when ranks wait longest
             host.crew.waited(group.waited - waited)
         self._means, self._digest = averager.means if early else list, None
@@ -422,7 +408,7 @@ class Attempt:
                 f"{name} comes while the gradients are on their way: call it before the forward pass, or after "
                 "step.average()"
             )
-        is_late = self._said is not None and self._own_buffers
+        is_late = self._said is not None
         return self.collective(name, partial(self._on_shared_buffers, perform) if is_late else perform, Need.ANYBODY)
 
     def _on_shared_buffers(self, perform: Callable[[], Any]) -> Any:
@@ -485,22 +471,16 @@ class Attempt:
     def _has_gradients(self) -> bool:
         return any(each.grad is not None for each in self._host.state.parameters())
 
-    def barrier(self) -> bool:
-        """Wait until all surviving ranks have reached the end of the loop body. Return False if that fails."""
-        self._log += self._parcel["log"][len(self._log) :]  # skip the collectives that the others have finished
-        return self.collective(BARRIER, lambda: barrier(self._host.participants), Need.ANYBODY) is not None
-
-    def agree(self, need: Need | None) -> None:
+    def _agree(self) -> None:
         """Make the ranks' hyperparameters and `DataParallel.keep` values equal, with a warning, if a checksum differs.
 
-        All ranks then take the values of the longest-serving rank. The checksum omits the contents of tensors. This
-        collective runs at most once in an attempt, and only after a successful gradient average. It is skipped if that
-        average has found equal checksums, unless the loop body called `step.average()` and some ranks joined later than
-        others. `need` says which ranks to wait for after a failure; with None it fails at once.
+        All ranks then take the values of the longest-serving rank. The checksum omits the contents of tensors. The
+        collective is skipped if the gradient average has found equal checksums, unless the loop body called
+        `step.average()` and some ranks joined later than others.
         """
-        host, update, done, self._agreed = self._host, self.update, self._agreed, True
+        host, update = self._host, self.update
         # Values that are set after the average were not compared. They differ most often on a restarted rank.
-        if done or self.failure or update is None or (update.agreed and not (update.early and host.plan.juniors)):
+        if update is None or (update.agreed and not (update.early and host.plan.juniors)):
             return
 
         def perform() -> bool:
@@ -520,7 +500,7 @@ class Attempt:
                 )
             return True
 
-        self.collective("a comparison of the settings", perform, need)
+        self.collective("a comparison of the settings", perform, None)
 
     # -- the other methods of `Step`
 
@@ -584,9 +564,11 @@ class Attempt:
             raise RuntimeError("the weight and the metric of a step have to be set before step.average()")
         if self.failure is None:
             self.average(early=False)
+        is_agreed = False
         if self.failure is None and self._buffers_from is not None:
-            self._agreed |= bool(self.collective("a broadcast of the buffers", self._sync_buffers, None))
-        self.agree(None)
+            is_agreed = self.collective("a broadcast of the buffers", self._sync_buffers, None)
+        if self.failure is None and not is_agreed:
+            self._agree()
         self.pending_buffers.hide()
         self._log, self._means, self._parcel, self._pieces = [], list, {"log": []}, None
         if self.failure is not None:
@@ -609,6 +591,6 @@ def incomplete_sum(position: int, reason: str) -> IncompleteSumError:
     """Return the error for a sum at global step `position` that lacks a dead rank's input. It quotes `reason`."""
     return IncompleteSumError(
         f"position {position}: a sum over the ranks lacks the part of one that has not come back ({reason}). To go on "
-        "without such a rank, use step.report() or evaluate(), or put the loop body into `with step:` (on "
-        "coxless.distributed: `with model.attempt():`). To wait longer, raise --rejoin-timeout"
+        "without such a rank, use step.report() or evaluate(), or put the loop body into `with step:`. To wait "
+        "longer, raise --rejoin-timeout"
     )

@@ -12,7 +12,6 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
 
-from coxless._internal.state.values import Values
 from coxless.errors import (
     CollectiveError,
     CorruptStoreError,
@@ -97,9 +96,6 @@ class Policy(NamedTuple):
     on_error: OnError
     check_finite: bool
     seeds: bool
-    keeps_ranks: bool = False
-    """Whether the ranks always wait for a restarting rank, and never repeat a committed attempt. The deprecated
-    `coxless.distributed` sets it."""
 
 
 class Context(ABC):
@@ -162,7 +158,6 @@ class Context(ABC):
         self.result: Any = None
         self.optimizer_states: list[object] = []  # each optimizer's `state` when the attempt began
         self.at_break: dict[int, FinalState] = {}  # by global step: a copy of the checkpoint after a `break`
-        self.unmet: frozenset[int] = frozenset()  # ranks to wait for if no rank has the training state
         self.trained = False  # whether this process has applied an update
         self.undone: tuple[tuple[int, int] | None, set[str]] = None, set()
         """The index of the trainer call and the global step of a rollback, and the changes that it undid.
@@ -174,16 +169,6 @@ class Context(ABC):
             weak = weakref.ref(self)
             storage.saver.checkpoints.lease.is_idle = lambda: (own := weak()) is None or not own.is_in_call
         self.since = 0.0  # the `time.monotonic()` at which the last effect or the loop body began
-
-    def configure_for_distributed(self, values: Values, *, start_over_until: float) -> None:
-        """Configure the driver for the deprecated `coxless.distributed`, whose ranks always wait for a restarting rank.
-
-        `values` take the place of the `DataParallel.keep` values in the training state. A job that loses its state may
-        restart from scratch if it had not passed global step `start_over_until`, or the policy's limit if higher.
-        """
-        until = max(start_over_until, self.policy.start_over_until)
-        self.state.values, self.policy = values, self.policy._replace(start_over_until=until, keeps_ranks=True)
-        self.snapshot = StepSnapshot(self.state, copies_averages=True)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the training state; in a loop body, as it was before that body began.
@@ -245,10 +230,9 @@ class Context(ABC):
     def seed_update(self) -> None:
         """Seed the global RNGs equally on all ranks, so that an optimizer that draws random numbers updates alike.
 
-        Call it before the optimizer's step. Does nothing if seeding is switched off, or with `policy.keeps_ranks`.
+        Call it before the optimizer's step. Does nothing if seeding is switched off.
         """
-        # With `keeps_ranks` the script still needs these RNGs to load its next batch.
-        if self.generators is not None and self.state.seed is not None and not self.policy.keeps_ranks:
+        if self.generators is not None and self.state.seed is not None:
             self.generators.seed_alike(self.state.seed, self.state.position, "update")
 
     def warn_once(self, message: str, *arguments: object) -> None:
@@ -276,16 +260,15 @@ class Context(ABC):
     @property
     def average_needs(self) -> Need | None:
         """`Need.ROSTER` if a failed `step.average()` waits for all ranks that share the batch; None if it does not."""
-        waiting, sums = self.machine.waiting, self.cadence.last is not None
-        return Need.ROSTER if waiting is Waiting.ALWAYS or (sums and waiting is not Waiting.NEVER) else None
+        return Need.ROSTER if self.cadence.last is not None and self.machine.waiting is not Waiting.NEVER else None
 
     def can_suspend(self) -> bool:
         """Return whether the loop body may block in a failed collective to wait for its retry (see `suspend`).
 
         A rank that blocks there sends a restarted rank the training state from before the loop body, so the rollback
-        snapshot must be able to reproduce all of that state. Always True with `policy.keeps_ranks`.
+        snapshot must be able to reproduce all of that state.
         """
-        return self.policy.keeps_ranks or self.snapshot.is_complete()
+        return self.snapshot.is_complete()
 
     def averaged(self, seconds: float) -> None:
         """Tell the observers that the gradient all-reduce took `seconds`, and start writing a copied checkpoint.

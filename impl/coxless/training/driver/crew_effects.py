@@ -62,8 +62,6 @@ def vote(context: Context) -> Event:
         context.budget.forget()
     if not vote_takes_effect(now, decided):
         context.budget.failed()
-        if now.dirty and now.need is None and context.policy.keeps_ranks:
-            context.snapshot.copy_large_tensors()
     context.tell("decided", committed=vote_takes_effect(now, decided) and now.ballot is Ballot.UPDATE, ready=now.ready)
     context.iteration = iteration
     return decided

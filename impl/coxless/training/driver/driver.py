@@ -200,13 +200,13 @@ class Driver(Context):
     def waiting(self) -> Waiting:
         """Return the policy that says at which points this rank waits for a dead rank to be restarted.
 
-        It follows from `rejoin_timeout`, from whether a launcher restarts ranks, and from `policy.keeps_ranks`.
+        It follows from `rejoin_timeout`, and from whether a launcher restarts ranks.
         """
         if not (self.rejoin_timeout and hasattr(self.crew, "await_return")):
             return Waiting.NEVER
         if variable(REJOIN_TIMEOUT, os.environ) is None:  # no launcher restarts ranks
             return Waiting.IN_COLLECTIVES
-        return Waiting.ALWAYS if self.policy.keeps_ranks else Waiting.BETWEEN_CALLS
+        return Waiting.BETWEEN_CALLS
 
     def _begin_call(self) -> None:
         self.settle(by_error=True)  # a loop that is still open has given up its attempt
@@ -217,12 +217,9 @@ class Driver(Context):
         self.storage.set_up.end()
         crew: Any = self.crew
         rank = crew.rank if crew.iteration is None else crew.iteration.participants[crew.iteration.index].rank
-        waiting = self.waiting()
-        self.machine = self.machine._replace(rank=rank, waiting=waiting)
+        self.machine = self.machine._replace(rank=rank, waiting=self.waiting())
         if hasattr(crew, "member"):  # not in a crew of hosts, whose recordings lack these decisions
             self.recorded_events = RecordedEvents(self, self.recorded_steps)
-        if waiting is Waiting.ALWAYS:
-            self.unmet = frozenset(range(crew.world.world_size))
         if self.policy.seeds:
             self.generators = Generators(self.state.parameters()[0].device)
             if self.state.seed is None:
@@ -236,7 +233,7 @@ class Driver(Context):
         That code may have updated an EMA half-way, say. Does nothing during an attempt, which can be rolled back, or if
         the script has given nothing to `DataParallel.register` or `keep`.
         """
-        own = self.policy.keeps_ranks + (self.state.scaler is not None)  # the data cursor and the scaler
+        own = self.state.scaler is not None  # the trainer registers the scaler
         changes = len(self.state.registered) > own or self.state.values.state_dict()
         if changes and not self.machine.dirty:
             logger.warning(

@@ -49,9 +49,7 @@ def restore(context: Context) -> Event:
             _late(context, ending)
         return machine.Restored(ending.floor)
     finished = context.progress.loop_ending(context.machine.total) is not None
-    floor = int(finished or context.progress.furthest() > context.policy.start_over_until)
-    restarting, context.unmet = context.unmet, frozenset()
-    return machine.Restored(floor, restarting)
+    return machine.Restored(int(finished or context.progress.furthest() > context.policy.start_over_until))
 
 
 def _ending(context: Context) -> Ending | None:

@@ -22,13 +22,11 @@ class ShardAttempt(Attempt):
     end the step with equal model buffers.
     """
 
-    def __init__(
-        self, host: Host, digest: int | None, on_error: OnError, parcel: dict[str, Any] | None, *, own_buffers: bool
-    ) -> None:
+    def __init__(self, host: Host, digest: int | None, on_error: OnError, parcel: dict[str, Any] | None) -> None:
         self._state = state = cast(ShardedState, host.state)
         self._siblings = state.siblings
         # An error on one rank leaves the replica's other ranks in FSDP's collectives, so this process cannot retry it.
-        super().__init__(host, digest, "leave", parcel, own_buffers=own_buffers)
+        super().__init__(host, digest, "leave", parcel)
         state.scale.factor = self._factor
         if self._begun is not None and state.has_partial_gradients:
             self._begun.stop_overlap()

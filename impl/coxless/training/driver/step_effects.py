@@ -50,7 +50,7 @@ def begin(context: Context) -> Event:
     context.seed()
     parcel, context.parcel = context.parcel, None
     context.attempt = (ShardAttempt if context.siblings.is_sharded else Attempt)(
-        context, digest or None, context.policy.on_error, parcel, own_buffers=not context.policy.keeps_ranks
+        context, digest or None, context.policy.on_error, parcel
     )
     context.since = time.monotonic()
     return machine.Began(frozenset(context.attempt.roster))
@@ -108,8 +108,6 @@ def reduce(context: Context) -> Event:
         context.budget.record_update(position, _EMPTY)
     elif update.total > 0:
         context.budget.record_update(position, None)
-    if update.early and context.policy.keeps_ranks:  # an early average is confirmed, and no attempt is repeated
-        return machine.Reduced(early=False)
     return machine.Reduced(update.early, unanimous=context.participants.group.may_be_stale)
 
 
@@ -165,9 +163,7 @@ def roll_back(context: Context) -> Event:
     if changes := context.snapshot.changes(lasting=has_ended):
         context.undone = (context.machine.call, context.state.position), changes
     # The body may have left an EMA swapped in. After an error a merged adapter counts too, or it would be saved.
-    needed = (
-        context.snapshot if context.machine.interrupted and not context.policy.keeps_ranks else context.snapshot.weights
-    )
+    needed = context.snapshot if context.machine.interrupted else context.snapshot.weights
     if not has_ended and not needed.can_roll_back():
         logger.error(
             "position %d: the loop body was left while it had changed large tensors that have no copy yet, so this "

@@ -11,7 +11,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import timedelta
 from functools import cache
 from typing import Any
@@ -187,9 +187,3 @@ def make_current(device: torch.device | None) -> None:
     """Make `device`, if any, current on this thread. A new thread starts on device 0, whatever the script has set."""
     if device is not None and device.index is not None and device.type != "cpu":
         getattr(getattr(torch, device.type, None), "set_device", int)(device.index)
-
-
-def on_device(device: torch.device) -> AbstractContextManager[object]:
-    """Return a context that makes `device` current. Unlike `set_device`, it initializes no other GPU at its exit."""
-    select = getattr(getattr(torch, device.type, None), "device", None)
-    return nullcontext() if select is None else select(device)

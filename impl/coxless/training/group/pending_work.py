@@ -167,11 +167,6 @@ def wait_in_gloo(work: Any, seconds: float) -> bool:
     return True
 
 
-def poll(work: Any, seconds: float) -> bool:
-    """Polls a collective of any backend for up to `seconds`. Returns whether it has ended."""
-    return poll_until(work.is_completed, seconds, time.monotonic())
-
-
 def poll_until(has_ended: Callable[[], bool], seconds: float, began: float) -> bool:
     """Polls for up to `seconds`, in a wait that `began` then on `time.monotonic()`. Returns the last answer."""
     deadline = time.monotonic() + seconds

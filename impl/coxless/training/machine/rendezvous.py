@@ -14,7 +14,7 @@ Its script has already left the loop, so any other rank decides where the loop e
 def awaited(state: State) -> frozenset[int]:
     """Return the absent ranks whose restart this rank has to wait for before it continues."""
     between_calls = state.waiting >= Waiting.BETWEEN_CALLS
-    if state.waiting is Waiting.ALWAYS or (between_calls and state.kind is Kind.CLOSE):
+    if between_calls and state.kind is Kind.CLOSE:
         return state.expected - state.ranks
     if state.need is Need.ROSTER or state.kind is Kind.SUM or (between_calls and (state.gap or state.overruled)):
         return (state.roster & state.expected) - state.ranks

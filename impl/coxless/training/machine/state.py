@@ -76,7 +76,6 @@ class Waiting(IntEnum):
     NEVER = 0
     IN_COLLECTIVES = 1
     BETWEEN_CALLS = 2
-    ALWAYS = 3
 
 
 class Failure(Enum):
@@ -275,8 +274,6 @@ class Restored(NamedTuple):
     """Event: this rank has looked for a checkpoint. The job must not resume from a global step below `floor`."""
 
     floor: int
-    restarting: frozenset[int] = frozenset()
-    """Ranks that this one has never met, and that may be restarting too."""
 
 
 class Met(NamedTuple):

@@ -330,7 +330,7 @@ def _completed(state: State, _: Done) -> State:
 
 
 def _restored(state: State, event: Restored) -> State:
-    return _next(state._replace(orphaned=False, floor=event.floor, expected=state.expected | event.restarting))
+    return _next(state._replace(orphaned=False, floor=event.floor))
 
 
 def _behind(state: State, event: Behind) -> State:

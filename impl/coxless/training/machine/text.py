@@ -16,6 +16,8 @@ MOST_RANKS = 4096
 _NONE = "-"
 _ADDED = {"Reduced": "0"}
 """Events whose last field was added later, with the value at which that field is omitted."""
+_UNUSED = "Restored"
+"""The event that has one more word than fields. It is written as an empty set of ranks, and ignored when read."""
 
 
 def words_of(event: Event) -> str:
@@ -24,7 +26,7 @@ def words_of(event: Event) -> str:
     words = [form.write(value) for form, value in zip(_FIELDS[name], event, strict=True)]
     if name in _ADDED and words[-1] == _ADDED[name]:
         words.pop()
-    return " ".join([name, *words])
+    return " ".join([name, *words, _NONE] if name == _UNUSED else [name, *words])
 
 
 def event_of(name: str, *words: str) -> Event:
@@ -34,6 +36,8 @@ def event_of(name: str, *words: str) -> Event:
     """
     if name in _ADDED and len(words) == len(_FIELDS[name]) - 1:
         words = (*words, _ADDED[name])
+    elif name == _UNUSED:
+        words = words[:-1]
     event: Event = _EVENTS[name](*(form.read(word) for form, word in zip(_FIELDS[name], words, strict=True)))
     return event
 

@@ -44,8 +44,6 @@ class SetUp:
         """Whether the set-up has left each module in training mode."""
         self._unknown: list[Path] = []
         """The key paths of the hyperparameters for which `_recorded` may not be what the state was started with."""
-        self.has_loaded = False
-        """Whether the set-up has loaded a checkpoint by itself, so that its values are not what the user has chosen."""
         self._is_fresh = True
 
     def end(self) -> None:
@@ -80,10 +78,10 @@ class SetUp:
     def resumed(self, state: Mapping[str, Any], *, trained: bool) -> Mapping[str, Any]:
         """Return the checkpoint `state`, with the hyperparameters and train/eval modes since edited in the script.
 
-        No edit is applied if this is a restart of the run that wrote the checkpoint, or if `has_loaded` is set. Nor is
-        a hyperparameter if a scheduler is at another step when the first loop begins than it was in that run, as after
-        the script's own resume. Edited hyperparameters are logged either way. `trained` says that this process has
-        already made updates, which counts as a restart.
+        No edit is applied if this is a restart of the run that wrote the checkpoint. Nor is a hyperparameter if a
+        scheduler is at another step when the first loop begins than it was in that run, as after the script's own
+        resume. Edited hyperparameters are logged either way. `trained` says that this process has already made
+        updates, which counts as a restart.
         """
         self.end()
         own, saved, record = dict(leaves(self._own, ())), self._leaves(state), state.get(_KEY)
@@ -98,7 +96,7 @@ class SetUp:
         same_job = restarted and record is not None and record["run"] == self.run
         found = {kind: {name: each for own, name, _, each in self._places() if own == kind} for kind in self._own}
         owners = by_optimizer(found["schedulers"], found["groups"])
-        tree, changes = merged(then, self._tree(state), self._own, owners, applies=not (same_job or self.has_loaded))
+        tree, changes = merged(then, self._tree(state), self._own, owners, applies=not same_job)
         self._unknown = [path for path in {*unknown} & {*saved} & {*present} if saved[path] != present[path]]
         ignored = [each for each in changes if not each.applies]
         ignored += sorted(Change(name_of(path), saved[path], present[path], False) for path in self._unknown)
@@ -109,7 +107,7 @@ class SetUp:
         self._recorded, self._is_fresh = self._own if applied else then, False
         places = {place: tree[kind][name] for kind, name, place, _ in self._places() if name in tree[kind]}
         state = _put(state, places) if applied else state
-        return state if record is None or same_job or self.has_loaded else self._with_edited_modes(state, record)
+        return state if record is None or same_job else self._with_edited_modes(state, record)
 
     def _with_edited_modes(self, state: Mapping[str, Any], record: Mapping[str, Any]) -> Mapping[str, Any]:
         then = record.get("modes", {})

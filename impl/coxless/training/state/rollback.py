@@ -39,7 +39,7 @@ steps. On a GPU they are hashed no more often than that."""
 _MODE, _IS_TRAINED = map(attrgetter, ("training", "requires_grad"))
 _NOT_PUT_BACK = (
     "a step failed that had changed %s, which is too much to be put back; the next one changes it again. Change it "
-    "after the update: in an observer at 'applied', or after model.step()"
+    "after the update: in an observer at 'applied'"
 )
 
 
@@ -62,22 +62,19 @@ class StepSnapshot:
     It covers weights, buffers, hyperparameters, train/eval modes, and what `DataParallel.keep` and `register` added.
     """
 
-    def __init__(self, state: TrainingState, *, copies_averages: bool = False) -> None:
+    def __init__(self, state: TrainingState) -> None:
         """Prepare to snapshot and roll back `state`, without taking a snapshot yet.
 
-        A registered object of more than `SMALL` bytes, such as an EMA, normally gets only checksums and, on the CPU,
-        copy-on-write clones, until a write to it is seen. With `copies_averages`, each one of up to twice the model's
-        size is copied in every snapshot.
+        A registered object of more than `SMALL` bytes, such as an EMA, gets only checksums and, on the CPU,
+        copy-on-write clones, until a write to it is seen.
         """
-        self._state, self._copies_averages = state, copies_averages
+        self._state = state
         self.buffers = _Buffers(state)
         self.hyperparameters = HyperparameterSnapshot(state)
         self.weights = _Weights(state)
         self._modes = _Modes(state)
-        self._frozen = _FrozenObject(state, self.weights)
-        self._values = _Values(state)
-        self._registered: dict[str, _Object] = {}
-        self._objects: list[_Object] = [self._frozen, self._values]
+        self._registered: set[str] = set()
+        self._objects: list[_Object] = [_FrozenObject(state, self.weights), _Values(state)]
         self._parts: list[Part] = []
         self.restores = 0
         """The number of rollbacks so far."""
@@ -88,12 +85,10 @@ class StepSnapshot:
         That is the weights, buffers, parameter group options, train/eval modes, `DataParallel.keep` values, and each
         registered object whose `state_dict` does not raise. It omits gradients, optimizer state and the scheduler.
         """
-        for name in self._state.registered.keys() - self._registered.keys():
+        for name in self._state.registered.keys() - self._registered:
             told = f"what is registered as {name!r}"
-            self._registered[name] = _Object(told, self._state.registered[name], "registered", name)
-            self._objects.append(self._registered[name])
-            if self._copies_averages:  # the step reads as many bytes anyway
-                self._registered[name].free = 2 * sum(each.nbytes for each in self._state.weights())
+            self._objects.append(_Object(told, self._state.registered[name], "registered", name))
+            self._registered.add(name)
         # The weights are restored first: after a swap with an EMA, the EMA has their memory.
         self._parts = [self.weights, self.buffers, self.hyperparameters, self._modes, *self._objects]
         for part in self._parts:
@@ -170,16 +165,6 @@ class StepSnapshot:
         """
         for part in self._objects:
             part.forget_digests()
-
-    def copy_large_tensors(self) -> None:
-        """Add to the snapshot copies of the large tensors that it has only checksums of, if they are still unchanged.
-
-        Call it before user code runs whose writes may have to be rolled back. It leaves out the trained parameters, and
-        the frozen ones if their total exceeds `FROZEN_BODY` bytes. An object with a changed tensor gets no copies.
-        """
-        frozen = [] if self._frozen.independent else [self._frozen]
-        for part in (*frozen, self._values, *self._registered.values()):
-            part.copy_large_tensors()
 
     def settings(self) -> dict[str, Any]:
         """Return the optimizer's `HYPERPARAMETERS` and the `DataParallel.keep` values, which all ranks must share."""
@@ -328,8 +313,6 @@ class _Object:
     def __init__(self, told: str, thing: Stateful, section: str, name: str | None = None) -> None:
         self._told, self._thing, self._section, self._name = told, thing, section, name
         self.copies = False
-        self.free = 0
-        """Up to this many bytes, the object is always copied."""
         self._kept: dict[str, Any] | None = None
         self._shared: dict[object, WatchedTensor] = {}  # the tensors that are not copied, by `key_of`
         self._clones: dict[int, tuple[Tensor, Tensor]] = {}  # by id: an uncopied tensor of `_kept`, and its clone
@@ -401,7 +384,7 @@ class _Object:
         ]
 
     def _too_large(self, state: dict[str, Any]) -> list[Tensor]:
-        return _needing_no_copy(_if_large(state, self.free))
+        return _needing_no_copy(_if_large(state))
 
     def _learn(self, written: list[WatchedTensor]) -> None:
         self.copies = self.copies or bool(written)
@@ -426,12 +409,6 @@ class _Object:
     def forget_digests(self) -> None:
         self.release()
         self._shared = {}
-
-    def copy_large_tensors(self) -> None:
-        if self._kept is not None and self._uncloned and not self._written():
-            self._shared = {}
-            self._kept = self._copied(self._kept)
-            self._uncloned = []
 
     def roll_back(self) -> None:
         if written := self._written():
@@ -553,9 +530,9 @@ def _needing_no_copy(tensors: list[Tensor]) -> list[Tensor]:
     ]
 
 
-def _if_large(state: object, free: int = 0) -> list[Tensor]:
+def _if_large(state: object) -> list[Tensor]:
     tensors = list(_tensors(state))
-    return tensors if sum(tensor.nbytes for tensor in tensors) > max(SMALL, free) else []
+    return tensors if sum(tensor.nbytes for tensor in tensors) > SMALL else []
 
 
 def _tensors(state: object) -> Iterator[Tensor]:

@@ -146,19 +146,17 @@ class Averager:
         settings: int = 0,
         report: Sequence[Number] = (),
         drain: Callable[[], None] = lambda: None,
-        own_buffers: bool = False,
         agree: Callable[[bool], bool] = bool,
     ) -> Update:
         """All-reduces the gradients to their weighted mean, and broadcasts the buffers of the lowest rank with samples.
 
         Args:
             early: Whether the loop body continues afterwards. The gradients are then copies, not views of the buckets.
+                If any rank passes it, the broadcast buffers are not copied into the model until `sync_buffers`.
             settings: A 32-bit checksum of the hyperparameters and the values of `DataParallel.keep`.
             report: The numbers of `Step.report`, as `OwnReport.row` encodes them. A rank that is alone does not
                 read them.
             drain: Waits for this rank's GPU. It is called before this rank waits for the others.
-            own_buffers: If true, and any rank passes `early`, the broadcast buffers are not copied into the model until
-                `sync_buffers`.
             agree: For a sharded model. Called after the collectives and before any gradient is replaced, with whether
                 all ranks' `settings` are equal. It returns whether that is so for all shards of this host, which
                 becomes `Update.agreed`, or raises CollectiveError if another shard's average has failed.
@@ -191,15 +189,15 @@ class Averager:
         total = math.fsum(weights)
         goes_on = any(said.early)
         source = next((index for index, weight in enumerate(weights) if weight > 0), 0)
-        has_buffers, is_late = self._group.size > 1 and bool(self._buffers.names), goes_on and own_buffers
+        has_buffers = self._group.size > 1 and bool(self._buffers.names)
         wholes = set(compress(said.whole, said.has_gradient))
         came, whole = self._reduce(weights, total, wholes, flags, source if has_buffers else None)
         agreed = agree(len(set(said.settings)) == 1)
         self._give(whole, total, flags, early=early)
-        if came is not None and not is_late and self._group.index != source:
+        if came is not None and not goes_on and self._group.index != source:
             came.take()
-        self.postponed = self._buffers.postpone(came) if came is not None and is_late else None
-        self.buffers_from = step.iteration.participants[source].rank if has_buffers and is_late else None
+        self.postponed = self._buffers.postpone(came) if came is not None and goes_on else None
+        self.buffers_from = step.iteration.participants[source].rank if has_buffers and goes_on else None
         self.reported = LazyTotals(reports, weights) if any(said.reports) else {}
         metric = _mean_metric(weights, rows) if any(said.has_metric) else None
         return Update(total, metric, step.positions, goes_on, total > 0 and not some, agreed)
@@ -207,7 +205,7 @@ class Averager:
     def sync_buffers(self, iteration: IterationLike, before: Snapshot, source: int, settings: int) -> bool:
         """Broadcasts from group index `source` the model buffers that have changed on any rank since `before`.
 
-        All ranks call it after an `average` with `own_buffers`. The buffers which that call received are copied into
+        All ranks call it after an early `average`. The buffers which that call received are copied into
         the model now, and sent again only if they have changed since. Returns whether all ranks gave the same
         `settings`, a 32-bit checksum of the hyperparameters and the values of `DataParallel.keep`. Raises
         CollectiveError, or StateMismatchError if the models differ in structure; `iteration` names the ranks there.

@@ -6,14 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coxless.training.machine.state import Began, Event, Met, Reduced, Status
+from coxless.training.machine.state import Began, Event, Met, Reduced, Restored, Status
 from coxless.training.machine.text import event_of, words_of
 
 RANKS = st.frozensets(st.integers(0, 20))
 ROWS = st.dictionaries(st.integers(0, 20), st.tuples(*[st.integers(-1, 0)] * 2), min_size=1).map(
     lambda said: tuple(Status(rank, *said[rank], *range(12)) for rank in sorted(said))
 )
-FIELDS = {"rows": ROWS} | dict.fromkeys(["ranks", "stayed", "holders", "restarting", "in_vain", "roster"], RANKS)
+FIELDS = {"rows": ROWS} | dict.fromkeys(["ranks", "stayed", "holders", "in_vain", "roster"], RANKS)
 
 
 def events_of(kind):
@@ -37,3 +37,7 @@ def test_a_thousand_ranks_take_a_few_characters():
 def test_an_event_that_was_recorded_before_it_had_its_last_field_is_read():
     assert event_of("Reduced", "1") == Reduced(early=True, unanimous=False)
     assert [words_of(Reduced(False, unanimous)) for unanimous in (False, True)] == ["Reduced 0", "Reduced 0 1"]
+
+
+def test_the_unused_word_of_an_event_is_written_and_ignored():
+    assert (words_of(Restored(3)), event_of("Restored", "3", "0-1")) == ("Restored 3 -", Restored(3))

@@ -4,7 +4,6 @@ import os
 import signal
 from datetime import timedelta
 
-import coxless_deprecated.distributed as dist
 import torch
 from torch import nn
 
@@ -74,6 +73,7 @@ def train(*, backend=FakeNccl, aborts="", synchronizes=False, lazy=False, norm=T
             buckets.append(details["bucket"])
             if details["bucket"] == max(buckets):
                 strike("gradients")
+                strike("early gradients")
 
     with coxless.join_from_env(min_ranks=int(os.environ["WORLD_SIZE"])) as crew:
         options = {"timeout": TIMEOUT, "bucket_bytes": 64, "observer": observer} | options
@@ -84,7 +84,7 @@ def train(*, backend=FakeNccl, aborts="", synchronizes=False, lazy=False, norm=T
             kept.seen = kept.seen + torch.ones(1, device=gpu())
             if synchronizes:
                 synchronize()
-            if aborts in ("sum", "never"):
+            if aborts in ("early gradients", "sum", "never"):
                 step.average()
                 strike("sum")
                 total = trainer.sum(step.position + 1)
@@ -92,21 +92,3 @@ def train(*, backend=FakeNccl, aborts="", synchronizes=False, lazy=False, norm=T
                 kept.total += total
         assert trainer._driver.participants._overlap, "no gradient was on its way while the loop body ran"
         return weights_of(model), kept.seen.item(), kept.total
-
-
-def train_as_ddp():
-    dist.init_process_group(FakeNccl, TIMEOUT)
-    net, optimizer = network(norm=False)
-    sampler = dist.DistributedSampler(X[:24])
-    loader = dist.TrainingLoader(X[:24], 4, sampler=sampler)
-    model = dist.DistributedDataParallel(net, optimizer)
-    for epoch in model.epochs(0, 2, loader):
-        sampler.set_epoch(epoch)
-        for number, x in enumerate(loader):
-            if (epoch, number, os.environ["RANK"]) == (1, 1, os.environ.get("ABORTS")) and is_first_life():
-                FakeNccl.abort_next_collective(then=die)
-            loss_of(model, x).backward()
-            model.step()
-            optimizer.zero_grad()
-    dist.destroy_process_group()
-    return weights_of(net)

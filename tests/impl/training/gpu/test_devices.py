@@ -10,7 +10,6 @@ from datetime import timedelta
 from functools import partial
 from types import SimpleNamespace
 
-import coxless_deprecated.distributed as dist
 import pytest
 import torch
 
@@ -19,6 +18,7 @@ from coxless.training import DataParallel, generator
 from coxless_traces.testkit import CrewFailed
 from coxless_traces.testkit.gpu import FakeNccl, blocking_copies, gpu
 from tests.impl.training.gpu.jobs import X, loss_of, network, rows_of
+from tests.project.tiers.polling import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]
 SLOW = 0.3
@@ -105,23 +105,21 @@ def test_the_time_of_the_own_gpu_is_no_wait_for_the_others(crew):
 
 
 def terminated_in_backward(folder):
-    dist.init_process_group(FakeNccl)
-    net, optimizer = network()
-    loader = dist.TrainingLoader(X, 4, sampler=dist.DistributedSampler(X))
-    model = dist.DistributedDataParallel(net, optimizer)
-    try:
-        for _ in model.epochs(0, 1, loader):
-            for number, x in enumerate(loader):
-                if number == 2 and os.environ["RANK"] == "0":
-                    while not (folder / "left").exists():
-                        time.sleep(0.05)
-                    os._exit(0)
-                if number == 2:
-                    threading.Timer(SLOW, os.kill, (os.getpid(), signal.SIGTERM)).start()
-                loss_of(model, x).backward()
-                model.step()
-    except SystemExit as error:
-        (folder / "left").write_text(str(error.code))
+    """The backward pass of a gather is a collective, in which rank 1 waits for rank 0."""
+    model, optimizer = network()
+    with coxless.join_from_env(min_ranks=2) as crew:
+        try:
+            for step in DataParallel(crew, model, optimizer, backend=FakeNccl).steps(4):
+                with step:
+                    loss = step.all_gather(model(X[rows_of(step)].to(gpu()))).sum()
+                    if step.position == 2 and crew.rank == 0:
+                        until((folder / "left").exists, "rank 1 has left")
+                        os._exit(0)
+                    if step.position == 2:
+                        threading.Timer(SLOW, os.kill, (os.getpid(), signal.SIGTERM)).start()
+                    loss.backward()
+        except SystemExit as error:
+            (folder / "left").write_text(str(error.code))
 
 
 def test_sigterm_ends_a_rank_that_waits_for_the_others_within_its_backward_pass(crew, tmp_path):

@@ -9,7 +9,7 @@ import torch
 from coxless_traces.recordings.files import read_folder
 from coxless_traces.testkit import kill_at
 from tests.conformance.data_parallel.recorded.jobs import check
-from tests.impl.training.gpu.jobs import UPDATES, train, train_as_ddp
+from tests.impl.training.gpu.jobs import UPDATES, train
 
 pytestmark = pytest.mark.processes
 _usual = {}
@@ -67,11 +67,8 @@ def test_a_job_that_resumes_from_a_checkpoint_has_them_on_the_device(ends_as_usu
     ends_as_usual(1, faults, like={"lazy": True}, checkpoint=tmp_path, every=2)
 
 
-def test_a_ported_script_never_steps_with_stale_gradients(crew, monkeypatch):
-    usual = crew(2, train_as_ddp).results[0]
-    monkeypatch.setenv("ABORTS", "1")
-    for weights in crew(2, train_as_ddp).results:
-        torch.testing.assert_close(weights, usual, rtol=0, atol=0)
+def test_a_body_that_has_averaged_stale_gradients_makes_no_update(ends_as_usual):
+    ends_as_usual(2, like={"norm": False, "aborts": "never"}, aborts="early gradients")
 
 
 @pytest.mark.long

@@ -295,7 +295,7 @@ class Effects:
         is_between = process.final or process.machine.kind is Kind.CLOSE or past_break
         between = script.waiting is Waiting.BETWEEN_CALLS and is_between
         sums = process.machine.kind is Kind.SUM or (process.at == "collective" and script.body == "sum")
-        if awaited and not (script.waiting is Waiting.ALWAYS or between or (sums and script.waiting)):
+        if awaited and not (between or (sums and script.waiting)):
             return world.require(False, "T5", f"rank {rank} waits for {sorted(awaited)}, and could go on")
         if process.member and any(each in living and living[each].vote is None for each in awaited):
             return None
@@ -323,10 +323,7 @@ class Effects:
             return self.feed(world, rank, events.Behind(detached=ended))
         if ending is not None:
             return self.feed(world, rank, events.Restored(ending.floor))
-        waits = machine.waiting is Waiting.ALWAYS and not world.of(rank).restored
-        restarting = frozenset(range(len(world.processes)) if waits else ())
-        restored = events.Restored(int(not world.may_start_over), restarting)
-        return self.feed(world.but(rank, restored=waits or world.of(rank).restored), rank, restored)
+        return self.feed(world, rank, events.Restored(int(not world.may_start_over)))
 
     def _skip(self, world: World, rank: int) -> World:
         process, journal = world.of(rank), Journal()

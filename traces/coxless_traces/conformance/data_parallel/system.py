@@ -245,9 +245,6 @@ class Training:
     def _reduce(self, world: World, members: list[int], done: list[int]) -> World:
         copies = {world.of(rank).copy._replace(shard=-1) for rank in members}
         world = world.require(len(copies) == 1, "T1", f"ranks {members} average the gradients of {sorted(copies)}")
-        if world.script is not None and world.script.waiting is Waiting.ALWAYS:
-            whole = len(members) == self._ranks or world.ghost.may_fail
-            world = world.require(whole, "T5", f"ranks {members} go on, and have not waited for the others")
         for rank in done:
             reduced = events.Reduced(bool(world.script and world.script.body), bool(world.script and world.script.nccl))
             world = self._effects.feed(world.but(rank, copy=min(copies)), rank, reduced)

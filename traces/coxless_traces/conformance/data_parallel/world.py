@@ -58,7 +58,6 @@ SCRIPTS = (
     Script("a loop without restarts to wait for", (_LOOP,), Waiting.NEVER, body="sum"),
     Script("a sum in the loop body", (_LOOP,), body="sum"),
     Script("an evaluation in the loop body", (_LOOP,), body="evaluate"),
-    Script("fixed ranks", (_LOOP, (Kind.SUM, 0)), Waiting.ALWAYS, folder=False),
     Script("two phases", (_LOOP, _MORE), breaks="all"),
     Script("an early stop by a variable", (_LOOP,), breaks="variable"),
     Script("a rank that leaves its loop alone", (_LOOP,), breaks="rank 0"),
@@ -123,8 +122,6 @@ class Process(NamedTuple):
     decision: Decided | None = None
     """A decision that the crew has made and this process has not read yet."""
     member: bool = False
-    restored: bool = False
-    """Whether it has already found once that no rank holds the state, and then expected all ranks to restart."""
     veteran: bool = False
     """Whether its script's own variables have seen every step, which a restart undoes."""
     in_place: bool = False

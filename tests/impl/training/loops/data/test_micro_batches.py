@@ -7,9 +7,13 @@ import pytest
 import torch
 from torch import nn
 
-from coxless.training.data.micro_batches import micro_batch_count, micro_batches
+from coxless.training.data.micro_batches import MicroBatches
 
 Pair = namedtuple("Pair", "x y")
+
+
+def micro_batches(batch, max_samples, parameters):
+    return MicroBatches(batch, max_samples).scaled(parameters)
 
 
 class Encoding(UserDict):
@@ -41,7 +45,7 @@ def test_the_pieces_are_the_fewest_and_as_even_as_possible():
             sizes = [len(piece) for piece in pieces]
             assert torch.cat(pieces).tolist() == list(range(length))
             assert max(sizes) <= min(most, min(sizes) + 1)
-            assert len(pieces) == micro_batch_count(torch.arange(length), most) == len(range(0, length, most))
+            assert len(pieces) == len(MicroBatches(torch.arange(length), most)) == len(range(0, length, most))
 
 
 def test_containers_keep_their_types_and_only_what_has_a_row_per_sample_is_cut():
@@ -62,7 +66,7 @@ def test_containers_keep_their_types_and_only_what_has_a_row_per_sample_is_cut()
 
 @pytest.mark.parametrize("batch", [None, [], {}, torch.zeros(0, 3), (torch.zeros(0), 1)])
 def test_a_batch_without_samples_has_no_pieces(batch):
-    assert (list(micro_batches(batch, 2, [])), micro_batch_count(batch, 2)) == ([], 0)
+    assert (list(micro_batches(batch, 2, [])), len(MicroBatches(batch, 2))) == ([], 0)
 
 
 @pytest.mark.parametrize("end", ["exhausted", "break", "error"])

@@ -80,7 +80,9 @@ def read_entries(file: RecordedLines, unreadable: list[Flaw]) -> Iterator[Start 
 def _start(line: Line) -> Start:
     if line["version"] != text.VERSION:
         raise ValueError(f"its events are of version {line['version']!r}, and this coxless reads {text.VERSION}")
-    fields = line | {"waiting": Waiting[line["waiting"]], "replica": Freshness[line["replica"]]}
+    # Earlier releases had one more level. It shows only in the recorded statuses, so the events replay alike.
+    waiting = Waiting.BETWEEN_CALLS if line["waiting"] == "ALWAYS" else Waiting[line["waiting"]]
+    fields = line | {"waiting": waiting, "replica": Freshness[line["replica"]]}
     for name, kind in Start.__annotations__.items():
         if type(fields[name]) is not kind:
             raise ValueError(f"{name} is no {kind.__name__}")
