@@ -1,12 +1,15 @@
-"""Typed messages and records as JSON. Decoding checks each value against its annotation."""
+"""Typed messages and records as JSON. msgspec checks each decoded value against its annotation.
+
+The text is left to `json`: msgspec writes other bytes, and reads neither `Infinity` nor the escape of a lone surrogate.
+"""
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, is_dataclass
-from enum import Enum
-from types import UnionType
-from typing import Any, dataclass_transform, get_args, get_origin
+from typing import Any, dataclass_transform
+
+import msgspec
 
 Json = dict[str, Any]
 
@@ -32,34 +35,20 @@ class Decoder:
         """Return the message. Further fields are ignored. Raises ValueError."""
         try:
             kind = self._kinds[fields["kind"]]
-            return kind(*(typed(field.type, fields[name]) for name, field in kind.__dataclass_fields__.items()))
+            return typed(kind, {name: fields[name] for name in kind.__dataclass_fields__})
         except (KeyError, TypeError) as error:
             raise ValueError(f"a message is unknown or incomplete: {error}") from None
 
 
-def typed(kind: Any, value: object, plausible: Callable[[float], bool] | None = None) -> Any:
-    """Convert parsed JSON to a type. The contents of a dictionary are not checked. Raises ValueError.
+def typed(kind: Any, value: Any, plausible: Callable[[float], bool] | None = None) -> Any:
+    """Convert parsed JSON to a type. Raises ValueError.
 
-    Of a dataclass, unknown fields are left out and missing ones are None. plausible: has to hold for each number.
+    If that is a dataclass, unknown fields are left out and missing ones are None. plausible: must hold for each number.
     """
-    if plausible is not None and isinstance(value, int | float) and not plausible(value):
-        raise ValueError("a number is out of range")
-    if type(value) is kind or (isinstance(value, dict) and get_origin(kind) is dict):
-        return value
-    if isinstance(kind, UnionType):  # with None
-        return None if value is None else typed(get_args(kind)[0], value, plausible)
-    if isinstance(value, list) and hasattr(kind, "_fields"):
-        kinds = tuple(kind.__annotations__.values())
-        is_older = hasattr(kind, "older_length") and len(value) == kind.older_length()  # the rest has defaults
-        return kind(*_items(kinds[: len(value)] if is_older else kinds, value, plausible))
-    if isinstance(value, list) and get_origin(kind) is tuple:
-        kinds = get_args(kind)
-        return tuple(_items(kinds[:1] * len(value) if kinds[-1] is ... else kinds, value, plausible))
-    if isinstance(value, dict) and isinstance(kind, type) and is_dataclass(kind):
-        return kind(*(typed(each.type, value.get(name), plausible) for name, each in kind.__dataclass_fields__.items()))
-    if (type(value), kind) == (int, float) or (type(value) is str and isinstance(kind, type(Enum))):
-        return kind(value)
-    raise ValueError(f"not a value of {kind}")
+    if is_dataclass(kind) and isinstance(value, dict):
+        value = dict.fromkeys(kind.__dataclass_fields__) | value
+    _check(record := msgspec.convert(value, kind), value, plausible)
+    return record
 
 
 def parsed[T](kind: type[T], text: str | bytes | None) -> T | None:
@@ -70,6 +59,15 @@ def parsed[T](kind: type[T], text: str | bytes | None) -> T | None:
     return None
 
 
-def _items(kinds: Iterable[Any], values: list[object], plausible: Callable[[float], bool] | None) -> list[Any]:
-    pairs = zip(kinds, values, strict=True)
-    return [each if type(each) is kind and plausible is None else typed(kind, each, plausible) for kind, each in pairs]
+def _check(record: Any, value: Any, plausible: Callable[[float], bool] | None) -> None:
+    """Refuse implausible numbers, and an array that msgspec has filled up with the defaults of a named tuple."""
+    if isinstance(record, tuple):
+        if len(value) != len(record) and len(value) != getattr(record, "older_length", record.__len__)():
+            raise ValueError(f"a {type(record).__name__} is incomplete")
+        for each, given in zip(record, value, strict=False):
+            _check(each, given, plausible)
+    elif is_dataclass(record):
+        for name in record.__dataclass_fields__.keys() & value.keys():
+            _check(getattr(record, name), value[name], plausible)
+    elif plausible is not None and isinstance(record, int | float) and not plausible(record):
+        raise ValueError("a number is out of range")

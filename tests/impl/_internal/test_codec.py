@@ -1,0 +1,73 @@
+"""Records and messages as JSON. The texts are what release 0.8.0 writes."""
+
+import json
+import math
+import sys
+from types import ModuleType
+
+import pytest
+
+from coxless._internal.codec import Decoder, encode, parsed, typed
+from coxless.launcher.failover.terms import Roster
+from coxless.savepoints import calls
+from coxless.storage.ownership import Lease, Stage
+
+LEASE = '["8221", "1ef0", "leased", "vm", [8807, "2636 pid:[40] 0", "72504"], "/a/\\udcff", "", 4.5, "running", 2]'
+ROSTER = '["the ranks", "", 0, 3, "", [["648edeab", 1], "r1a67c178/", "", [["1.1-e030a50f", "2.1-926446bd"]]]]'
+ASK = '{"kind": "ask", "tick": 3, "step": 3, "plan": -1, "wanted": true, "final": false, "bound": [1, Infinity]}'
+WRITTEN = (
+    '{"kind": "written", "shared": {"w": [0, "ab"]}, "place": "[]", "pause": 0.5, "size": 9, "plan": 1, "owed": false, '
+    '"replicas": [[0, "model", "cd", "", [0, 1]]], "at_exit": false}'
+)
+
+
+@pytest.mark.parametrize(("kind", "text"), [(Lease, LEASE), (Roster, ROSTER)])
+def test_a_record_of_the_last_release_is_written_again_byte_for_byte(kind, text):
+    assert json.dumps(parsed(kind, text)) == text
+
+
+@pytest.mark.parametrize("text", [ASK, WRITTEN])
+def test_a_message_keeps_its_bytes_and_may_have_further_fields_but_lack_none(text):
+    fields = json.loads(text)
+    assert json.dumps(encode(calls.decode(fields | {"later": 1}))) == text
+    for name in fields:
+        with pytest.raises(ValueError, match="a message is unknown or incomplete"):
+            calls.decode({key: value for key, value in fields.items() if key != name})
+
+
+@pytest.mark.parametrize(
+    ("good", "bad"),
+    [(", 2]", "]"), (", 2]", ", 2, 3]"), (', "72504"', ""), ("8807", "true"), ("8807", "1.0"), ("running", "flying")],
+)
+def test_a_record_with_too_few_or_too_many_fields_or_a_wrong_value_is_none(good, bad):
+    assert parsed(Lease, LEASE).stage is Stage.RUNNING
+    assert parsed(Lease, LEASE.replace(good, bad)) is None
+
+
+def test_only_the_length_that_an_older_release_wrote_is_filled_up():
+    assert parsed(Roster, '["a", "b", 1, 2, "c"]') == Roster("a", "b", 1, 2, "c", None)
+    assert parsed(Roster, '["a", "b", 1, 2]') is None
+
+
+def test_a_missing_field_of_a_dataclass_is_none_and_only_known_numbers_must_be_plausible():
+    fields = {"tick": 3, "step": 3, "plan": 1, "wanted": True, "final": True, "later": math.inf}
+    assert typed(calls.Ask, fields, math.isfinite).bound is None
+    with pytest.raises(ValueError, match="out of range"):
+        typed(calls.Ask, fields | {"bound": [1, math.inf]}, math.isfinite)
+
+
+def test_annotations_may_be_strings(monkeypatch):
+    monkeypatch.setitem(sys.modules, "quoted", module := ModuleType("quoted"))
+    source = """from __future__ import annotations
+from typing import NamedTuple
+from coxless._internal.codec import message
+class Call[Answer]: ...
+@message
+class Ask(Call[int]):
+    pairs: tuple[Pair, ...] | None
+class Pair(NamedTuple):
+    seconds: float
+"""
+    exec(source, vars(module))
+    assert repr(Decoder(module.Ask)({"kind": "ask", "pairs": [[1]]})) == "Ask(pairs=(Pair(seconds=1.0),))"
+    assert parsed(module.Pair, '["1"]') is None
