@@ -28,9 +28,9 @@ from coxless.protocol.operations import (
     Wait,
 )
 from coxless.runtime.failure_detector import FailureDetector
-from coxless.runtime.fence import PERMIT
 from coxless.runtime.patience import Patience
 from coxless.runtime.peers import Peers
+from coxless.runtime.permit_gate import PERMIT
 from coxless_traces.simulation.network.tcp_store import CANCELED, STOP_WAITING
 
 HEARTBEAT_TIMEOUT, JOIN_TIMEOUT = 30.0, 300.0

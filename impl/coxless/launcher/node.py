@@ -21,7 +21,7 @@ from coxless.launcher.contacts import check_token
 from coxless.launcher.dead_marks import present_run
 from coxless.launcher.events import Event, Kind
 from coxless.launcher.extension import USES_SAVEPOINTS
-from coxless.launcher.failover.fencing import Seat
+from coxless.launcher.failover.permit_issuer import Seat
 from coxless.launcher.failover.service import Failover, Options
 from coxless.launcher.failover.terms import StoreMovedError
 from coxless.launcher.machines import Machines

@@ -30,11 +30,11 @@ from coxless.protocol.operations import (
 from coxless.protocol.state import NOBODY, NOTHING
 from coxless.protocol.values import Member, corrupt, parse_counter, parse_record
 from coxless.runtime.failure_detector import FailureDetector
-from coxless.runtime.fence import Gate, has_permits
 from coxless.runtime.moving import whereabouts
 from coxless.runtime.patience import Patience
 from coxless.runtime.peers import Peers
 from coxless.runtime.peers.releases import agree_on_release, heed_refusal
+from coxless.runtime.permit_gate import Gate, has_permits
 from coxless.runtime.recording import Recorder, now
 from coxless.runtime.run_identity import (
     HEIR,

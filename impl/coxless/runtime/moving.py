@@ -2,7 +2,7 @@
 
 The rank's own launcher keeps a file with the store's `Whereabouts`. The file only moves forward, and each new
 connection checks that it has reached the store that the file names. So a rank never returns to an earlier store.
-To the protocol a move is a store loss. `fence.py` stops the ranks that stay behind.
+To the protocol a move is a store loss. `permit_gate.py` stops the ranks that stay behind.
 """
 
 import json

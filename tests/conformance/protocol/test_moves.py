@@ -4,8 +4,8 @@ from contextlib import closing
 
 import pytest
 
-from coxless.launcher.failover.fences import granted
-from coxless.runtime import fence
+from coxless.launcher.failover.fence_rules import granted
+from coxless.runtime import permit_gate
 from coxless_model import CounterexampleError, Model, Scenario
 from coxless_model.testing.run import option
 from coxless_traces import Library
@@ -39,8 +39,8 @@ def test_the_library_follows_a_move_that_leaves_a_rank_behind(library):
 @pytest.mark.parametrize(
     ("module", "name", "wrong", "difference"),
     [
-        (fence, "allows", lambda *_: True, "the gate|the fence"),
-        (fence.Gate, "is_open", lambda _: False, "fast path"),
+        (permit_gate, "allows", lambda *_: True, "the gate|the fence"),
+        (permit_gate.Gate, "is_open", lambda _: False, "fast path"),
         (host, "settled", lambda old, *_: old, "the fence"),
         (host, "granted", lambda *given: granted(*given[:3], (), *given[4:]), "the fence"),
     ],
@@ -71,7 +71,7 @@ def failure_of_a_move_between_two_lists():
 @pytest.mark.long
 def test_the_replay_notices_a_new_store_that_opens_for_a_member_of_only_one_list():
     assert failure_of_a_move_between_two_lists() is None
-    (fault,) = (each for each in FAULTS if each.place == "launcher.failover.fences:granted")
+    (fault,) = (each for each in FAULTS if each.place == "launcher.failover.fence_rules:granted")
     with Mutant(granted, fault.old, fault.new, None).applied():
         assert "whether the host could give the permit" in failure_of_a_move_between_two_lists().why
 

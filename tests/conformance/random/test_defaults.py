@@ -35,7 +35,7 @@ UNREACHED = ("Term.needs_successor", "Proposal.value", "_may_begin_elsewhere")  
 # Nor does it run the drivers around the voters, whose faults the simulation of whole launchers finds.
 AROUND_VOTERS = ("launcher.failover.service", "launcher.failover.access", "launcher.failover.slowness")
 # The model `failover` has no fence. ../protocol/test_moves.py replays its decisions, but not their driver.
-OF_THE_FENCE = ("launcher.failover.fences", "launcher.failover.fencing")
+OF_THE_FENCE = ("launcher.failover.fence_rules", "launcher.failover.permit_issuer")
 OF_VOTERS = [
     each
     for each in FAULTS

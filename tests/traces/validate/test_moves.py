@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from coxless.protocol.values import parse_record
-from coxless.runtime import fence
+from coxless.runtime import permit_gate
 from coxless_traces.simulation.faults import Fault
 from coxless_traces.simulation.observer import Observer
 from coxless_traces.simulation.sweep import Task
@@ -53,7 +53,7 @@ def test_a_move_is_admitted_in_which_the_old_store_decides_once_more(tmp_path, t
 
 @pytest.mark.slow
 def test_without_the_gate_two_groups_go_on_and_their_recording_is_rejected(tmp_path, monkeypatch):
-    monkeypatch.setattr(fence, "allows", lambda *_: True)
+    monkeypatch.setattr(permit_gate, "allows", lambda *_: True)
     assert split().run().wrong
     monkeypatch.setattr(Observer, "say", lambda *_: None)
     split().run(tmp_path)

@@ -8,11 +8,11 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
-from coxless.launcher.failover.fences import Fence
+from coxless.launcher.failover.fence_rules import Fence
 from coxless.protocol import keys
 from coxless.protocol.values import Record, parse_record
-from coxless.runtime.fence import APPLICATION, PERMIT
 from coxless.runtime.moving import Whereabouts, follow, is_followed, is_on_a_lost_machine, lasting_address, whereabouts
+from coxless.runtime.permit_gate import APPLICATION, PERMIT
 from coxless.stores.torch_stores import address
 from coxless_traces.conformance.protocol.host import Host, permit_of
 from coxless_traces.simulation.machine.scheduler import Process, Scheduler

@@ -19,9 +19,9 @@ from coxless.launcher.failover.admissions import Admissions
 from coxless.launcher.failover.board import STORE_ERRORS, Application, Beat, Board, Founder, Offer
 from coxless.launcher.failover.candidate import Candidate
 from coxless.launcher.failover.election import Role, Survey
-from coxless.launcher.failover.fencing import Fencing
 from coxless.launcher.failover.finder import Finder
 from coxless.launcher.failover.paxos import Request
+from coxless.launcher.failover.permit_issuer import PermitIssuer
 from coxless.launcher.failover.slowness import Slowness
 from coxless.launcher.failover.terms import JobView, Peer, Replacement, Roster, Term
 from coxless.launcher.failover.voter import CALL_TIMEOUT, Standing, Voter
@@ -29,7 +29,7 @@ from coxless.launcher.identity import Identity, Line, identity_of, refusal
 from coxless.launcher.peers import within
 from coxless.launcher.wire import Wire, greet
 from coxless.protocol.text import printable
-from coxless.runtime.fence import APPLICATION
+from coxless.runtime.permit_gate import APPLICATION
 from coxless.storage.files import Place
 from coxless.stores.address import TcpAddress
 from coxless.stores.blocking_calls import start_in_torch
@@ -89,7 +89,7 @@ class Failover:
         self._stranger = ""
         """The other job that was last seen at the endpoint."""
         self._admissions = Admissions(options.timeout)
-        self.fencing = Fencing(options.timeout)
+        self.fencing = PermitIssuer(options.timeout)
         self.has_ranks_on_the_protocol = False
         self._finder = Finder(self.voter, options.endpoint, options.run, options.line, self._refused)
         self._first_store, self._own_store = str(options.endpoint), ""

@@ -5,7 +5,7 @@ from enum import StrEnum, auto
 from typing import NamedTuple
 
 from coxless._internal.processes import ProcessId
-from coxless.launcher.failover.fences import Fence
+from coxless.launcher.failover.fence_rules import Fence
 from coxless.launcher.identity import Identity
 
 WITNESS = "the checkpoint folder"

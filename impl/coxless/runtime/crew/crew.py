@@ -40,7 +40,6 @@ from coxless.runtime.driver import Driver
 from coxless.runtime.failure_detector import FailureDetector
 from coxless.runtime.fast_path import FastPath, fast_path
 from coxless.runtime.fault_injection import observers_of_crew
-from coxless.runtime.fence import Gate, announce, has_permits
 from coxless.runtime.housekeeping import Housekeeper
 from coxless.runtime.iteration import Iteration, iteration_from
 from coxless.runtime.launchers import Ending, cause_of, launched_ranks, tell_ending, tell_member
@@ -48,6 +47,7 @@ from coxless.runtime.moving import is_followed, is_on_a_lost_machine
 from coxless.runtime.peers.absences import long_silence
 from coxless.runtime.peers.deaths import DeathWatch, overdue_after
 from coxless.runtime.peers.releases import agree_on_release
+from coxless.runtime.permit_gate import Gate, announce, has_permits
 from coxless.runtime.progress_check import ProgressCheck
 from coxless.runtime.recording import recorder_from_env
 from coxless.runtime.run_identity import (

@@ -1,4 +1,4 @@
-"""Crews in threads on real stores, with the host's `Fencing` and a quorum that the test gives or withholds."""
+"""Crews in threads on real stores, with the host's `PermitIssuer` and a quorum that the test gives or withholds."""
 
 import json
 import threading
@@ -11,13 +11,13 @@ from torch.distributed import HashStore
 
 import coxless
 from coxless._internal.codec import parsed
-from coxless.launcher.failover import board, fencing
-from coxless.launcher.failover.fences import Fence, granted, settled
+from coxless.launcher.failover import board, permit_issuer
+from coxless.launcher.failover.fence_rules import Fence, granted, settled
 from coxless.launcher.failover.terms import Peer, Roster, Term
 from coxless.launcher.machines import Machines
 from coxless.launcher.placement import nodes
 from coxless.launcher.run_folder import WHEREABOUTS_FILE, write_whereabouts
-from coxless.runtime import fence, moving
+from coxless.runtime import moving, permit_gate
 from coxless.runtime.crew import driver_of
 from coxless.runtime.run_identity import prefix_of
 from coxless.stores.connection import Connection
@@ -50,10 +50,10 @@ def test_a_new_store_needs_a_member_of_each_list_that_has_come_or_is_dead(propos
 
 def test_a_permit_is_for_its_lists_and_a_change_only_at_its_barrier():
     both, one, other = ("a", "b"), ("a",), ("b",)
-    permit = fence.Permit("g:7", (fence.digest_of(both), fence.digest_of(one)))
-    assert [fence.allows(permit, "g:7", both, each) for each in (both, one, other)] == [True, True, False]
-    assert [fence.allows(permit, "g:8", both, each) for each in (both, one)] == [True, False]
-    assert not fence.allows(permit, "g:8", other, other)
+    permit = permit_gate.Permit("g:7", (permit_gate.digest_of(both), permit_gate.digest_of(one)))
+    assert [permit_gate.allows(permit, "g:7", both, each) for each in (both, one, other)] == [True, True, False]
+    assert [permit_gate.allows(permit, "g:8", both, each) for each in (both, one)] == [True, False]
+    assert not permit_gate.allows(permit, "g:8", other, other)
 
 
 def test_a_job_that_has_not_begun_may_begin_in_any_store():
@@ -69,8 +69,8 @@ class Site:
     """Stores, the launcher that runs the present one, and the file of the ranks that follow it."""
 
     def __init__(self, opened, folder, monkeypatch):
-        self.has_quorum, self.host = True, fencing.Fencing(timeout=10)
-        self.host.seat = fencing.Seat(3, 1, 0)
+        self.has_quorum, self.host = True, permit_issuer.PermitIssuer(timeout=10)
+        self.host.seat = permit_issuer.Seat(3, 1, 0)
         self._opened, self._folder, self._monkeypatch, self._servers = opened, folder, monkeypatch, []
         self._closed, self._lock, self._addresses = threading.Event(), threading.Lock(), ()
         self.term = Term("job", "", "", "m0", PEERS, generation=-1)
@@ -114,7 +114,7 @@ class Site:
 
 @pytest.fixture
 def site(tmp_path, monkeypatch):
-    monkeypatch.setattr(fence, "PATIENCE", 0.05)
+    monkeypatch.setattr(permit_gate, "PATIENCE", 0.05)
     with ExitStack() as opened, closing(Site(opened, tmp_path, monkeypatch)) as made:
         yield made
 
@@ -172,7 +172,7 @@ def test_new_ranks_begin_in_a_new_store_only_when_a_member_of_the_old_crew_is_kn
 
 def test_a_rank_without_such_a_launcher_needs_a_permit_although_it_has_joined_before_the_first(site):
     with site._lock:
-        site.board.connection.delete(fence.PERMIT)
+        site.board.connection.delete(permit_gate.PERMIT)
         early, site.has_quorum = site.join(0, 1, follows=False), False
     site.look()
     with pytest.raises(coxless.IterationTimeoutError, match="has to permit"):

@@ -11,7 +11,7 @@ from coxless.errors import (
 from coxless.launcher.auth_token import AuthToken, Mismatch, NotAdmittedError, TokenMismatchError
 from coxless.launcher.failover import board, candidate, discovery, slowness
 from coxless.launcher.failover.election import Role, Wait
-from coxless.launcher.failover.fences import Fence
+from coxless.launcher.failover.fence_rules import Fence
 from coxless.launcher.failover.paxos import Request
 from coxless.launcher.failover.terms import Peer, Replacement, Roster
 from coxless.launcher.failover.witness import Witness

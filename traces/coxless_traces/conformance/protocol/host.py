@@ -5,10 +5,10 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from coxless._internal.codec import parsed
-from coxless.launcher.failover.fences import Fence, Names, granted, settled
+from coxless.launcher.failover.fence_rules import Fence, Names, granted, settled
 from coxless.protocol import keys
 from coxless.protocol.values import DEAD, LEFT, parse_members, parse_record
-from coxless.runtime.fence import APPLICATION, Application, Permit, barrier_of, digest_of, names_in
+from coxless.runtime.permit_gate import APPLICATION, Application, Permit, barrier_of, digest_of, names_in
 
 
 class Host(NamedTuple):

@@ -12,11 +12,11 @@ from types import SimpleNamespace
 from typing import NamedTuple, cast
 from unittest import mock
 
-from coxless.launcher.failover.fences import Fence
+from coxless.launcher.failover.fence_rules import Fence
 from coxless.protocol import ConnectionBroken
 from coxless.protocol.operations import CompareSet, Read, Set
-from coxless.runtime import fence as gates
-from coxless.runtime.fence import APPLICATION, PERMIT, Gate
+from coxless.runtime import permit_gate
+from coxless.runtime.permit_gate import APPLICATION, PERMIT, Gate
 from coxless_model.checker.system import ENVIRONMENT, Action, State, enabled
 from coxless_model.moves.moving import Moving, Stores
 from coxless_model.spec.process import Process
@@ -114,9 +114,9 @@ class MovingLockstep(Lockstep):
                 self._choose(answers[-1])
 
         # The clock lets the gate look once.
-        clock = SimpleNamespace(monotonic=partial(next, count(0, 0.6 * gates.PATIENCE)), sleep=host_answers)
+        clock = SimpleNamespace(monotonic=partial(next, count(0, 0.6 * permit_gate.PATIENCE)), sleep=host_answers)
         try:
-            with mock.patch.object(gates, "time", clock):
+            with mock.patch.object(permit_gate, "time", clock):
                 found = "it opens" if _gate(replica).hold_back(proposal) is None else "the register has changed"
         except ConnectionBroken:
             found = "it stays closed"

@@ -2,7 +2,8 @@
 
 While its members stay the same, a crew needs the vote of each. So it stops as soon as one has left for another store.
 To change its members, it needs a permit from the store's launcher, which has a quorum of the launchers record the new
-list first (`launcher.failover.fences`). To the protocol the wait for a permit is only a delay, or a broken connection.
+list first (`launcher.failover.fence_rules`). To the protocol the wait for a permit is only a delay, or a broken
+connection.
 """
 
 import hashlib

@@ -32,7 +32,7 @@ def granted(
     Args:
         fence: The member lists that are permitted so far.
         server: The job's present store.
-        at: The iteration that the crew is at in that store, as `runtime.fence.barrier_of` names it.
+        at: The iteration that the crew is at in that store, as `runtime.permit_gate.barrier_of` names it.
         listed: The members of that iteration. They may go on without a further permit.
         proposed: The members that the rank asks for. All have arrived in that store.
         dead: The members that have left, or whose launchers have seen them end.

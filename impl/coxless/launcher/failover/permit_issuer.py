@@ -1,7 +1,7 @@
-"""A launcher's part in the failover of a job on the protocol, where the ranks commit without their launchers.
+"""Issues the permits of a job on the protocol, where the ranks commit without their launchers.
 
-The voters are the launchers that hold a node rank. The host turns each application of the ranks (`runtime.fence`) into
-a term, and writes the permit when that is chosen.
+The voters are the launchers that hold a node rank. The host turns each application of the ranks
+(`runtime.permit_gate`) into a term, and writes the permit when that is chosen.
 """
 
 import json
@@ -12,11 +12,11 @@ from coxless.launcher.dead_marks import mark_dead
 from coxless.launcher.failover import board
 from coxless.launcher.failover.admissions import Admissions
 from coxless.launcher.failover.board import Board
-from coxless.launcher.failover.fences import Fence, Names, granted, settled
+from coxless.launcher.failover.fence_rules import Fence, Names, granted, settled
 from coxless.launcher.failover.terms import Peer, Roster, Term, with_spare
 from coxless.protocol import keys
 from coxless.protocol.values import DEAD, LEFT, parse_members, parse_record
-from coxless.runtime.fence import APPLICATION, PERMIT, Application, Permit, barrier_of, digest_of, names_in
+from coxless.runtime.permit_gate import APPLICATION, PERMIT, Application, Permit, barrier_of, digest_of, names_in
 from coxless.runtime.run_identity import without_run
 from coxless.stores.connection import Connection
 
@@ -37,7 +37,7 @@ class Seat(NamedTuple):
     """None while it has no node rank."""
 
 
-class Fencing(Admissions):
+class PermitIssuer(Admissions):
     """The thread on the job's store calls its methods, which raise as `Board` does. Any thread may set the fields."""
 
     def __init__(self, timeout: float) -> None:
