@@ -5,7 +5,6 @@ connection checks that it has reached the store that the file names. So a rank n
 To the protocol a move is a store loss. `permit_gate.py` stops the ranks that stay behind.
 """
 
-import json
 import os
 import time
 from collections.abc import Callable
@@ -20,13 +19,12 @@ from coxless._internal.codec import parsed
 from coxless.protocol import keys
 from coxless.protocol.values import Member
 from coxless.protocol.variables import path_variable
+from coxless.runtime.host_beat import BEAT, Beat
 from coxless.stores.address import host_and_port, normalized
 from coxless.stores.guards import Guard, attach
 from coxless.stores.torch_stores import address
 
 STORE_FILE = "COXLESS_STORE_FILE"
-HOST_KEY = "coxless_failover:beat"
-"""The heartbeat of the launcher that runs a store: a JSON list that begins with `Whereabouts.host`."""
 _LOOK_EVERY = 1.0
 """Seconds."""
 
@@ -144,8 +142,8 @@ class _Follower:
 
     def check(self, client: Store) -> None:
         """Raise ConnectionError unless the client has reached the job's store: a new machine may have its address."""
-        beat, now = client.compare_set(HOST_KEY, keys.PROBE, keys.PROBE), self._now()
-        if now.host and not beat.startswith(json.dumps(now.host).removesuffix("]").encode()):
+        beat, now = parsed(Beat, client.compare_set(BEAT, keys.PROBE, keys.PROBE)), self._now()
+        if now.host and (beat is None or (beat.member, beat.job) != now.host):
             raise ConnectionError("another launcher than this job's runs the store there")
         self._reached[client] = now
 

@@ -13,13 +13,13 @@ from coxless.errors import CoxlessError
 from coxless.launcher.failover.terms import PEER_KEY, Peer, Roster
 from coxless.launcher.identity import Line
 from coxless.protocol.operations import ConnectionBroken
-from coxless.runtime.moving import HOST_KEY
+from coxless.runtime.host_beat import BEAT as BEAT
+from coxless.runtime.host_beat import Beat as Beat
 from coxless.stores.connection import Connection, LazyConnection
 from coxless.stores.outage import Outage
 
 TERM = "coxless_failover:term"
 """The latest `Term` that the launcher of this store knows. It may name another store."""
-BEAT = HOST_KEY
 CREW = "coxless_failover:crew"
 PEER = PEER_KEY
 SPARE = "coxless_failover:spare"
@@ -30,19 +30,6 @@ CALLER = "coxless_failover:caller"
 FOUNDER = "coxless_failover:founder"
 STORE_ERRORS = (CoxlessError, ConnectionBroken, RuntimeError)
 _CONNECT = timedelta(seconds=1)
-
-
-class Beat(NamedTuple):
-    """The heartbeat of the launcher that runs this store."""
-
-    member: str
-    job: str
-    position: tuple[int, int]
-    """Of the term in `TERM`."""
-    resigned: bool
-    obstacle: str
-    """Why it cannot choose the term that its crew waits for."""
-    serial: int
 
 
 class Founder(NamedTuple):

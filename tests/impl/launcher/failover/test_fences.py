@@ -229,10 +229,11 @@ def test_the_file_of_a_move_needs_neither_its_folder_nor_a_new_block_of_the_disk
         assert parsed(moving.Whereabouts, reserved.read()) == moving.whereabouts() == moved
 
 
-def test_a_rank_does_not_enter_another_store_at_the_address_of_its_own(site):
+@pytest.mark.parametrize("beat", [("another", "job"), ("m0", "another"), None])
+def test_a_rank_does_not_enter_another_store_at_the_address_of_its_own(site, beat):
     crew = site.join(0, 1)
     advanced(crew)
-    crew.store.set(board.BEAT, json.dumps(board.Beat("another", "job", (0, 0), False, "", 0)))
+    crew.store.set(board.BEAT, json.dumps(beat and board.Beat(*beat, (0, 0), False, "", 0)))
     with pytest.raises(coxless.StoreUnreachableError, match="another launcher than this job's"):
         Connection(crew.store, limit=timedelta(seconds=0.2))
 
