@@ -66,7 +66,7 @@ class Hello(Call[Welcome]):
     only_asks: bool
     seeded: bool = False
     """The process has got its share of the job's entropy."""
-    elastic: None = None
+    elastic: bool | None = None
 
 
 @message
