@@ -12,7 +12,6 @@ from unittest.mock import Mock
 import pytest
 import torch
 import torch.distributed as dist
-from coxless.savepoints.decorator import elastic as decorator
 from coxless.savepoints.decorator.guard.nccl import NcclChannel
 
 import coxless
@@ -22,6 +21,7 @@ from coxless.launcher.output import OutputForwarder
 from coxless.launcher.supervisor import Supervisor
 from coxless.launcher.watch.watcher import Watcher
 from coxless.runtime.housekeeping import Housekeeper
+from coxless.savepoints.decorator import elastic as decorator
 from coxless.savepoints.launcher.drivers.archiver import Archiver
 from coxless.savepoints.launcher.drivers.cluster.messenger import Messenger
 from coxless.savepoints.launcher.drivers.cluster.node import Node

@@ -1,9 +1,10 @@
-"""What was released keeps working. Each release has a folder with its interface and with files that it wrote."""
+"""Each release has a folder with files that it wrote. The last one's also has its interface and its programs."""
 
 import tarfile
 from pathlib import Path
 
-RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/interface.json"))
+RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/store.json"))
+(LAST,) = (release for release in RELEASES if (release / "interface.json").exists())
 _NAMED_LATER = {"1f5d0ec": "0.1.0", "1943258": "0.2.0", "5e4cb2d": "0.3.0"}
 """These all report 0.1.0."""
 

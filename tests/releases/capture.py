@@ -1,6 +1,7 @@
-"""Stores the interface of a release, and files that it writes: `python -m tests.releases.capture COMMIT`.
+"""Stores a release's interface, and files that it writes: `python -m tests.releases.capture COMMIT [SCRIPT...]`.
 
-Run it once for each release, and commit the new folder. Only this script needs the git history.
+Run it once for each release, and commit the result. The programs move on from the release before, whose interface is
+deleted. Each SCRIPT is a further program. Only this script needs the git history.
 """
 
 import ast
@@ -25,7 +26,7 @@ from coxless.launcher.failover.board import BEAT, TERM
 from coxless.launcher.records import IDENTITY
 from coxless.stores.server import start_server
 from tests.project.tiers.polling import until
-from tests.releases import unpack
+from tests.releases import LAST, unpack
 from tests.releases.job import UPDATES
 from tests.releases.programs import running
 
@@ -78,8 +79,7 @@ def public_names(tree):
 
 def capture_program(script: Path, work: Path, environment: dict[str, str]) -> None:
     """Store what the script gives, one of its checkpoints, and how many updates follow that one."""
-    recording = {"COXLESS_TRACE": str(script.parents[1] / "elastic_recording")} if script.stem == "tracked" else {}
-    whole = running.run(script, work / "whole", environment | recording)
+    whole = running.run(script, work / "whole", environment)
     stored = {"whole": whole}
     checkpoints = work / "whole" / running.CHECKPOINTS
     if running.has_savepoints(script):  # not each step is written, so a job fails where one is wanted
@@ -100,7 +100,7 @@ def capture_program(script: Path, work: Path, environment: dict[str, str]) -> No
                 running.CHECKPOINTS,
                 filter=lambda entry: None if Path(entry.name).name in others else entry,
             )
-        resumed = running.run(script, work / "resumed", environment, resume=True)
+        resumed = running.run(script, work / "resumed", environment, running.checkpoint_of(script))
         stored["updates after the checkpoint"] = left = len(resumed[0]["losses"])
         running.assert_same(resumed, running.last_updates(whole, left))
     running.result_of(script).write_text(json.dumps(stored) + "\n")
@@ -145,9 +145,11 @@ def capture_killed_job(script: Path, work: Path, environment: dict[str, str]) ->
         archive.add(folder, running.CHECKPOINTS)
 
 
-def capture_programs(folder: Path, work: Path, environment: dict[str, str]) -> None:
-    """The release keeps its own copy of the programs, so that a later edit cannot hide a break."""
-    shutil.copytree(HERE / "programs/scripts", folder / "programs", ignore=shutil.ignore_patterns("__pycache__"))
+def capture_programs(folder: Path, work: Path, environment: dict[str, str], further: list[str]) -> None:
+    """The programs stay the same but for the upgrade steps, so they can resume the checkpoints of every release."""
+    running.copy_programs(LAST / "programs", folder / "programs")
+    for script in further:
+        shutil.copy(script, folder / "programs")
     (folder / "results").mkdir()
     for script in running.scripts(folder):
         capture_program(script, work / script.stem, environment)
@@ -237,7 +239,7 @@ def capture_moved_store(folder: Path, work: Path, environment: dict[str, str]) -
         files.add(work / "recording", "recording")
 
 
-def capture(commit, tree):
+def capture(commit, tree, further):
     folder = HERE / commit
     folder.mkdir()
     subprocess.run(["git", "archive", "--output", tree / "release.tar", commit], check=True)
@@ -263,9 +265,11 @@ def capture(commit, tree):
     capture_leased_folder(folder / "leased_folder.tar.xz", tree / "leased", environment)
     capture_sharded_folder(folder / "sharded_folder.tar.xz", tree / "sharded", environment)
     capture_moved_store(folder, tree / "moved", environment)
-    capture_programs(folder, tree / "out", environment)
+    capture_programs(folder, tree / "out", environment, further)
+    shutil.rmtree(LAST / "programs")
+    (LAST / "interface.json").unlink()
 
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as temporary:
-        capture(sys.argv[1], Path(temporary))
+        capture(sys.argv[1], Path(temporary), sys.argv[2:])

@@ -58,7 +58,7 @@ def test_a_recording_with_a_kill_is_admitted_line_by_line_and_gets_its_report(st
 @pytest.mark.slow
 @each_stored("elastic_recording")
 def test_the_recording_of_an_elastic_function_is_admitted_and_gets_its_report(stored, tmp_path):
-    # Since 0.4.0 the function runs on savepoints, and the launcher records it.
+    # From 0.4.0 on, the function ran on savepoints, and the launcher recorded it.
     assert len(list(stored.glob("training*.jsonl"))) == (2 if version_of(stored.parent) == "0.3.0" else 0)
     for words in (["validate", str(stored)], ["report", str(stored), "-o", str(tmp_path / "report.html")]):
         done = CliRunner().invoke(main, words)

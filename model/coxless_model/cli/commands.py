@@ -6,7 +6,6 @@ found nothing, which proves nothing).
 
 import json
 import re
-import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -64,13 +63,6 @@ MOST_STEPS = 10_000
 KINDS = tuple(dict.fromkeys(kind for model in taken_by("trace") for kind in model.fault_kinds()))
 
 
-def _deprecated(context: click.Context, option: click.Parameter, value: object) -> None:
-    if context.get_parameter_source(option.name or "") is not click.core.ParameterSource.DEFAULT:
-        message = f"{option.opts[0]} is deprecated and has no effect: leave it out"
-        warnings.warn(message, DeprecationWarning, stacklevel=1)
-        click.echo(f"DeprecationWarning: {message}", err=True)  # Python shows the warning only on request
-
-
 _CHECK_GROUPS = {
     "The search": "--liveness --property --max-seconds --max-states --max-memory --symmetry",
     "Random walks": "--simulate --length --seed",
@@ -89,7 +81,6 @@ _CHECK_GROUPS = {
     default=True,
     help="Treat ranks as interchangeable, which makes the safety search smaller.  [default: on]",
 )
-@click.option("--por/--no-por", default=False, hidden=True, callback=_deprecated)
 @click.option(
     "--liveness",
     is_flag=True,

@@ -7,7 +7,7 @@ from coxless_model.checker.system import System
 from coxless_model.registry import jobs, protocols
 from coxless_model.registry.entry import Entry
 from coxless_model.runs import names
-from coxless_model.runs.configuration import current_name, protocol_of
+from coxless_model.runs.configuration import protocol_of
 from coxless_model.runs.mutant_runs import AnyMutant
 
 PROTOCOL = protocols.HardenedEntry()
@@ -55,7 +55,7 @@ def taken_by(command: str) -> tuple[Entry, ...]:
 def subject_named(given: str) -> Subject:
     """What `MODEL`, `MODEL:GUARD`, `GUARD` or `without_GUARD` means. Raises ValueError with similar names."""
     first, _, guard = given.partition(":")
-    if name := names.find(current_name(first), MODELS):
+    if name := names.find(first, MODELS):
         model = MODELS[name]
         if guard and not model.guards():
             raise ValueError(f"{name} has no mutants: leave out {f':{guard}'!r:.200}")

@@ -119,11 +119,6 @@ def _refuse_variants(variants: tuple[tuple[str, Any], ...]) -> None:
         raise ValueError(f"a trace file cannot hold the code of the variant of {variants[0][0]}")
 
 
-def current_name(model: str) -> str:
-    """Today's name of a model that a user has named. Any other name stays as it is."""
-    return "naive" if names.find(model, [FORMERLY_NAIVE]) else model
-
-
 def configured(configuration: Configuration) -> System:
     """The system of a configuration; a ValueError says what is wrong with it."""
     given = dict(configuration)

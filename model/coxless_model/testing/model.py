@@ -12,7 +12,7 @@ from coxless_model.checker.system import System
 from coxless_model.moves.moving import PROTOCOL as MOVING
 from coxless_model.registry.lookup import MODELS, entry_of
 from coxless_model.runs import names
-from coxless_model.runs.configuration import BUDGETS, configured, current_name
+from coxless_model.runs.configuration import BUDGETS, configured
 from coxless_model.runs.mutant_runs import unrolled
 from coxless_model.spec.environment import Hardened
 from coxless_model.spec.naive import Naive
@@ -28,7 +28,7 @@ _LASSO = "Found by the search of all fair runs."
 
 def protocol_named(protocol: str) -> str:
     """Return the canonical name of a protocol. Raises ValueError for an unknown one."""
-    return names.named(current_name(str(protocol)), ("hardened", MOVING, "naive"), "protocol")
+    return names.named(str(protocol), ("hardened", MOVING, "naive"), "protocol")
 
 
 def bounded(protocol: str, ranks: int, iterations: int, min_ranks: int, faults: Mapping[str, int]) -> Hardened | Naive:

@@ -83,8 +83,8 @@ def test_the_naive_protocol_breaks_each_of_its_promises() -> None:
     assert "rank 1: set(consensus, rank 1)" in result.output and "PROBE" not in result.output
 
 
-def test_one_property_alone_and_by_the_former_name() -> None:
-    result = run_check("drawn", "--property", "S2", "--iterations", "1")
+def test_one_property_alone() -> None:
+    result = run_check("naive", "--property", "S2", "--iterations", "1")
     assert result.exit_code == 1
     assert "S2 is violated after 14 steps" in result.output
     assert "S1 is violated" not in result.output

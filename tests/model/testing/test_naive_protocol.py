@@ -56,7 +56,7 @@ def test_a_users_property_sees_the_counter_and_the_ranks(tmp_path):
 
 @pytest.mark.slow
 def test_hypothesis_finds_a_flaw_behind_the_compare_and_swap(tmp_path):
-    model = Model(protocol="drawn", variants={"set_consensus": compare_and_swap})
+    model = Model(protocol="naive", variants={"set_consensus": compare_and_swap})
     with pytest.raises(CounterexampleError, match="changed by the variant"):
         model.run_hypothesis(seed=1, output=tmp_path)
 

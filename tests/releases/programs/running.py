@@ -1,7 +1,7 @@
 """Runs a stored program under `coxless run`, as a user would, and compares what it gives."""
 
 import json
-import shutil
+import re
 import subprocess
 import sys
 from collections.abc import Mapping
@@ -24,7 +24,8 @@ Result = list[dict[str, Any]]
 
 
 def scripts(release: Path) -> list[Path]:
-    return sorted(path for path in release.glob("programs/*.py") if path.stem != "common")
+    """The programs of a release. test_distributed.py has the one that needs a port."""
+    return sorted(path for path in release.glob("programs/*.py") if path.stem not in ("common", "ported_ddp"))
 
 
 def result_of(script: Path) -> Path:
@@ -36,15 +37,25 @@ def checkpoint_of(script: Path) -> Path:
 
 
 def has_savepoints(script: Path) -> bool:
-    """Whether it is a program of the main path: savepoints without the decorator."""
-    return script.stem.startswith("savepoints_")
+    return script.stem not in ("bare_crew", "data_parallel")
+
+
+def upgraded(source: str) -> str:
+    """The program after the step of docs/upgrade.md for the decorator."""
+    return re.sub(r"^@(coxless\.)?elastic.*\n|, elastic$", "", source, flags=re.M)
+
+
+def copy_programs(source: Path, folder: Path) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    for file in source.glob("*.py"):
+        (folder / file.name).write_text(upgraded(file.read_text()))
 
 
 def launch(script: Path, folder: Path, environment: Mapping[str, str] | None, *flags: str, code: int = 0) -> None:
     """Run a copy of the script in `folder`, and expect this exit code of each launcher."""
-    shutil.copytree(script.parent, folder, dirs_exist_ok=True)
+    copy_programs(script.parent, folder)
     command = [sys.executable, "-m", "coxless", "run", "--restarts=0", "--checkpoint", CHECKPOINTS, *flags]
-    command += ["--sharded"] * (script.stem == "sharded") + ["--savepoints"] * has_savepoints(script)
+    command += ["--savepoints"] * has_savepoints(script)
     command += ["--state=explicit"] * (script.stem == "savepoints_explicit")
     with ExitStack() as stack:
         placements = [f"--ranks={RANKS}"]
@@ -59,10 +70,10 @@ def launch(script: Path, folder: Path, environment: Mapping[str, str] | None, *f
         assert {each.wait(280) for each in launchers} == {code}, (folder / "log").read_text()
 
 
-def run(script: Path, folder: Path, environment: Mapping[str, str] | None = None, *, resume: bool = False) -> Result:
-    """Run a copy of the script in `folder`, from its beginning or from its stored checkpoint."""
+def run(script: Path, folder: Path, environment: Mapping[str, str] | None = None, resume: Path | None = None) -> Result:
+    """Run a copy of the script in `folder`, from its beginning or from the checkpoint in the archive `resume`."""
     if resume:
-        unpack(checkpoint_of(script), folder)
+        unpack(resume, folder)
     launch(script, folder, environment)
     return [
         {
@@ -76,6 +87,14 @@ def run(script: Path, folder: Path, environment: Mapping[str, str] | None = None
 def last_updates(whole: Result, count: int) -> Result:
     """What a run gives that makes only the last updates of `whole`."""
     return [rank | {"losses": rank["losses"][-count:]} for rank in whole]
+
+
+def after(checkpoint: Path) -> Result:
+    """What the release that wrote this archive gave, from its checkpoint on."""
+    stored = json.loads(checkpoint.with_suffix("").with_suffix(".json").read_text())
+    left = stored["updates after the checkpoint"]
+    assert 0 < left < len(stored["whole"][0]["losses"])
+    return last_updates(stored["whole"], left)
 
 
 def assert_same(result: Result, expected: Result) -> None:

@@ -1,34 +1,25 @@
-"""The programs of a release give the weights that they gave then, also from the checkpoints that it wrote."""
+"""The last release's programs give the weights that they gave then, also from the checkpoints of each release."""
 
 import json
 from pathlib import Path
 from typing import Any
 
 import pytest
-from packaging.version import Version
 
-from tests.releases import RELEASES, version_of
+from tests.releases import LAST, RELEASES, version_of
 from tests.releases.programs import running
 
-SCRIPTS = [script for release in RELEASES for script in running.scripts(release)]
-SAVING = [script for script in SCRIPTS if running.checkpoint_of(script).exists()]
-ONE_OF_EACH_WAY = ("data_parallel", "savepoints_explicit")
-"""The programs whose checkpoints the gate resumes. It opens the folders of several machines in test_files.py."""
+SCRIPTS = running.scripts(LAST)
+SAVED = [
+    (script, each) for script in SCRIPTS for release in RELEASES for each in release.glob(f"*/{script.stem}.tar.xz")
+]
+IN_THE_GATE = ("0.8.0-bare_crew", "0.3.0-data_parallel", "0.6.0-savepoints_explicit", "0.3.0-tracked")
+"""The oldest checkpoint of each way to train, and of the decorator. test_files.py opens those of several machines."""
 
 
-def each(scripts: list[Path], *, gate=lambda script: True) -> pytest.MarkDecorator:
-    """The gate runs a program as the first release with it has stored it. Its later copies are long."""
-    latest_first = sorted(scripts, key=lambda script: Version(version_of(script.parents[1])), reverse=True)
-    first = {script.name: script for script in latest_first}
-    cases = [
-        pytest.param(
-            script,
-            id=f"{version_of(script.parents[1])}-{script.stem}",
-            marks=() if script == first[script.name] and gate(script) else pytest.mark.long,
-        )
-        for script in scripts
-    ]
-    return pytest.mark.parametrize("script", cases)
+def case(file: Path, *arguments: Path) -> Any:
+    name = f"{version_of(file.parents[1])}-{arguments[0].stem}"
+    return pytest.param(*arguments, id=name, marks=() if name in IN_THE_GATE else pytest.mark.long)
 
 
 def stored(script: Path) -> dict[str, Any]:
@@ -37,20 +28,20 @@ def stored(script: Path) -> dict[str, Any]:
 
 @pytest.mark.processes
 @pytest.mark.usefixtures("loopback", "quick_processes")
-@each(SCRIPTS, gate=lambda script: script not in SAVING)
+@pytest.mark.parametrize("script", [case(script, script) for script in SCRIPTS])
 def test_a_program_gives_the_losses_and_the_weights_that_it_gave(script: Path, tmp_path: Path) -> None:
     running.assert_same(running.run(script, tmp_path), stored(script)["whole"])
 
 
 @pytest.mark.processes
 @pytest.mark.usefixtures("loopback", "quick_processes")
-@each(SAVING, gate=lambda script: script.stem in ONE_OF_EACH_WAY)
+@pytest.mark.parametrize(
+    ("script", "checkpoint"), [case(checkpoint, script, checkpoint) for script, checkpoint in SAVED]
+)
 def test_from_a_checkpoint_a_program_makes_only_the_remaining_updates_and_ends_as_if_never_stopped(
-    script: Path, tmp_path: Path
+    script: Path, checkpoint: Path, tmp_path: Path
 ) -> None:
-    whole, left = stored(script)["whole"], stored(script)["updates after the checkpoint"]
-    assert 0 < left < len(whole[0]["losses"])
-    running.assert_same(running.run(script, tmp_path, resume=True), running.last_updates(whole, left))
+    running.assert_same(running.run(script, tmp_path, resume=checkpoint), running.after(checkpoint))
 
 
 @pytest.mark.slow

@@ -5,10 +5,10 @@ from collections import Counter
 from types import SimpleNamespace
 
 import pytest
-from coxless.savepoints.decorator import calls
 
 from coxless.errors import CollectiveError
 from coxless.runtime import fault_injection
+from coxless.savepoints.decorator import calls
 from coxless_traces.testkit import CrewFailed, collectives, fail_at, fail_every_collective, kill_at
 from tests.traces.testkit import elastic_job
 

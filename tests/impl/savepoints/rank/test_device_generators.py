@@ -2,9 +2,9 @@
 
 import pytest
 import torch
-from coxless.savepoints.decorator import results
 
 from coxless._internal.trees import generators
+from coxless.savepoints.decorator import results
 from coxless.savepoints.inferred_state.script.inputs import Inputs
 
 

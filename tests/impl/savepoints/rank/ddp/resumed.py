@@ -8,12 +8,12 @@ import warnings
 import pytest
 import torch
 import torch.distributed as dist
-from coxless.savepoints.decorator.guard import broadcasts
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import coxless
 from coxless.savepoints._internal.pytorch.ddp_buckets import Buckets, bucketed_parameters
+from coxless.savepoints.decorator.guard import broadcasts
 
 STEPS = 5
 SMALL = {"bucket_cap_mb": 0.001}

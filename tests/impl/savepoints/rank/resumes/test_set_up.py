@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 import torch
-from coxless.savepoints.decorator import elastic as decorator
 from coxless.savepoints.decorator.unwinding import Reenter
 from torch.optim import lr_scheduler
 
 import coxless
 from coxless._internal.state.hyperparameters import listed, merged
+from coxless.savepoints.decorator import elastic as decorator
 from coxless.savepoints.rank.resumes.files import atomic_saves
 from tests.impl.savepoints.rank.resumes.tables import rows
 from tests.impl.savepoints.rank.tracked.kit import _visits, calm, disturbed, network, outcome, seed, untracked, update

@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 import torch
-from coxless.savepoints.decorator import results
 
 import coxless
 from coxless.errors import StateMismatchError
+from coxless.savepoints.decorator import results
 from tests.impl.savepoints.rank.tracked.kit import _visits, calm, disturbed, loss_of, outcome, parts, untracked, update
 from tests.project.tiers.older_torch.marks import needs_elastic
 
