@@ -7,8 +7,7 @@
 # make demo-finetune   distilgpt2 is fine-tuned with LoRA through the Trainer of transformers, while ranks are killed
 # make test   lint, types, the quick tests, and one real kill for each way to train: 4 minutes
 # make test-gate   the other tests of .ci/run: one real test for each mechanism
-# make test-long   the campaigns, for hours; AREA="models processes/launcher" runs some
-# make campaigns   lists them and their parts, with the last pass of each
+# make test-long   the campaigns, for hours; AREA="models processes/launcher" runs some, OPTIONS=--help lists all
 # make test-gpu    tests/gpu on one real GPU or more, with a short report; `make test-long AREA=platforms/gpu` needs none
 # make check  `make test` without the tests that are slow or start processes
 # Each installs what it needs into .venv; `make install` installs all. Besides:
@@ -48,7 +47,7 @@ GATE := PYTHONHASHSEED=0 $(PYTEST) -o faulthandler_timeout=330 -o faulthandler_e
 # The tests start about a thousand processes. Without the bytecode cache each would compile coxless anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo demo-savepoints demo-digits demo-etcd demo-text demo-sharded demo-finetune test test-short test-gate test-long campaigns install install-quick test-gpu check lint pages docs verify soak bench bench-goodput bench-network bench-sharded bench-gpu bench-model clean
+.PHONY: demo demo-savepoints demo-digits demo-etcd demo-text demo-sharded demo-finetune test test-short test-gate test-long install install-quick test-gpu check lint pages docs verify soak bench bench-goodput bench-network bench-sharded bench-gpu bench-model clean
 
 demo: $(VENV)/for-demo
 	$(BIN)/python -m examples.demo
@@ -84,9 +83,6 @@ test-gate: $(STAMP)
 
 test-long: $(VENV)/for-campaigns
 	$(BIN)/python -m tests.project.tiers.campaigns $(AREA) $(OPTIONS)
-
-campaigns: $(STAMP)
-	@$(BIN)/python -m tests.project.tiers.campaigns --list
 
 test-gpu: $(STAMP)
 	@$(BIN)/python -m tests.gpu $(OPTIONS)

@@ -22,7 +22,7 @@ The marks of a test decide its tier:
 
 selection.py  the tier of a test
 durations.py  the recorded durations, and the budgets
-campaigns.py  the four campaigns of `make test-long`, and the record of their last passes
+campaigns.py  the four campaigns of `make test-long`, and the digests of what the proof and Spin have passed on
 timing.py     wall-clock bounds, which only a campaign checks
 timeouts.py   the stacks of a test that times out in a worker
 """

@@ -1,4 +1,4 @@
-"""Runs the campaigns, and records the commit at which each part has passed: `make test-long AREA=models`.
+"""Runs the campaigns: `make test-long AREA=models`.
 
 AREA names campaigns, or single parts such as `models/proof`. `.ci/install --campaigns` installs Spin, Chromium, SLURM,
 rclone, nscd and Azurite for them.
@@ -9,16 +9,15 @@ rclone, nscd and Azurite for them.
     platforms  object stores, SLURM, other stacks, torch's CUDA builds, a browser, a newer etcd
 
 `processes/project` needs an idle machine. `platforms/versions` downloads the etcd of Debian 13. `platforms/gpu`
-installs two CUDA builds of torch, and runs tests/gpu on a stand-in for CUDA. After that, pytest itself runs those tests
+installs a CUDA build of torch, and runs tests/gpu on a stand-in for CUDA. After that, pytest itself runs those tests
 with `COXLESS_STAND_IN=.venv/cuda-2.16.0/bin/python`.
 
-A pass is recorded in campaigns.json if `git status` shows no other change. Commit that file.
+A pass of `models/proof` or `models/spin` records the digest of its inputs in digests.json. Commit that file.
 
 Exit code: 0 all have passed, 1 not so, 2 a wrong name.
 """
 
 import argparse
-import datetime
 import hashlib
 import json
 import os
@@ -31,7 +30,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 ROOT = Path(__file__).parents[3]
-RECORD = "tests/project/tiers/campaigns.json"
+RECORD = "tests/project/tiers/digests.json"
 FAILURES = "out/campaigns"
 """Where the counterexamples of fresh seeds go."""
 PYTEST = "{python} -m pytest -n 3 --dist worksteal -r fE --timeout 900"
@@ -79,7 +78,7 @@ CAMPAIGNS = {
         "launcher": Part("impl/launcher/ impl/savepoints/launcher/ impl/cli/ impl/metrics/"),
         "savepoints": Part("impl/savepoints/"),
         "tracking": Part(
-            "impl/savepoints/rank/ impl/savepoints/inferred_state/ impl/savepoints/decorator/ impl/_internal/"
+            "impl/savepoints/rank/ impl/savepoints/inferred_state/ impl/_internal/"
         ),
         "integrations": Part("impl/savepoints/trainers/"),
         "releases": Part("releases/"),
@@ -133,24 +132,18 @@ def digest_of(part):
     return hashlib.sha256(json.dumps(contents).encode()).hexdigest()[:16]
 
 
-def last_passes():
+def recorded():
+    """The digests with which the parts that have inputs have last passed."""
     return json.loads((ROOT / RECORD).read_text(encoding="utf-8"))
 
 
 def outdated():
     """The parts whose inputs have changed since their last pass."""
-    passes = last_passes()
-    watched = {area: part for area, part in PARTS.items() if part.inputs}
-    return [area for area, part in watched.items() if passes.get(area, {}).get("inputs") != digest_of(part)]
+    return [area for area, part in PARTS.items() if part.inputs and recorded().get(area) != digest_of(part)]
 
 
-def git(*words):
-    return subprocess.run(["git", *words], cwd=ROOT, capture_output=True, text=True).stdout.strip()
 
 
-def clean_commit():
-    """The commit that is checked out; "" if the files differ from it."""
-    return "" if git("status", "--porcelain", "--", f":!{RECORD}") else git("rev-parse", "--short=10", "HEAD")
 
 
 def commands_of(area, seed):
@@ -168,26 +161,15 @@ def execute(area, command):
     return subprocess.run(command, cwd=ROOT, env=os.environ | {"CI": "true"}).returncode
 
 
-def record(area, entry, commit):
-    if not commit or commit != clean_commit():
-        print(f"{area} has passed, but not on the files of one commit. To record it, commit them and run it again.")
-        return
-    (ROOT / RECORD).write_text(json.dumps(last_passes() | {area: entry}, indent=2) + "\n", encoding="utf-8")
 
 
 def run(area):
-    """Run all commands of a part, record a pass, and return whether it was one."""
-    commit, began = clean_commit(), time.monotonic()
-    if not commit:
-        print(f"== {area}: `git status` shows changes, so a pass will not be recorded", flush=True)
-    codes = [execute(area, command) for command in commands_of(area, random.randrange(1_000_000))]
-    if any(codes):
-        return False
-    entry = {"commit": commit, "date": str(datetime.date.today()), "seconds": round(time.monotonic() - began)}
-    if PARTS[area].inputs:
-        entry["inputs"] = digest_of(PARTS[area])
-    record(area, entry, commit)
-    return True
+    """Run all commands of a part, and return whether they have passed."""
+    digest = digest_of(PARTS[area])  # first, so that an edit during the run does not count as checked
+    passed = not any([execute(area, command) for command in commands_of(area, random.randrange(1_000_000))])
+    if passed and PARTS[area].inputs:
+        (ROOT / RECORD).write_text(json.dumps(recorded() | {area: digest}, indent=2) + "\n", encoding="utf-8")
+    return passed
 
 
 def areas_in(name):
@@ -195,16 +177,6 @@ def areas_in(name):
     return [area for area in PARTS if name in (area, area.partition("/")[0])]
 
 
-def listing():
-    """A line for each part, with its last pass."""
-    passes, changed = last_passes(), outdated()
-    for area in PARTS:
-        if (last := passes.get(area)) is None:
-            yield f"{area:22} no pass is recorded"
-            continue
-        behind = git("rev-list", "--count", f"{last['commit']}..HEAD") or "?"
-        notes = f", in {last['seconds']} s" + ", and its inputs have changed" * (area in changed)
-        yield f"{area:22} passed on {last['date']} at {last['commit']}, {behind} commits ago{notes}"
 
 
 def main(arguments=None):
@@ -213,18 +185,18 @@ def main(arguments=None):
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("names", nargs="*", metavar="AREA", help=f"of {', '.join(CAMPAIGNS)} (all), or a part")
-    parser.add_argument("--list", action="store_true", help="print the last pass of each part, and run nothing")
+    parser.add_argument("names", nargs="*", metavar="AREA", help=f"a campaign (all), or one of {', '.join(PARTS)}")
     given = parser.parse_args(arguments)
     if unknown := [name for name in given.names if not areas_in(name)]:
         parser.error(f"there is no area {unknown[0]!r}: choose from {', '.join([*CAMPAIGNS, *PARTS])}")
-    if given.list:
-        print(*listing(), sep="\n")
-        return 0
     chosen = dict.fromkeys(area for name in given.names or CAMPAIGNS for area in areas_in(name))
-    passed = {area: run(area) for area in chosen}
-    print(*(f"{area:22} {'passed' if good else 'FAILED'}" for area, good in passed.items()), sep="\n")
-    return 0 if all(passed.values()) else 1
+    lines, code = [], 0
+    for area in chosen:
+        began, passed = time.monotonic(), run(area)
+        lines.append(f"{area:22} {time.monotonic() - began:5.0f} s {'passed' if passed else 'FAILED'}")
+        code |= not passed
+    print(*lines, sep="\n")
+    return code
 
 
 if __name__ == "__main__":

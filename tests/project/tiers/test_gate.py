@@ -48,7 +48,7 @@ def test_each_long_test_has_a_campaign_and_each_campaign_its_tests(all_cases):
 
 def test_the_proof_and_spin_have_passed_on_their_present_inputs():
     areas = " ".join(campaigns.outdated())
-    assert not areas, f'commit, run `make test-long AREA="{areas}"`, and commit {campaigns.RECORD}'
+    assert not areas, f'run `make test-long AREA="{areas}"`, and commit {campaigns.RECORD}'
 
 
 def test_the_examples_of_hypothesis_do_not_depend_on_what_is_imported(tmp_path_factory, monkeypatch):
@@ -73,7 +73,7 @@ def test_the_examples_of_hypothesis_do_not_depend_on_what_is_imported(tmp_path_f
 def test_ci_runs_every_stage_and_names_each_that_has_failed(failing, tmp_path):
     shutil.copytree(campaigns.ROOT / ".ci", tmp_path / ".ci")
     (tmp_path / ".ci/install").write_text("#!/bin/sh\n")
-    targets = ("install-quick", "install", "test", "test-gate", "docs", "campaigns")
+    targets = ("install-quick", "install", "test", "test-gate", "docs")
     (tmp_path / "Makefile").write_text("".join(f"{it}:\n\ttouch $@; exit {int(it in failing)}\n" for it in targets))
     environment = os.environ | {"MAKEFLAGS": ""}
     done = subprocess.run(["bash", tmp_path / ".ci/run"], env=environment, capture_output=True, text=True)
