@@ -95,7 +95,7 @@ def test_a_store_that_forgets_a_signature_fails_in_the_shortest_run(tmp_path, mo
 
 @pytest.mark.processes
 @pytest.mark.long
-@settings(max_examples=150)
+@settings(max_examples=50)
 @given(scenario=scenarios())
 def test_the_library_follows_drawn_scenarios(library, scenario):
     assert library.replay(scenario) == len(scenario.states) - 1

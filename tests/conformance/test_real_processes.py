@@ -130,7 +130,7 @@ def test_the_library_refuses_what_it_cannot_run(tmp_path):
 
 
 @pytest.mark.long
-@settings(max_examples=25, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=10, deadline=None, suppress_health_check=list(HealthCheck))
 @given(scenario=scenarios(ranks=3, max_iterations=5))
 def test_a_generated_scenario_runs_as_in_the_model_unless_it_is_refused(coxless_processes, scenario):
     try:

@@ -34,6 +34,7 @@ CHANGED = {
     "coxless.launcher.supervisor.Supervisor: max_restarts is gone",
     "coxless.protocol.RankState: looked_at is gone",
     "coxless.training.DataParallel: backend has another default",
+    "coxless.training.update.Averager.average: own_buffers is gone",
     "coxless check: --por is gone",
 }
 

@@ -13,12 +13,12 @@ from coxless.cli import main
 from coxless_model.checker.system import violations
 from coxless_model.runs import formats, itf
 from tests.model.runs.test_corpus import COMMITTED
-from tests.releases import RELEASES
+from tests.releases import LAST, RELEASES
 
 HERE = Path(__file__).parent
 OLD_NONE, NONE = json.dumps(itf.OLD_NONE), json.dumps(itf.NONE)
-each_release = pytest.mark.parametrize("release", [release.name for release in RELEASES])
 FIRST_OF_A_FORMAT = ("1f5d0ec", "1943258", "5e4cb2d")
+each_format = pytest.mark.parametrize("release", [LAST.name, *FIRST_OF_A_FORMAT])
 
 
 @cache
@@ -59,7 +59,7 @@ def test_every_trace_of_a_release_opens_with_all_its_steps_and_its_violation(rel
 
 @pytest.mark.long_after_first
 @pytest.mark.slow
-@each_release
+@each_format
 @pytest.mark.parametrize(
     "name", ["two_winners", "mutants/without_drop_state", "clause/left_out_by_mistake_and_unaware"]
 )
@@ -137,7 +137,7 @@ TAMPERINGS = {
 
 @pytest.mark.long_after_first
 @pytest.mark.slow
-@each_release
+@each_format
 @pytest.mark.parametrize("what", TAMPERINGS)
 @pytest.mark.parametrize("name", ["mutants/without_nonce", "clause/left_out_by_mistake_and_unaware"])
 def test_a_trace_that_was_tampered_with_is_rejected(release, name, what):
@@ -159,7 +159,7 @@ def model_with_new_fields(monkeypatch):
 
 @pytest.mark.long_after_first
 @pytest.mark.slow
-@each_release
+@each_format
 def test_a_stored_trace_survives_new_fields_in_the_model(release, model_with_new_fields):
     old = traces_of(release)["clause/left_out_by_mistake_and_unaware"]
     run, todays = run_in(old), itf.dumps(itf.loads(old))

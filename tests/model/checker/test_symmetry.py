@@ -1,7 +1,8 @@
 """Reduced and full searches agree, and a reduced counterexample is a run of the real thing."""
 
 import random
-from itertools import permutations
+from itertools import groupby, permutations
+from operator import attrgetter
 
 import pytest
 
@@ -100,7 +101,10 @@ def walk(system: System, seed: int, length: int) -> list[State]:
     return states
 
 
-SAFETY_MUTANTS = tuple(mutant for mutant in MUTANTS if not mutant.liveness and mutant.ranks > 1)
+KILLER = attrgetter("killed_by")
+_OF_SEVERAL_RANKS = [each for each in MUTANTS if not each.liveness and each.ranks > 1]
+SAFETY_MUTANTS = [next(same) for _, same in groupby(sorted(_OF_SEVERAL_RANKS, key=KILLER), KILLER)]
+"""The first mutant for each property. The corpus has a search of every mutant."""
 """One rank has no symmetry."""
 
 

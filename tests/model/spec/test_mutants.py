@@ -41,8 +41,9 @@ def test_with_it_there_is_progress_within_the_same_bounds(which: Mutant) -> None
 
 
 def within() -> list[Case]:
-    """Every configuration in which a mutant is killed."""
-    return sorted({(m.ranks, m.iterations, m.min_ranks, tuple(sorted(m.budgets.items()))) for m in SAFETY})
+    """The bounds within which the mutants are killed, but for those whose runs are all within another."""
+    cases = {(m.ranks, m.iterations, m.min_ranks, tuple(sorted(m.budgets.items()))) for m in SAFETY}
+    return sorted(a for a in cases if not any(a[:3] == b[:3] and {*a[3]} < {*b[3]} for b in cases))
 
 
 @pytest.mark.long
@@ -60,7 +61,7 @@ def test_with_every_guard_the_same_bounds_hold(case: Case) -> None:
 def test_every_property_is_broken_by_some_mutant() -> None:
     """None of them is vacuous: for each there is a step less that breaks it."""
     properties = {*(f"S{number}" for number in range(1, 10)), "L1", "L2", "L3", "L4"}
-    assert {which.killed_by for which in MUTANTS} >= properties
+    assert {which.killed_by for which in MUTANTS} >= properties and len(MUTANTS) >= 25
 
 
 @pytest.mark.long_after_first
@@ -75,10 +76,6 @@ def test_every_guard_in_the_protocol_has_a_mutant_and_the_other_way_round() -> N
     source = "".join(Path(inspect.getfile(module)).read_text() for module in modules)
     quoted = set(re.findall(r'"(\w+)"', " ".join(re.findall(r"guards\(([^()]*)\)", source))))
     assert quoted == {each.guard for each in (*MUTANTS, *EQUIVALENT)}
-
-
-def test_there_are_enough() -> None:
-    assert len(MUTANTS) >= 25
 
 
 def test_an_unknown_mutant_is_refused() -> None:

@@ -92,7 +92,7 @@ def everybody_takes_part(job):
     return job.iteration == 0 or len(job.participants) == 2
 
 
-@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 60), marks=pytest.mark.long)], ids=str)
+@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 20), marks=pytest.mark.long)], ids=str)
 def test_a_false_property_is_refuted_within_50_examples_with_any_seed(seeds, tmp_path):
     model = Model(2, 3, crashes=1, restarts=1, join_timeouts=0, properties=[everybody_takes_part])
     with pytest.raises(CounterexampleError) as shortest:

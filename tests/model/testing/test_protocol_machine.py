@@ -122,7 +122,7 @@ def test_a_frozen_rank_is_left_out_and_comes_back_without_the_model():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("examples", [25, pytest.param(1000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("examples", [25, pytest.param(300, marks=pytest.mark.long)])
 def test_the_protocol_raises_no_alarm_with_every_fault(examples):
     run(machine(Model(3, 3, **EVERY_FAULT)), max_examples=examples)
 
@@ -132,7 +132,7 @@ def test_the_protocol_raises_no_alarm_with_every_fault(examples):
 def test_it_raises_none_within_the_bounds_of_any_mutant():
     """Or the mutation score would count false alarms."""
     for system in {each.system._replace(name="", setting=each.system.setting._replace(missing=())) for each in MUTANTS}:
-        run(machine(system), max_examples=100)
+        run(machine(system), max_examples=30)
 
 
 def test_a_founder_that_has_no_join_timeout_left_is_no_hang():

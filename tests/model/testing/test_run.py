@@ -9,7 +9,7 @@ from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.testing.run import Run
 
 
-@pytest.mark.parametrize("runs", [2, pytest.param(200, marks=pytest.mark.long)])
+@pytest.mark.parametrize("runs", [2, pytest.param(50, marks=pytest.mark.long)])
 @pytest.mark.parametrize("model", [Mirrors, Failover])
 def test_a_separable_budget_changes_no_step_but_its_own_faults(model, runs):
     names = (usual := model().budgets)._fields

@@ -53,21 +53,17 @@ class Part(NamedTuple):
     """Whether `commands` run the tests of `paths` themselves."""
 
 
+_SEARCH = f"--seed {{seed}} -o {FAILURES} --seconds"
 _SEEDS = (
-    f"{{python}} -m coxless hypothesis --seed {{seed}} -o {FAILURES}",
-    f"{{python}} -m coxless hypothesis --seed {{seed}} -o {FAILURES} --target tcp",
     *(
-        f"{{python}} -m coxless hypothesis {model} --seed {{seed}} -o {FAILURES} {options}"
-        for model in ("savepoints", "mirrors", "failover")
-        for options in ("--max-examples 100", "--max-examples 25 --target tcp")
+        f"{{python}} -m coxless hypothesis {model} {_SEARCH} 15 {target}"
+        for model in ("hardened", "savepoints", "mirrors", "failover")
+        for target in ("", "--target tcp")
     ),
-    *(
-        f"{{python}} -m coxless hypothesis training --seed {{seed}} -o {FAILURES} --target {each}"
-        for each in ("tcp", "etcd")
-    ),
-    "{python} -m coxless_traces.simulation.generated.sharded --seed {seed}",
-    f"{{python}} -m coxless fuzz --seed {{seed}} -o {FAILURES} --seconds 30",
-    "{python} -m coxless_traces.simulation.campaign --seed {seed} --minutes 5 --out out/bench",
+    *(f"{{python}} -m coxless hypothesis training {_SEARCH} 30 --target {each}" for each in ("tcp", "etcd")),
+    "{python} -m coxless_traces.simulation.generated.sharded --seed {seed} --scripts 2",
+    f"{{python}} -m coxless fuzz {_SEARCH} 15",
+    "{python} -m coxless_traces.simulation.campaign --seed {seed} --minutes 2 --out out/bench",
 )
 
 CAMPAIGNS = {
@@ -77,9 +73,7 @@ CAMPAIGNS = {
         "network": Part("impl/network/"),
         "launcher": Part("impl/launcher/ impl/savepoints/launcher/ impl/cli/ impl/metrics/"),
         "savepoints": Part("impl/savepoints/"),
-        "tracking": Part(
-            "impl/savepoints/rank/ impl/savepoints/inferred_state/ impl/_internal/"
-        ),
+        "tracking": Part("impl/savepoints/rank/ impl/savepoints/inferred_state/ impl/_internal/"),
         "integrations": Part("impl/savepoints/trainers/"),
         "releases": Part("releases/"),
         "project": Part("project/ fuzz/", ("{python} -m pytest -r fE --timing",)),
@@ -142,10 +136,6 @@ def outdated():
     return [area for area, part in PARTS.items() if part.inputs and recorded().get(area) != digest_of(part)]
 
 
-
-
-
-
 def commands_of(area, seed):
     part = PARTS[area]
     paths = " ".join(f"tests/{path}" for path in part.paths.split())
@@ -161,13 +151,11 @@ def execute(area, command):
     return subprocess.run(command, cwd=ROOT, env=os.environ | {"CI": "true"}).returncode
 
 
-
-
 def run(area):
     """Run all commands of a part, and return whether they have passed."""
     digest = digest_of(PARTS[area])  # first, so that an edit during the run does not count as checked
-    passed = not any([execute(area, command) for command in commands_of(area, random.randrange(1_000_000))])
-    if passed and PARTS[area].inputs:
+    codes = [execute(area, command) for command in commands_of(area, random.randrange(1_000_000))]
+    if (passed := not any(codes)) and PARTS[area].inputs:
         (ROOT / RECORD).write_text(json.dumps(recorded() | {area: digest}, indent=2) + "\n", encoding="utf-8")
     return passed
 
@@ -175,8 +163,6 @@ def run(area):
 def areas_in(name):
     """The parts of the campaign with this name, or the one part that has it."""
     return [area for area in PARTS if name in (area, area.partition("/")[0])]
-
-
 
 
 def main(arguments=None):

@@ -16,7 +16,12 @@ def repository(tmp_path, monkeypatch):
     }
     for name, value in {"ROOT": tmp_path, "RECORD": "record.json", "PARTS": own}.items():
         monkeypatch.setattr(campaigns, name, value)
-    for name, text in {"record.json": "{}", "constraints.txt": "z3==1\nrich==1", "spec.py": "a = 1", "a.md": ""}.items():
+    for name, text in {
+        "record.json": "{}",
+        "constraints.txt": "z3==1\nrich==1",
+        "spec.py": "a = 1",
+        "a.md": "",
+    }.items():
         (tmp_path / name).write_text(text)
     return tmp_path
 

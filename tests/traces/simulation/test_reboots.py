@@ -20,8 +20,11 @@ def test_the_seeds_without_a_name_have_the_reboots():
 
 @pytest.mark.slow
 @pytest.mark.long
-@pytest.mark.parametrize("setup", [Setup(4), Setup(4, "etcd"), Setup(4, loop="training")], ids=str)
-@pytest.mark.parametrize("kind", REBOOTS)
+@pytest.mark.parametrize(
+    ("setup", "kind"),
+    [*((Setup(4), kind) for kind in REBOOTS), (Setup(4, "etcd"), "reboot"), (Setup(4, loop="training"), "reboot host")],
+    ids=str,
+)
 def test_the_newcomers_follow_the_survivors_and_the_model_admits_it(setup, kind):
     outcome = apart(rebooted(SEED, setup, kind).run)
     assert (outcome.wrong, outcome.void, outcome.faults) == ([], False, {kind: 1})

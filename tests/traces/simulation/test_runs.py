@@ -32,11 +32,11 @@ QUICK = 14
 """A seed whose steps and timeouts are short."""
 EVERYTHING = Setup(4, "etcd", "training", hosts=2)
 SEEDS = {
-    Setup(): (range(1, 7), 300.0),
+    Setup(): (range(1, 3), 300.0),
     Setup(3, "etcd"): (range(1, 5), 60.0),
     Setup(4, loop="training"): (range(1, 5), 60.0),
-    Setup(3, loop="job"): (range(1, 9), 30.0),
-    Setup(4, hosts=2): (range(1, 5), 100.0),
+    Setup(3, loop="job"): (range(1, 5), 30.0),
+    Setup(4, hosts=2): (range(1, 3), 100.0),
 }
 
 

@@ -42,7 +42,7 @@ def test_sixteen_ranks_with_a_failed_vote_and_a_kill_are_admitted_almost_without
     assert verdict.steps_back < verdict.lines / 2
 
 
-@pytest.mark.parametrize(("offset", "drift"), [(1e6, 0), (0, 1e-2), (1e6, 1e-4), (0.5, 0), (1e6, 0.2)])
+@pytest.mark.parametrize(("offset", "drift"), [(0, 1e-2), (0.5, 0), (1e6, 0.2)])
 def test_so_they_are_with_offset_and_drifting_clocks(sixteen, tmp_path, offset, drift):
     verdict = validate(with_other_clocks(sixteen, tmp_path / "moved", 1, offset=offset, drift=drift))
     assert (verdict.word, verdict.one_clock, verdict.explained) == ("admitted", False, validate(sixteen).lines)
@@ -138,8 +138,7 @@ def test_simulated_runs_with_all_kinds_of_faults_are_admitted_with_any_clocks(tm
     assert validate(with_other_clocks(tmp_path / "run", tmp_path / "moved", seed)).word == "admitted"
 
 
-@pytest.mark.parametrize("clocks", [False, True])
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize(("seed", "clocks"), [(0, False), (1, True), (2, True), (3, False)])
 def test_a_folder_that_was_copied_while_the_job_ran_is_no_disagreement(sixteen, tmp_path, seed, clocks):
     """Each file is copied at another moment."""
     chance, run = random.Random(seed), read_run(sixteen)

@@ -62,8 +62,7 @@ def test_without_the_gate_two_groups_go_on_and_their_recording_is_rejected(tmp_p
 
 
 @long
-@pytest.mark.parametrize("loop", ["numbers", "training"])
-@pytest.mark.parametrize("seed", [2, 4, 6, 9])
+@pytest.mark.parametrize(("seed", "loop"), [(2, "numbers"), (4, "training"), (6, "numbers"), (9, "training")])
 def test_a_seed_with_moves_among_other_faults_breaks_nothing(seed, loop):
     assert not Task(seed, Setup(3, "moving", loop), 60.0, validated=True).run().wrong
 

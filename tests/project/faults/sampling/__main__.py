@@ -23,7 +23,7 @@ from tests.project.faults.sampling.areas import AREAS
 from tests.project.faults.sampling.population import Mutant, mutants_of, shuffled
 from tests.project.faults.sampling.report import Result, summary
 from tests.project.faults.sampling.trials import Trials, cached
-from tests.project.tiers.campaigns import ROOT, git
+from tests.project.tiers.campaigns import ROOT
 
 COMMAND = "python -m tests.project.faults.sampling"
 
@@ -80,7 +80,8 @@ def main():
     parser.add_argument("--cap", type=float, default=20, help="CPU seconds after which no further test begins (20)")
     parser.add_argument("--out", type=Path, metavar="FOLDER", help="write the score to random_mutants*.md there")
     given = parser.parse_args()
-    if not (commit := git("rev-parse", "--short=8", "--verify", f"{given.commit}^{{commit}}")):
+    words = ["git", "rev-parse", "--short=8", "--verify", f"{given.commit}^{{commit}}"]
+    if not (commit := subprocess.run(words, cwd=ROOT, capture_output=True, text=True).stdout.strip()):
         parser.error(f"there is no commit {given.commit!r}")
     if given.count < 1 or given.cap <= 0:
         parser.error("--count and --cap must be above 0")

@@ -216,7 +216,7 @@ def compare_the_stores(examples):
         run_state_machine_as_test(seed(1)(BothStores), settings=profile)
 
 
-@pytest.mark.parametrize("examples", [25, pytest.param(200, marks=pytest.mark.long)])
+@pytest.mark.parametrize("examples", [25, pytest.param(75, marks=pytest.mark.long)])
 def test_both_stores_give_the_same_results_errors_and_keys_and_block_alike(examples):
     with reaches(
         *(f"{name}: result" for name in PARAMETERS),

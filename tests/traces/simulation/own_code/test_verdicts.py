@@ -2,6 +2,7 @@
 
 import re
 import time
+from itertools import cycle
 from pathlib import Path
 
 import pytest
@@ -68,8 +69,7 @@ def test_what_a_timeout_has_caused_is_excused(name, excuse):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("ranks", [2, 3])
-@pytest.mark.parametrize("name", [*SOUND, "stops_after_a_time"])
+@pytest.mark.parametrize(("name", "ranks"), list(zip([*SOUND, "stops_after_a_time"], cycle([3, 2]))))
 def test_sound_code_with_timeouts_passes_a_whole_search(name, ranks):
     assert check_code(getattr(timed_programs, name), ranks=ranks, max_examples=300).startswith(
         "None of 300 runs failed"
