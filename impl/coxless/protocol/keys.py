@@ -16,8 +16,7 @@ PROBE = "?probe?"
 """A value that no key ever holds: compare_set(key, PROBE, PROBE) reads a key in one round trip and never blocks."""
 
 RELEASE = "global_iteration_barrier_kind"
-"""The key for the ranks' coxless release. It is also kept without the run prefix; peers/releases.py explains the
-name."""
+"""The key for the ranks' coxless release. All releases must use this name, or they could not refuse each other."""
 
 BARRIER_KIND = "barrier_kind"
 """The key that says how ranks wait at barriers: by the store's own barrier COMMAND, or EMULATED. The first rank that

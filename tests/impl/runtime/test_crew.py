@@ -132,9 +132,7 @@ def test_twenty_thousand_iterations_leave_few_keys(address: str) -> None:
 
     assert in_threads(2, body) == [20_000, 20_000]
     left = sorted(coxless.connect(address).list_keys())
-    releases = [key for key in left if key.endswith(keys.RELEASE)]
-    assert len(releases) == 2, "one with the prefix of the run, and one without"
-    assert len(left) - len(releases) <= 12, left
+    assert len([key for key in left if not key.endswith(keys.RELEASE)]) <= 12, left
 
 
 @pytest.mark.slow

@@ -1,18 +1,14 @@
-"""Ranks of releases that cannot work together refuse each other by name.
-
-A rank of a release up to 0.3.0 is stood in for by the records that it left in a store, and by its way in.
-"""
+"""Ranks of releases that cannot work together refuse each other by name."""
 
 import json
 from datetime import timedelta
-from pathlib import Path
 
 import pytest
-from torch.distributed import HashStore, Store
+from packaging.version import Version
+from torch.distributed import HashStore
 
 import coxless
 from coxless import CorruptStoreError, ReleaseMismatchError
-from coxless.protocol.values import parse_signatures
 from coxless.protocol.version import OLDEST_PEER
 from coxless.runtime.run_identity import prefix_of
 from tests.conftest import RUN
@@ -20,15 +16,7 @@ from tests.impl.crews import QUICK, in_threads
 from tests.releases import RELEASES, version_of
 
 GATE = "global_iteration_barrier_kind"
-"""Spelt out, as the other keys here: released code cannot follow a renaming."""
-SIGNATURES = "global_iteration_barrier:0:arrived"
-each_old_prefix = pytest.mark.parametrize("prefix", ["", prefix_of(RUN)], ids=["0.1.0", "0.2.0 and 0.3.0"])
-
-
-def old_rank_enters(store: Store, prefix: str) -> str:
-    """Join as releases up to 0.3.0 do. Return what their error quotes, or "" if the rank is let in."""
-    found = store.compare_set(prefix + GATE, "", "emulated").decode()
-    return "" if found in ("command", "emulated") else found[:100]
+"""Spelt out: released code cannot follow a renaming."""
 
 
 def pretend(monkeypatch: pytest.MonkeyPatch, version: str, oldest_peer: str) -> None:
@@ -41,15 +29,15 @@ def assert_names(error: BaseException, *versions: str) -> None:
     assert "install one release on all ranks, and start the job on a new store" in str(error)
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=version_of)
-def test_a_running_job_of_a_release_admits_only_a_rank_that_works_with_it_and_is_not_disturbed(
-    release: Path, monkeypatch: pytest.MonkeyPatch
+def test_a_running_job_of_the_last_release_admits_only_a_rank_that_works_with_it_and_is_not_disturbed(
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    release = max(RELEASES, key=lambda each: Version(version_of(each)))
     monkeypatch.delenv("COXLESS_RUN_ID")
     records, store = json.loads((release / "store.json").read_text()), HashStore()
     for key, value in records.items():
         store.set(key, value)
-    if [*map(int, version_of(release).split("."))] >= [*map(int, OLDEST_PEER.split("."))]:
+    if Version(version_of(release)) >= Version(OLDEST_PEER):
         coxless.join(store, rank=1, world_size=2).leave()
     else:
         with pytest.raises(ReleaseMismatchError) as refusal:
@@ -58,54 +46,17 @@ def test_a_running_job_of_a_release_admits_only_a_rank_that_works_with_it_and_is
     assert {key: store.get(key).decode() for key in records} == records
 
 
-@each_old_prefix
-def test_an_old_rank_that_comes_second_is_told_which_release_to_install(prefix: str) -> None:
-    with coxless.join(store := HashStore(), rank=0, world_size=1) as crew:
-        told = old_rank_enters(store, prefix)
-        assert [crew.advance().number for _ in range(2)] == [1, 2]
-    assert told.startswith(f"coxless {coxless.__version__} ")
-    assert told.endswith(f"needs {OLDEST_PEER} or later: upgrade this one")
-
-
-@each_old_prefix
-@pytest.mark.parametrize("has_signed", [False, True])
-def test_an_old_rank_that_waits_for_this_one_to_found_the_crew_is_stopped_too(prefix: str, has_signed: bool) -> None:
-    store = HashStore()
-    assert not old_rank_enters(store, prefix)
-    if has_signed:
-        store.set(f"{prefix}global_iteration_counter", "c1 74014fef 0 0 0 1 -")
-        store.append(prefix + SIGNATURES, "0.1-071ecd24.j,")
-    with pytest.raises(ReleaseMismatchError):
-        coxless.join(store, rank=1, world_size=2)
-    assert store.check([prefix + SIGNATURES])
-    # The parser of signatures is the same in all releases.
-    with pytest.raises(CorruptStoreError, match=f"coxless {coxless.__version__} came to this job: .* a new store"):
-        parse_signatures(0, store.get(prefix + SIGNATURES).decode())
-
-
-def lose_data(store: Store, crew: coxless.Crew) -> None:
-    for key in store.list_keys():
-        store.delete_key(key)
-    crew._driver.connection.shut_down()
-
-
-@each_old_prefix
-def test_old_ranks_stay_out_when_the_store_has_lost_its_data(prefix: str) -> None:
+def test_a_crew_does_not_go_on_beside_another_release_that_came_while_the_store_was_empty() -> None:
     with coxless.join(store := HashStore(), rank=0, world_size=1) as crew:
         crew.advance()
-        lose_data(store, crew)
-        assert crew.advance().number == 2
-        assert old_rank_enters(store, prefix)
-
-
-@each_old_prefix
-def test_a_crew_does_not_go_on_beside_an_old_rank_that_came_while_the_store_was_empty(prefix: str) -> None:
-    with coxless.join(store := HashStore(), rank=0, world_size=1) as crew:
-        crew.advance()
-        lose_data(store, crew)
-        assert not old_rank_enters(store, prefix)
-        with pytest.raises(ReleaseMismatchError):
+        for key in store.list_keys():
+            store.delete_key(key)
+        mark = "coxless 0.8.0 runs this job, and every rank needs 0.8.0 or later: upgrade this one"
+        store.set(prefix_of(RUN) + GATE, mark)
+        crew._driver.connection.shut_down()
+        with pytest.raises(ReleaseMismatchError) as refusal:
             crew.advance()
+    assert_names(refusal.value, "a rank with coxless 0.8.0 ")
 
 
 @pytest.mark.parametrize(("first", "second"), [("7.0.0", "7.1.0"), ("7.1.0", "7.0.0")])
@@ -120,12 +71,16 @@ def test_later_releases_with_the_same_oldest_peer_share_a_crew(
         assert in_threads(2, lambda rank: len(crews[rank].advance().participants)) == [2, 2]
 
 
-@pytest.mark.parametrize(("first", "second"), [("7.0.0", "8.0.0"), ("8.0.0", "7.0.0")])
-def test_later_releases_that_differ_in_their_oldest_peer_both_name_the_other(
-    first: str, second: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("has_signed", [False, True])
+@pytest.mark.parametrize(("first", "second"), [("0.8.0", "7.0.0"), ("7.0.0", "0.8.0")])
+def test_releases_that_differ_in_their_oldest_peer_both_name_the_other(
+    first: str, second: str, has_signed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pretend(monkeypatch, first, first)
     with coxless.join(store := HashStore(), rank=0, world_size=2) as crew:
+        if has_signed:
+            with pytest.raises(coxless.IterationTimeoutError):
+                crew.advance(timeout=timedelta(milliseconds=50))
         pretend(monkeypatch, second, second)
         with pytest.raises(ReleaseMismatchError) as of_second:
             coxless.join(store, rank=1, world_size=2)

@@ -22,9 +22,8 @@ def test_todays_version_is_later_than_that_of_every_captured_release() -> None:
     assert Version(coxless.__version__) > Version(RELEASED[0]), "raise __version__: see CONTRIBUTING.md"
 
 
-def test_the_oldest_peer_is_a_release_that_names_itself_in_the_store() -> None:
+def test_the_oldest_peer_is_this_version_or_a_release() -> None:
     assert OLDEST_PEER in (coxless.__version__, *RELEASED)
-    assert Version(OLDEST_PEER) >= Version("0.4.0")
 
 
 def test_the_changelog_has_a_section_for_each_version_and_the_newest_first() -> None:

@@ -1,10 +1,6 @@
 """Refuses ranks whose versions (releases) of coxless are incompatible with those of the job's other ranks.
 
 The first rank names its release under `keys.RELEASE`, by compare-and-swap, and each later one compares its own.
-
-Releases up to 0.3.0 have no such check, but they keep their kind of barrier under that very key, and end with an error
-that quotes any other value. So the same compare-and-swap decides between them and us, and the value is a sentence for
-their users. 0.1.0 knows no runs: it looks for the key without a prefix, so it is written there too.
 """
 
 import re
@@ -16,13 +12,11 @@ from coxless.protocol.version import OLDEST_PEER, __version__
 from coxless.stores.connection import Connection
 from coxless.stores.torch_stores import address
 
-# Every release has to read these two texts. Old ones quote only the first 100 characters.
+# Every release has to read these two texts.
 _MARK = "coxless {} runs this job, and every rank needs {} or later: upgrade this one"
 _REFUSAL = "[coxless {} came to this job: install one release on all ranks, and use a new store]"
 _VERSION = r"([0-9][0-9a-z.+]{0,30})"
 _mark, _refusal = (re.compile(re.escape(text).replace(r"\{\}", _VERSION)) for text in (_MARK, _REFUSAL))
-
-_BARRIER_KINDS = (keys.COMMAND, keys.EMULATED)
 _FOUNDING = re.compile(r"c1 [0-9a-f]+ 0 ")
 
 
@@ -34,13 +28,7 @@ def agree_on_release(connection: Connection) -> None:
         CorruptStoreError: The stored value is not a coxless version.
         ConnectionBroken: The store did not answer.
     """
-    own = _MARK.format(__version__, OLDEST_PEER)
-    with connection.within(""):  # any other value here is of an earlier run, and keeps 0.1.0 out as well
-        if connection.compare_set(keys.RELEASE, "", own) in _BARRIER_KINDS:
-            raise _refuse(connection, "0.1.0")
-    theirs = connection.compare_set(keys.RELEASE, "", own)
-    if theirs in _BARRIER_KINDS:
-        raise _refuse(connection, "0.2.0 or 0.3.0 (both report 0.1.0)")
+    theirs = connection.compare_set(keys.RELEASE, "", _MARK.format(__version__, OLDEST_PEER))
     match = _mark.fullmatch(theirs)
     if match is None:
         raise corrupt(keys.RELEASE, theirs, "the name of a release")
@@ -70,7 +58,7 @@ def _refuse(connection: Connection, theirs: str) -> ReleaseMismatchError:
     """Return the error for a mismatch with version `theirs`, and make the others fail too if the job has not started.
 
     They would otherwise wait for this rank, and then start without it. So a notice is appended to the store's list of
-    arrivals at the first barrier: every coxless version raises when it finds an invalid entry there.
+    arrivals at the first barrier: `heed_refusal` finds it there.
     """
     register = connection.read(keys.REGISTER)
     if register is None or _FOUNDING.match(register):
