@@ -319,16 +319,10 @@ class Connection:
     def list_keys(self) -> list[str]:
         """Return the keys under this connection's prefix, without the prefix; [] if the store cannot list its keys."""
         try:
-            listed: list[str] = self._call(self._all_keys)
+            listed: list[str] = self._call(self._kind.list_keys, self.store)
         except NotImplementedError, UnicodeDecodeError:
             return []  # a store without `list_keys`, or a foreign key that is not text
         return [key[len(self.prefix) :] for key in listed if key.startswith(self.prefix)]
-
-    def _all_keys(self) -> list[str]:
-        try:
-            return self._kind.list_keys(self.store)
-        except AttributeError as error:  # `_call` would take it for an interrupt, and give the connection up
-            raise NotImplementedError from error
 
     @property
     def is_stale(self) -> bool:

@@ -73,7 +73,7 @@ def address(store: Store) -> str:
 
 
 def has_native_barrier(store: Store) -> bool:
-    """Whether `store.barrier` is one atomic operation. Under a PrefixStore it is several, and older torch has none."""
+    """Whether `store.barrier` is one atomic operation. Under a PrefixStore it is several, and torch 2.11 has none."""
     return not isinstance(store, PrefixStore) and hasattr(store, "barrier") and kind_of(store).native_barrier
 
 

@@ -10,6 +10,7 @@ from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from torch.distributed import FileStore, HashStore, PrefixStore, Store, TCPStore
@@ -322,7 +323,7 @@ def test_a_cut_at_any_request_of_connecting_is_survived() -> None:
 
 
 def test_a_store_that_cannot_list_its_keys_keeps_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(StoreKind, "list_keys", lambda _, store: store.has_no_such_method())
+    monkeypatch.setattr(StoreKind, "list_keys", Mock(side_effect=NotImplementedError))
     with closing(Connection(HashStore())) as connection:
         assert connection.list_keys() == []
         assert connection.add("n", 1) == 1

@@ -18,7 +18,7 @@ from coxless._internal.patching import wrapped
 
 ITERATOR = "_iterator"
 """The attribute in which a loader keeps the iterator of its persistent workers."""
-ITERATOR_CLASS: Any = getattr(dataloader, "_BaseDataLoaderIter", ())
+ITERATOR_CLASS: Any = dataloader._BaseDataLoaderIter
 StreamFetcher, EndOfStream = fetch._IterableDatasetFetcher, worker._IterableDatasetStopIteration
 """What reads a stream in a worker, and what that worker sends at its end."""
 

@@ -3,14 +3,11 @@
 import inspect
 
 import torch
+from torch.numa.binding import AffinityMode, NumaOptions, _get_logical_cpus_to_bind_to
 
 
 def cpus_near_device(mode: str, index: int) -> set[int]:
     """The CPUs for the rank with this GPU. It makes no context. Raises ValueError with the reason if there are none."""
-    try:
-        from torch.numa.binding import AffinityMode, NumaOptions, _get_logical_cpus_to_bind_to
-    except ImportError:
-        raise ValueError(f"torch {torch.__version__} has no NUMA binding that coxless knows") from None
     if mode not in (modes := [each.value for each in AffinityMode]):
         raise ValueError(f"torch has only the modes {', '.join(modes)}")
     if index >= (count := torch.accelerator.device_count()):

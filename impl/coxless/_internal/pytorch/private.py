@@ -1,7 +1,7 @@
 """Accessors for the private parts of tensors, modules, optimizers and autograd."""
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from operator import attrgetter
 from typing import Any
 
@@ -78,13 +78,12 @@ def custom_device_type() -> str:
 
 def wrapping_torch_save(wrapper: Callable[..., Any]) -> AbstractContextManager[None]:
     """As `wrapped`, for the function with which `torch.save` opens its file, however the script has imported it."""
-    name = "_open_zipfile_writer"
-    return wrapped(torch.serialization, name, wrapper) if hasattr(torch.serialization, name) else nullcontext()
+    return wrapped(torch.serialization, "_open_zipfile_writer", wrapper)
 
 
 def wrapping_torch_archiving(wrapper: Callable[..., Any]) -> AbstractContextManager[None]:
     """As `wrapped`, for the function with which `torch.save` writes an object into its open archive."""
-    return wrapped(torch.serialization, "_save", wrapper) if hasattr(torch.serialization, "_save") else nullcontext()
+    return wrapped(torch.serialization, "_save", wrapper)
 
 
 # --- Modules
