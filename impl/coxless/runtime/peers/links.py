@@ -22,8 +22,9 @@ import time
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
-from pathlib import Path
 from typing import Any, NamedTuple
+
+import psutil
 
 from coxless._internal import tcp
 from coxless.errors import PeerUnreachableError
@@ -39,7 +40,6 @@ LARGE_PACKETS_LOST = "it connects, but large packets are lost"
 _AT_ONCE = 256
 """Open sockets of one probe; the usual limit of a process is 1024."""
 _TICK = 0.005
-_SIOCGIFADDR = 0x8915
 _ANSWER = b"\x06"
 CONNECT_TIMEOUT = 0.5
 """The timeout (s) for connecting a line. Where packets to a closed port are dropped, a death is noticed so much
@@ -50,8 +50,6 @@ SILENT_AFTER = 1.2 * KEEP_ALIVE
 """A line is silent when the peer's kernel has acknowledged nothing for so many seconds."""
 _ACCEPTED_IDLE = 60
 """Seconds without a probe after which the accepting side checks whether a line is still there."""
-_LINK_SCOPE = "20"
-"""In /proc/net/if_inet6, the scope of a link-local address."""
 
 
 class Address(NamedTuple):
@@ -82,7 +80,7 @@ def own_host() -> str | None:
     the loopback address. A link-local IPv6 address is taken only if there is no other.
 
     Returns:
-        The address, or None if an interface is named, and it has no address or this is not Linux.
+        The address, or None if an interface is named and has no address.
 
     Raises:
         PeerUnreachableError: GLOO_SOCKET_IFNAME names an interface that this host does not have.
@@ -102,16 +100,9 @@ def own_host() -> str | None:
 
 
 def address_of_interface(name: str) -> str | None:
-    """Return an interface's IPv4 address, else one of IPv6; None if it has none or this is not Linux."""
-    if sys.platform != "linux":
-        return None
-    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
-        return socket.inet_ntoa(fcntl.ioctl(any_socket, _SIOCGIFADDR, struct.pack("256s", name.encode()))[20:24])
-    hosts = []
-    with suppress(OSError):
-        for digits, _, _, scope, _, interface in map(str.split, Path("/proc/net/if_inet6").read_text().splitlines()):
-            if interface == name:
-                hosts.append(f"{ipaddress.IPv6Address(int(digits, 16))}{f'%{name}' * (scope == _LINK_SCOPE)}")
+    """Return an interface's IPv4 address, else one of IPv6; None if it has none."""
+    found = psutil.net_if_addrs().get(name, ())  # sorted by family
+    hosts = [each.address for each in found if each.family in (socket.AF_INET, socket.AF_INET6)]
     return usable(list(filter(_can_listen, hosts)))
 
 
