@@ -217,39 +217,7 @@ RUN = Metric(
     of_rank=False,
 )
 
-METRICS = (
-    ITERATIONS,
-    UPDATES,
-    ITERATION,
-    ADVANCE,
-    WAITING,
-    STRAGGLER_COST,
-    REJOINS,
-    SUSPICIONS,
-    EVICTIONS,
-    QUARANTINES,
-    SUPERSEDED,
-    STORE_OUTAGES,
-    STORE_AWAY,
-    STORE_WARNINGS,
-    RECOVERY,
-    TRANSFER,
-    CHECKPOINTS,
-    SAVEPOINTS,
-    SAVEPOINT_AGE,
-    SAVEPOINT_INTERVAL,
-    SAVEPOINT_PAUSE,
-    FAULTS,
-    FAULT_PAUSE,
-    REPEATED,
-    HANGS,
-    DRIFTS,
-    LEFT_OUT,
-    RESTARTS,
-    ABANDONED,
-    STORE_DEATHS,
-    RUN,
-)
+METRICS = tuple(each for each in globals().values() if isinstance(each, Metric))
 """All of them, in the order of the documentation."""
 
 

@@ -4,8 +4,7 @@ A bad value raises one clear error before anything uses the store.
 
 Variables:
     A blank variable counts as unset, and a bad value is an error that names it. Durations are in seconds, a switch is
-    `1`, and the names in `COXLESS_RESET` are joined by `;`. The variable of a flag overrides the script's argument,
-    except for `wait=` of `elastic`.
+    `1`, and the names in `COXLESS_RESET` are joined by `;`. The variable of a flag overrides the script's argument.
 
     - `COXLESS_AUTH_TOKEN`, `COXLESS_AUTH_TOKEN_PATH`: the job's token, or a file that holds it. An empty one is an
       error.

@@ -119,8 +119,8 @@ def launched_ranks(rank: int) -> range:
 
 _represented: list[bool] = []
 _TWO_CREWS = (
-    "this process has savepoints, by coxless.track() or @coxless.elastic, so its launcher is in the crew for it, and "
-    "it cannot join that too: leave out either the savepoints or the join"
+    "this process has savepoints, by coxless.track(), so its launcher is in the crew for it, and it cannot join that "
+    "too: leave out either the savepoints or the join"
 )
 
 

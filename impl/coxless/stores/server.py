@@ -10,6 +10,7 @@ import json
 import logging
 import os
 import queue
+import resource
 import signal
 import stat
 import subprocess
@@ -86,9 +87,7 @@ class RotatingFile:
                     self.write(data)
 
 
-def serve(
-    host: str = "127.0.0.1", port: int = 0, *, log_file: Path | None = None, until_stdin_closes: bool = False
-) -> None:
+def serve(host: str = "127.0.0.1", port: int = 0, *, log_file: Path | None = None) -> None:
     """Run a store server in this process until SIGTERM or SIGINT. Call it in the main thread of a process of its own.
 
     When the server is ready, it prints one line of JSON on stdout: {"event": "ready", "host": …, "port": …, "pid": …}.
@@ -101,24 +100,21 @@ def serve(
         host: The address to listen on. 0.0.0.0 means every IPv4 address of the machine, :: every IPv6 address.
         port: The port; 0 means any free one.
         log_file: Where the server's stderr goes; None: nowhere. Its size is bounded, and older output is in NAME.1.
-        until_stdin_closes: Stop also when stdin ends. This is how the server notices that its parent has died, however
-            it died.
 
     Raises:
         AddressError: The server cannot listen at this address.
         CoxlessError: `log_file` cannot be opened for writing.
     """
-    _serve(host, port, log_file, until_stdin_closes, parent=None, all_of_torch=True)
+    _serve(host, port, log_file, parent=None, all_of_torch=True)
 
 
-def _serve(
-    host: str, port: int, log_file: Path | None, until_stdin_closes: bool, parent: int | None, *, all_of_torch: bool
-) -> None:
+def _serve(host: str, port: int, log_file: Path | None, parent: int | None, *, all_of_torch: bool) -> None:
     """Run a store server until SIGTERM or SIGINT.
 
-    With `parent`, signals from any process but that pid and this one are ignored, where the system has `sigwaitinfo`: a
-    scheduler sends SIGTERM to all processes of a job, and the job needs its store to save its state. Without
-    `all_of_torch`, only torch's TCPStore is imported, which is faster. The other arguments are those of `serve`.
+    With `parent`, it also stops when stdin ends, which is how it notices that its parent has died. Signals from any
+    process but that pid and this one are then ignored, where the system has `sigwaitinfo`: a scheduler sends SIGTERM to
+    all processes of a job, and the job needs its store to save its state. Without `all_of_torch`, only torch's TCPStore
+    is imported, which is faster. The other arguments are those of `serve`.
     """
     # The signals are blocked and waited for, not handled: a handler could run at any point, also while a lock is held
     # that it needs. torch's threads inherit the mask, so the signals come to the main thread.
@@ -133,7 +129,7 @@ def _serve(
             import_only_tcp_store()
         store = listen(listener, address)
         print(json.dumps({"event": "ready", "host": host, "port": port, "pid": os.getpid()}), flush=True)
-        if until_stdin_closes:
+        if parent is not None:
             threading.Thread(target=_stop_when_stdin_ends, name="coxless-parent", daemon=True).start()
         if parent is None or not hasattr(signal, "sigwaitinfo"):
             signal.sigwait(signals)
@@ -180,10 +176,6 @@ def _stderr_to(log_file: Path | None) -> Iterator[None]:
 
 def allow_many_clients() -> None:
     """Raise the soft limit of open files to the hard limit, since each client of a store server takes a descriptor."""
-    if sys.platform == "win32":
-        return
-    import resource
-
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(OSError, ValueError):  # an unlimited hard limit: then nothing changes
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
@@ -230,7 +222,7 @@ class StoreServer:
             return
         # -m would run the module a second time if a package's __init__ has imported it.
         command = [sys.executable, "-c", "from coxless.stores.server import main; main()"]
-        command += ["--host", self._reservation.getsockname()[0], "--port", str(self.port), "--until-stdin-closes"]
+        command += ["--host", self._reservation.getsockname()[0], "--port", str(self.port)]
         if self._log_file is not None:
             command += ["--log-file", str(self._log_file)]
         if self._needs_all_of_torch:
@@ -394,18 +386,10 @@ def main() -> None:
     parser.add_argument("--host", required=True)
     parser.add_argument("--port", type=int, required=True)
     parser.add_argument("--log-file", type=Path)
-    parser.add_argument("--until-stdin-closes", action="store_true")
     parser.add_argument("--all-of-torch", action="store_true")
     given = parser.parse_args()
     try:
-        _serve(
-            given.host,
-            given.port,
-            given.log_file,
-            given.until_stdin_closes,
-            os.getppid(),
-            all_of_torch=given.all_of_torch,
-        )
+        _serve(given.host, given.port, given.log_file, os.getppid(), all_of_torch=given.all_of_torch)
     except CoxlessError as error:
         print(f"coxless: {error}", file=sys.stderr)
         sys.exit(ADDRESS_ERROR if isinstance(error, AddressError) else 1)

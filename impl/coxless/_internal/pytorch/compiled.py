@@ -1,6 +1,5 @@
-"""What `torch.compile` needs: it must not trace the guard, and two collectives that it writes must reach the guard."""
+"""Keeps hooks out of what `torch.compile` traces, or lets it trace them without a graph break."""
 
-import inspect
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -9,7 +8,6 @@ from importlib import import_module
 from typing import Any
 
 import torch
-import torch.distributed as dist
 
 
 def skip_frames(function: Callable[..., Any]) -> None:
@@ -17,16 +15,6 @@ def skip_frames(function: Callable[..., Any]) -> None:
     frames = torch._C._dynamo.eval_frame
     skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
     frames.set_code_exec_strategy(function.__code__, skip)
-
-
-def never_trace(*classes: type) -> None:
-    """Keeps `torch.compile` out of the methods, and of all that they call. Torch's C++ calls them within compiled code.
-
-    `torch.compiler.disable` would import the compiler into each script, and add to each collective.
-    """
-    for function in [each for owner in classes for each in vars(owner).values() if inspect.isfunction(each)]:
-        skip_frames(function)
-        vars(function)["_torchdynamo_disable"] = True  # against inlining
 
 
 def uncompiled_hook(hook: Callable[..., None]) -> Callable[..., None]:
@@ -72,30 +60,3 @@ def global_hooks_expected() -> Iterator[None]:
     finally:
         with suppress(ValueError):
             warnings.filters.remove(added)  # type: ignore[attr-defined]
-
-
-@contextmanager
-def rerouted() -> Iterator[None]:
-    """Within this the two call the group's methods. Torch's C++ hands only the others to a group in Python."""
-    with torch.library._scoped_library("_c10d_functional", "IMPL") as library:
-        for key in ("CPU", "CUDA"):  # torch's own kernels are for all devices, and yield to these
-            library.impl("all_gather_into_tensor_out", _all_gather, key)
-            library.impl("reduce_scatter_tensor_out", _reduce_scatter, key)
-        yield
-
-
-def _all_gather(tensor: torch.Tensor, size: int, group: Any, *, out: torch.Tensor) -> torch.Tensor:
-    torch._C._distributed_c10d._register_work(out, _resolve(group).all_gather_single(out, tensor.contiguous()))
-    return out
-
-
-def _reduce_scatter(tensor: torch.Tensor, op: str, size: int, group: Any, *, out: torch.Tensor) -> torch.Tensor:
-    options = dist.ReduceScatterOptions()
-    options.reduceOp = getattr(dist.ReduceOp, op.upper())
-    work = _resolve(group).reduce_scatter_single(out, tensor.contiguous(), options)
-    torch._C._distributed_c10d._register_work(out, work)
-    return out
-
-
-def _resolve(group: Any) -> Any:
-    return dist.distributed_c10d._resolve_process_group(group) if isinstance(group, str) else group

@@ -17,10 +17,6 @@ _OF_A_GPU = re.compile(
     re.IGNORECASE,
 )
 _OF_GLOO = re.compile(r"gloo/|pair closure|Timed out waiting")
-_OF_THE_NETWORK = re.compile(
-    r"gloo/transport/\w+/\w+\.(cc|h):\d+\] (?!.*\bvs\b)|Connection (closed|reset)|Timed out waiting|pair closure"
-    r"|monitoredBarrier"
-)
 _OF_A_PEER = re.compile(r"by peer|closed|broken pipe|timed? ?out|remote|abort", re.IGNORECASE)
 
 
@@ -40,16 +36,6 @@ def is_of_a_gpu(message: str) -> bool:
 def is_of_gloo(message: str) -> bool:
     """Whether Gloo has raised the error. It has no class of its own, and mostly names one of its source files."""
     return _OF_GLOO.search(message) is not None
-
-
-def is_of_the_network(message: str) -> bool:
-    """Whether Gloo has lost a peer. A failed check of two numbers ("4 vs 2") is about the script's arguments."""
-    return _OF_THE_NETWORK.search(message) is not None
-
-
-def is_bad_argument(message: str) -> bool:
-    """Whether NCCL has refused the script's arguments."""
-    return "invalid argument" in message.lower()
 
 
 def is_invalid_usage(message: str) -> bool:

@@ -161,24 +161,6 @@ def notes_of(scaler: object) -> object:
 
 # --- Autograd
 
-RUNS_BACKWARD = "_engine_run_backward"
-"""The innermost function of Python during a backward pass."""
-
-
-def is_in_backward() -> bool:
-    """Whether this thread runs a backward pass."""
-    return bool(torch._C._current_graph_task_id() != -1)
-
-
-def is_in_autograd_node() -> bool:
-    """Whether this thread runs a node of the graph, or one of its hooks."""
-    return torch._C._current_autograd_node() is not None
-
-
-def after_backward(callback: Callable[[], object]) -> None:
-    """Queue a callback for the end of the backward pass that is running."""
-    torch.autograd.Variable._execution_engine.queue_callback(callback)
-
 
 def saved_by(node: Any, name: str) -> Any:
     """An argument that a node of the graph keeps for its backward pass, or None."""

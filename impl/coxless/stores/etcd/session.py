@@ -290,10 +290,6 @@ class Session:
             raise self._revoke_after_rollback(gone_back(slot.revision), deadline)
         return revision, value
 
-    def at_revision(self, request: Any, deadline: Deadline) -> Any:
-        """Return the response to an etcd RangeRequest for a past revision. Raises Refused if that was compacted."""
-        return self.cluster.call(RANGE, request, deadline)
-
     @contextmanager
     def _slot(self) -> Iterator[_Slot]:
         try:

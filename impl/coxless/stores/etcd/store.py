@@ -27,7 +27,7 @@ from torch.distributed import DistNetworkError, DistStoreError, Store
 from coxless.stores.address import normalized, redacted
 from coxless.stores.etcd.address import EtcdAddress, parse_etcd
 from coxless.stores.etcd.cells import OPS, Cell, nested, put, written_at_least
-from coxless.stores.etcd.cluster import GRACE, Deadline, Refused
+from coxless.stores.etcd.cluster import GRACE, RANGE, Deadline, Refused
 from coxless.stores.etcd.session import Outcome, Session, join, leave
 from coxless.stores.etcd.space import FULL, Space
 from coxless.stores.etcd.waiting import SLICE, Interrupt, wait_until_there
@@ -208,7 +208,7 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
         # The reply was lost, so check whether the key existed at the revision before the deletion.
         before = rpc.RangeRequest(key=cell.base, range_end=cell.end, count_only=True, revision=outcome.revision - 1)
         try:
-            return bool(self._session.at_revision(before, deadline).count)
+            return bool(self._session.cluster.call(RANGE, before, deadline).count)
         except Refused:  # etcd has deleted that revision since (compaction)
             raise DistNetworkError(f"delete_key: the reply about {key!r} was lost; it is deleted") from None
 
