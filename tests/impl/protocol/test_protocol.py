@@ -377,27 +377,3 @@ def test_a_lost_counter_gives_a_number_above_the_listed_one() -> None:
     b3 = Rank(store, 1, world_size=2, nonce="bc")
     b3.run()
     assert b3.state.me.number == 6
-
-
-# --- a store that somebody else writes to
-
-
-@pytest.mark.parametrize("value", ["", "42", "c1 x", "c1 a 1 1-abc 1 0 -", "c1 a 99999999999999999999 0 0 0 -"])
-def test_a_foreign_value_in_the_register_is_one_error_that_names_it(value: str) -> None:
-    store, (a, b) = found(2)
-    store.data["global_iteration_counter"] = value
-    arrive(a, b)
-    errors = [rank.error for rank in (a, b) if rank.error]
-    assert errors
-    for error in errors:
-        assert isinstance(error, CorruptStoreError)
-        assert "global_iteration_counter" in str(error)
-
-
-def test_a_list_that_is_missing_though_the_register_names_it_is_an_error_not_a_loop() -> None:
-    store, _ = found(2)
-    for key in [key for key in store.data if key.startswith("global_iteration_members")]:
-        del store.data[key]
-    joiner = Rank(store, 2, world_size=3)
-    joiner.run()
-    assert isinstance(joiner.error, CorruptStoreError)

@@ -22,6 +22,7 @@ from coxless.protocol.values import (
 )
 
 ONE, TWO = Member(0, 9, "f"), Member(0, 10, "0")
+DECIDED = "c1 f 5 3-0123456789ab 1 0 0.9-f"
 
 
 def test_of_two_processes_of_a_rank_the_one_with_the_higher_number_is_newer_and_then_the_nonce_decides() -> None:
@@ -79,13 +80,22 @@ def test_attention_alone_makes_no_other_decision() -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        "c1 f 5 3-0123456789ab 1 0 0.9-f ",
-        "c1 f 5 6-0123456789ab 1 0 0.9-f",
-        "c1 f 05 3-0123456789ab 1 0 0.9-f",
-        "c1 f 0 0 1 1 -",
+        f"{DECIDED} ",
+        f"{DECIDED}\n",
+        DECIDED.replace("c1", "c2"),
+        DECIDED.replace(" 5 ", " 05 "),
+        DECIDED.replace(" 5 ", " 2 "),  # before its epoch
+        DECIDED.replace(" 5 ", " 0 "),
+        DECIDED.replace("3-0123456789ab", "0"),  # without members
+        DECIDED.replace("0.9-f", "-"),  # nobody has won it
+        DECIDED.replace("0.9-f", "1000000.9-f"),  # no such rank
+        DECIDED.replace("0.9-f", "0.9-F"),
+        "c1 f 99999999999999999999 0 0 0 -",
+        "c1 f 0 0 1 1 -",  # genesis, committed
     ],
 )
 def test_what_nobody_can_have_decided_is_no_record(text: str) -> None:
+    assert str(parse_record(DECIDED)) == DECIDED
     with pytest.raises(CorruptStoreError, match=f"'{keys.REGISTER}' holds"):
         parse_record(text)
 

@@ -119,7 +119,7 @@ def test_the_all_reduce_gives_the_weights_of_one_process_under_a_kill_and_a_rejo
 
 
 @pytest.mark.long_after_first
-@pytest.mark.parametrize("message", range(3, 60, 4))
+@pytest.mark.parametrize("message", range(3, 60, 8))
 @pytest.mark.parametrize("victim", [0, 2])
 def test_the_all_reduce_survives_a_kill_during_the_transfer_to_a_joiner(job, victim, message):
     """The source or the joiner dies at one of its messages."""

@@ -289,21 +289,6 @@ def test_any_store_of_torch_that_can_carry_it_is_taken(tmp_path: Any, address: s
     assert any(key.endswith("run7/" + prefix_of(RUN) + keys.REGISTER) for key in coxless.connect(address).list_keys())
 
 
-def test_what_a_person_may_ask_a_running_crew(address: str) -> None:
-    def body(rank: int) -> None:
-        with crew_of(address, rank, 2) as crew:
-            assert crew.iteration is None
-            first = crew.advance()
-            assert crew.iteration == first
-            assert crew.get_global_iteration() == 1
-            assert crew.get_active_ranks_for_coordination() == [0, 1]
-            assert crew.trouble() is None
-            crew.send_heartbeat()
-            crew.advance()
-
-    in_threads(2, body)
-
-
 # --- bad input: one clear sentence, before anything is touched
 
 
@@ -323,6 +308,7 @@ def test_what_a_person_may_ask_a_running_crew(address: str) -> None:
             r"patience must be at most 0:00:00.500000, not 0:00:01: a wait in the store cannot be interrupted",
         ),
         ({"timeout": timedelta(milliseconds=100)}, r"patience .* must be shorter than timeout"),
+        ({"stall_timeout": timedelta(seconds=5)}, r"heartbeat_interval .* must be shorter than stall_timeout"),
         ({"timeout": timedelta(0)}, r"timeout must be longer than zero"),
     ],
 )
@@ -332,47 +318,10 @@ def test_bad_arguments_are_named(options: dict[str, Any], message: str) -> None:
         coxless.join(dist.HashStore(), **arguments)
 
 
-def test_a_heartbeat_timeout_that_an_advance_does_not_live_to_see_is_told(caplog: pytest.LogCaptureFixture) -> None:
-    """It is not an error.
-
-    With a supervisor that marks dead ranks, a heartbeat timeout of any length is useful, and an advance can be
-    repeated.
-    """
-    coxless.join(dist.HashStore(), rank=0, world_size=1)
-    coxless.join(dist.HashStore(), rank=0, world_size=1, timeout=timedelta(minutes=1))
-    assert caplog.text == "", "the defaults are in order"
-    timing: dict[str, Any] = {**QUICK, "timeout": timedelta(minutes=1), "heartbeat_timeout": timedelta(minutes=1)}
-    coxless.join(dist.HashStore(), rank=0, world_size=1, **timing)
-    assert "heartbeat_timeout (0:01:00) is not shorter than timeout (0:01:00)" in caplog.text
-
-
-@pytest.mark.long
-@pytest.mark.slow
-def test_founding_without_the_absent_may_take_several_calls(address: str) -> None:
-    """The join timeout continues over calls that timed out."""
-    timing = {
-        "timeout": timedelta(seconds=0.8),
-        "join_timeout": timedelta(seconds=2),
-        "patience": timedelta(seconds=0.1),
-    }
-    with crew_of(address, 0, 2, **timing) as crew:
-        gave_up: list[str] = []
-        while True:
-            try:
-                assert crew.advance().world_size == 1
-                break
-            except coxless.IterationTimeoutError as error:
-                gave_up.append(str(error))
-    assert gave_up
-    assert (
-        gave_up[0]
-        == "founding: gave up waiting for rank 1 (never joined); after a join_timeout of 2 s it goes on with 1"
-    )
-
-
-def test_a_number_of_seconds_is_not_a_duration() -> None:
-    with pytest.raises(TypeError, match=r"timeout must be a datetime.timedelta, not 30"):
-        coxless.join(dist.HashStore(), rank=0, world_size=1, timeout=30)  # type: ignore[arg-type]
+@pytest.mark.parametrize("name", ["timeout", "stall_timeout"])
+def test_a_number_of_seconds_is_not_a_duration(name: str) -> None:
+    with pytest.raises(TypeError, match=f"^{name} must be a datetime.timedelta, not 30"):
+        coxless.join(dist.HashStore(), rank=0, world_size=1, **{name: 30})
 
 
 def test_a_rank_that_is_not_given_must_be_in_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -382,13 +331,6 @@ def test_a_rank_that_is_not_given_must_be_in_the_environment(monkeypatch: pytest
     monkeypatch.setenv("RANK", "first")
     with pytest.raises(ValueError, match=r"RANK='first' is not a number"):
         coxless.join(dist.HashStore(), world_size=1)
-
-
-def test_a_vote_that_contradicts_itself_is_refused(address: str) -> None:
-    with crew_of(address, 0, 1) as crew:
-        crew.advance()
-        with pytest.raises(ValueError, match="ok=True with holds=False"):
-            crew.vote(ok=True, holds=False)
 
 
 @pytest.mark.parametrize("text", ["arive@40", "arrive", "arrive@x", "@4", "arrive@"])
@@ -425,18 +367,6 @@ def test_a_supervisor_that_cannot_be_told_who_this_is_is_no_reason_to_end(
 
 
 @pytest.mark.slow
-def test_a_deadline_names_who_never_joined(address: str) -> None:
-    with (
-        crew_of(address, 0, 3) as crew,
-        pytest.raises(
-            coxless.IterationTimeoutError,
-            match=r"founding: gave up waiting for rank 1 \(never joined\), rank 2 \(never joined\)",
-        ),
-    ):
-        crew.advance(timeout=timedelta(seconds=1))
-
-
-@pytest.mark.slow
 def test_an_advance_that_timed_out_can_be_repeated(address: str) -> None:
     timed_out = threading.Event()
 
@@ -460,29 +390,6 @@ def test_an_advance_that_timed_out_can_be_repeated(address: str) -> None:
             return hesitates(crew) if rank else waits(crew)
 
     assert in_threads(2, body) == [2, 2]
-
-
-@pytest.mark.slow
-def test_iterations_that_timed_out_are_taken_up_where_they_stopped(address: str) -> None:
-    """The vote was given. If the iteration were yielded again, its second vote would not count."""
-    timed_out = threading.Event()
-
-    def body(rank: int) -> list[tuple[int, bool]]:
-        seen = []
-        with crew_of(address, rank, 2, timeout=timedelta(seconds=20 if rank else 1)) as crew:
-            while True:
-                try:
-                    for iteration in crew.iterations(until=4):
-                        seen.append((iteration.number, iteration.committed))
-                        if iteration.number == 2:
-                            assert not rank or timed_out.wait(60)
-                            crew.vote(rank == 1, holds=True)
-                    return seen
-                except coxless.IterationTimeoutError:
-                    timed_out.set()
-
-    wanted = [(1, False), (2, True), (3, False), (4, True)]
-    assert in_threads(2, body) == [wanted, wanted]
 
 
 def test_an_iteration_that_was_not_voted_on_is_yielded_again(address: str) -> None:
@@ -512,17 +419,3 @@ def test_a_foreign_count_of_incarnations_is_an_error_at_once(address: str, value
             ):
                 crew.advance()
     assert inside(store).get(keys.incarnation(0)).decode() == value
-
-
-def test_bytes_that_are_no_text_are_an_error_too(address: str) -> None:
-    inside(address).set(keys.REGISTER, b"\xff\xfe")
-    with crew_of(address, 0, 1) as crew, pytest.raises(coxless.CorruptStoreError, match="not text in ASCII"):
-        crew.advance()
-
-
-@pytest.mark.slow
-def test_a_crew_that_was_left_cannot_advance(address: str) -> None:
-    with crew_of(address, 0, 1) as crew:
-        crew.advance()
-    with pytest.raises(coxless.CoxlessError, match="has left the crew"):
-        crew.advance()

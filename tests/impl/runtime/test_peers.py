@@ -58,11 +58,6 @@ def peers_of(store, rank=0, *, size=3, min_ranks=1, takes_part=True, seen=(), k=
 # --- who reads heartbeats, and who is missing
 
 
-@pytest.mark.parametrize(("present", "monitors"), [(1, 1), (15, 15), (16, 8), (24, 8), (100, 9)])
-def test_about_eight_of_those_present_are_monitors(present, monitors):
-    assert present - len(no_monitors([*map(member, range(present))])) == monitors
-
-
 def test_in_a_crew_above_32_the_others_read_heartbeats_after_three_timeouts_at_one_barrier(store, clock):
     assert all(peers_of(store, 1, size=size, seen=range(size - 1)).monitors() for size in (20, 31, 32))
     assert peers_of(store, 0, size=33, seen=range(31)).monitors()

@@ -38,7 +38,7 @@ def test_only_the_files_make_it_tls() -> None:
     assert parse_etcd("etcd://h/r?ca=x").tls
 
 
-@pytest.mark.parametrize("form", ["h:1", "[::1]:1", "file:///a/b", "file:///a%20", "etcd://h:1,[::1]:2/run"])
+@pytest.mark.parametrize("form", ["h:65535", "[::1]:1", "file:///a/b", "file:///a%20", "etcd://h:1,[::1]:2/run"])
 def test_an_address_is_written_as_it_is_read(form: str) -> None:
     assert str(parse(form)) == form
 
@@ -46,8 +46,8 @@ def test_an_address_is_written_as_it_is_read(form: str) -> None:
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("", "it has the form host:port"),
-        ("host", "it has the form host:port"),
+        *((text, "it has the form host:port") for text in ("", "host", "host:", ":29400", "::1:80", "host:80/x")),
+        *((f"h:{port}", "it has the form host:port") for port in ("0", "65536", "-1", "7x", "port")),
         ("http://h:1", r"etcd://host:2379,host:2379/run or file:///path"),
         ("redis://h:1/x", "it has the form host:port"),
         ("tcp://u:p@h:1", "it has the form host:port"),
@@ -116,13 +116,6 @@ def test_what_is_on_this_machine_alone(text: str, local: bool) -> None:
 
 def test_of_a_password_with_an_at_sign_nothing_is_printed() -> None:
     assert redacted(f"etcd://user:a@{SECRET}@h/r?lease=7") == "etcd://h/r"
-
-
-@pytest.mark.parametrize("port", ["0", "65536", "-1", "7x"])
-def test_what_is_no_port_is_refused(port: str) -> None:
-    with pytest.raises(ValueError, match="is not the address of a store"):
-        parse(f"h:{port}")
-    assert str(parse("h:65535")) == "h:65535"
 
 
 def test_the_members_of_a_cluster_stay_in_their_order() -> None:

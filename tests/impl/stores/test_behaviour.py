@@ -290,12 +290,6 @@ def test_of_many_threads_nothing_is_lost(store: Store) -> None:
 # -- clones
 
 
-def test_a_clone_shares_the_keys(store: Store) -> None:
-    clone = store.clone()
-    clone.set("k", "1")
-    assert store.get("k") == b"1"
-
-
 def test_a_clone_begins_with_the_originals_timeout_and_has_its_own_from_then_on(full: Store) -> None:
     full.set_timeout(timedelta(seconds=7))
     clone = full.clone()

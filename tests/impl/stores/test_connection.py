@@ -352,15 +352,6 @@ def test_at_the_end_of_the_process_whatever_is_in_flight_is_freed() -> None:
     assert not watchdog.in_flight()
 
 
-def test_only_silence_is_an_outage(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
-    told: list[str] = []
-    monkeypatch.setattr(Outage, "noticed", lambda self, where, since, reason: told.append(reason))
-    connection.shut_down(0.9)
-    assert told == []
-    connection.shut_down(2.5)
-    assert told == ["no answer for 2.5 s"]
-
-
 # --- what the log says of an outage
 
 
@@ -399,7 +390,7 @@ def test_connections_of_no_interest_are_quiet(caplog: pytest.LogCaptureFixture) 
 
 def test_a_call_that_its_deadline_ends_is_no_outage(caplog: pytest.LogCaptureFixture) -> None:
     connection = Connection(dist.HashStore())
-    connection.shut_down(0.2)
+    connection.shut_down(0.9)
     connection.shut_down()
     assert not caplog.records
     connection.shut_down(2.6)

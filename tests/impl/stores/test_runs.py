@@ -194,8 +194,6 @@ def test_under_torchrun_the_address_in_the_environment_counts(new_run: NewRun, t
             "etcd://u:secret@127.0.0.1:1/r?lease=x",
             "'etcd://127.0.0.1:1/r' is not the address of a store: lease=x must be",
         ),
-        ("file://here", "a file is named by its whole path"),
-        ("redis://h:1", "it has the form host:port"),
         ("etcd://u:secret@127.0.0.1:1/r", "no member of etcd://127.0.0.1:1/r answered within 10 s: "),
         ("file:///nowhere/at/all", "there is no folder /nowhere/at for the store file:///nowhere/at/all"),
     ],

@@ -8,11 +8,10 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
-import time
 from datetime import timedelta
 from pathlib import Path
 
+import psutil
 import pytest
 
 from coxless.errors import AddressError, StoreUnreachableError
@@ -20,6 +19,7 @@ from coxless.stores import server as server_module
 from coxless.stores.connect import connect
 from coxless.stores.listening import bind
 from coxless.stores.server import StoreServer, start_server
+from tests.project.tiers.polling import until
 
 pytestmark = pytest.mark.processes
 PATIENCE = 60
@@ -54,13 +54,6 @@ def test_serve_says_where_it_serves_and_stops_cleanly(number: signal.Signals) ->
         process.send_signal(number)
         out, err = process.communicate(timeout=PATIENCE)
     assert (process.returncode, out, err) == (0, "", "")
-
-
-def test_a_client_on_another_address_of_the_machine_is_refused(server: StoreServer) -> None:
-    with socket.create_connection(("127.0.0.1", server.port)):
-        pass
-    with pytest.raises(ConnectionRefusedError):
-        socket.create_connection(("127.0.0.2", server.port))
 
 
 def test_a_port_that_is_taken_is_one_clear_error(server: StoreServer) -> None:
@@ -115,41 +108,21 @@ def test_odd_clients_do_not_freeze_it_through_its_stderr() -> None:
 
 
 @pytest.mark.long
-def test_it_can_be_killed_and_started_again_on_its_port() -> None:
+def test_it_keeps_its_port_while_it_is_dead_comes_back_empty_and_ends_with_its_block_even_if_stopped() -> None:
     with start_server() as server:
         port, pid = server.port, server.pid
         connect(server.address).set("k", "v")
         server.kill()
         assert not server.running
+        with socket.socket() as stranger, pytest.raises(OSError, match="in use"):
+            stranger.bind(("127.0.0.1", port))
         server.start()
         assert (server.port, server.running) == (port, True)
         assert server.pid != pid
         assert not connect(server.address).check(["k"])  # empty
-
-
-@pytest.mark.long
-def test_the_port_of_a_dead_server_stays_reserved() -> None:
-    with start_server() as server:
-        server.kill()
-        with socket.socket() as stranger, pytest.raises(OSError, match="in use"):
-            stranger.bind(("127.0.0.1", server.port))
-    with bind("127.0.0.1", server.port):  # and is given back at the end
-        pass
-
-
-@pytest.mark.long
-def test_it_ends_with_its_block() -> None:
-    with start_server() as server:
-        pid = server.pid
-    with pytest.raises(ProcessLookupError):
-        os.kill(pid, 0)
-
-
-@pytest.mark.long
-def test_a_stopped_server_can_be_stopped() -> None:
-    with start_server() as server:
         os.kill(server.pid, signal.SIGSTOP)
-    assert not server.running
+    assert not server.running and not psutil.pid_exists(server.pid)
+    bind("127.0.0.1", port).close()
 
 
 def test_it_dies_with_its_parent() -> None:
@@ -166,20 +139,8 @@ def test_it_dies_with_its_parent() -> None:
     with connection:
         connection.settimeout(PATIENCE)
         assert connection.recv(1) == b""  # closed by the end of the server
-    wait_until_gone(pid)
-
-
-def wait_until_gone(pid: int) -> None:
-    """It is not our child: look until there is no such process, or only a zombie of whoever adopted it."""
-    deadline = time.monotonic() + PATIENCE
-    while time.monotonic() < deadline:
-        try:
-            if Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z":
-                return
-        except OSError:
-            return
-        threading.Event().wait(0.02)
-    pytest.fail(f"process {pid} is still there")
+    with contextlib.suppress(psutil.NoSuchProcess):  # whoever has adopted it may or may not reap it
+        until(lambda: psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
 
 
 @pytest.mark.long

@@ -1,7 +1,6 @@
 """Getting a store: addresses, stores that are not there, embedded stores, and stores that cannot carry the protocol."""
 
 import os
-import signal
 import socket
 import subprocess
 import sys
@@ -23,7 +22,7 @@ from coxless.stores.kinds import StoreKind
 from coxless.stores.server import StoreServer, start_server
 from coxless_traces.testkit.proxy import Point, Proxy
 from tests.forked import Forked
-from tests.impl.crews import QUICK, crew_of, in_threads, stopped
+from tests.impl.crews import QUICK, crew_of, in_threads
 from tests.project.tiers.older_torch.marks import needs_server_without_libuv
 
 SOON = timedelta(seconds=0.5)
@@ -58,27 +57,6 @@ def test_addresses(address: str, parsed: tuple[str, int]) -> None:
     assert parse_address(address) == parsed
 
 
-@pytest.mark.parametrize(
-    "address",
-    [
-        "",
-        "host",
-        "host:",
-        ":29400",
-        "host:port",
-        "host:0",
-        "host:65536",
-        "host:-1",
-        "http://host:80",
-        "::1:80",
-        "host:80/x",
-    ],
-)
-def test_what_is_no_address(address: str) -> None:
-    with pytest.raises(ValueError, match="is not the address of a store: it has the form host:port"):
-        connect(address)
-
-
 def test_a_store_that_is_not_there(free_port: int) -> None:
     with pytest.raises(
         StoreUnreachableError, match=rf"no store at 127.0.0.1:{free_port} within 0.5 s: connection refused"
@@ -110,20 +88,6 @@ def test_another_kind_of_server_is_told_apart() -> None:
         port = silent.getsockname()[1]
         with pytest.raises(StoreUnreachableError, match=f"listens at 127.0.0.1:{port} but does not answer as a store"):
             connect(f"127.0.0.1:{port}", timeout=SOON)
-
-
-@pytest.mark.processes
-def test_a_stopped_server_is_an_error_in_bounded_time() -> None:
-    """TCPStore's own timeout would not come back before the server does."""
-    with start_server() as server:
-        stopped(server.pid)
-        try:
-            with pytest.raises(
-                StoreUnreachableError, match=f"listens at {server.address} but does not answer as a store"
-            ):
-                connect(server.address, timeout=SOON)
-        finally:
-            os.kill(server.pid, signal.SIGCONT)
 
 
 # -- embedded

@@ -1,6 +1,7 @@
 """What the code leans on in torch's stores, each fact pinned by one test; the traps with them.
 
-A failure here after an upgrade of torch means: read the code that names the fact before anything else.
+A failure here after an upgrade of torch means: read the code that names the fact before anything else. What every
+kind of store has to do is in test_behaviour.py and test_waiting.py.
 """
 
 import os
@@ -16,18 +17,16 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 
+import psutil
 import pytest
-from torch.distributed import DistNetworkError, DistStoreError, FileStore, HashStore, PrefixStore, Store, TCPStore
+from torch.distributed import DistNetworkError, DistStoreError, FileStore, PrefixStore, Store, TCPStore
 
 from coxless.stores.connect import connect
 from coxless.stores.server import StoreServer, start_server
 from tests.conftest import needs_native_barrier
 from tests.impl.crews import stopped
+from tests.impl.stores.waits import LONG, PROBE, SOON
 from tests.project.tiers.older_torch.marks import needs_server_without_libuv
-
-SOON = timedelta(milliseconds=50)
-LONG = timedelta(seconds=60)
-PROBE = "?probe?"
 
 
 @pytest.fixture
@@ -36,48 +35,7 @@ def tcp(server: StoreServer, request: pytest.FixtureRequest) -> Store:
     return PrefixStore(request.node.name, connect(server.address))
 
 
-@pytest.fixture(params=["TCPStore", "HashStore", "FileStore"])
-def store(request: pytest.FixtureRequest, server: StoreServer, tmp_path: Path) -> Store:
-    if request.param == "TCPStore":
-        return PrefixStore(request.node.name, connect(server.address))
-    return HashStore() if request.param == "HashStore" else FileStore(str(tmp_path / "store"), -1)
-
-
-def is_there(store: Store, key: str) -> bool:
-    there: bool = store.check([key])
-    return there
-
-
 # -- compare_set
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("before", "expected", "desired", "returned", "after"),
-    [
-        (None, "", "new", "new", "new"),
-        (
-            None,
-            "old",
-            "new",
-            "old",
-            None,
-        ),  # the expected value, as if it were the current one: "the store lost its data"
-        ("old", "old", "new", "new", "new"),
-        ("old", "other", "new", "old", "old"),
-        ("old", "", "new", "old", "old"),
-        ("", "", "new", "new", "new"),  # an empty value is as good as none
-    ],
-)
-def test_compare_set(
-    store: Store, before: str | None, expected: str, desired: str, returned: str, after: str | None
-) -> None:
-    if before is not None:
-        store.set("k", before)
-    assert store.compare_set("k", expected, desired) == returned.encode()
-    assert is_there(store, "k") == (after is not None)
-    if after is not None:
-        assert store.get("k") == after.encode()
 
 
 def test_two_writers_of_the_same_value_both_seem_to_win(store: Store) -> None:
@@ -105,86 +63,7 @@ def test_one_of_many_concurrent_compare_sets_wins(tcp: Store) -> None:
     assert sum(reply == f"by {me}".encode() for me, reply in replies.items()) == 1
 
 
-def test_a_probe_reads_without_blocking_or_creating(store: Store) -> None:
-    store.set_timeout(timedelta(0))  # a blocking read would fail
-    assert store.compare_set("k", PROBE, PROBE) == PROBE.encode()
-    assert not is_there(store, "k")
-    store.set("k", "value")
-    assert store.compare_set("k", PROBE, PROBE) == b"value"
-    store.set("k", "")
-    assert store.compare_set("k", PROBE, PROBE) == b""
-
-
-# -- waking
-
-
-def woken_by(store: Store, key: str, action: Callable[[Store], object]) -> bool:
-    """Whether a waiter that waits already returns after `action`."""
-    waiter = store.clone()
-    came: list[bool] = []
-
-    def wait() -> None:
-        try:
-            waiter.wait([key], LONG)
-            came.append(True)
-        except RuntimeError:
-            came.append(False)
-
-    thread = threading.Thread(target=wait)
-    thread.start()
-    if not isinstance(store, FileStore):  # it polls
-        asleep(thread)
-    action(store)
-    thread.join()
-    return came[0]
-
-
-@pytest.mark.parametrize(
-    "action",
-    [
-        lambda store: store.set("k", "1"),
-        lambda store: store.add("k", 1),
-        lambda store: store.append("k", "1"),
-        lambda store: store.compare_set("k", "", "1"),
-    ],
-    ids=["set", "add", "append", "compare_set"],
-)
-def test_every_operation_that_creates_a_key_wakes_its_waiters(tcp: Store, action: Callable[[Store], object]) -> None:
-    assert woken_by(tcp, "k", action)
-
-
-@pytest.mark.parametrize("kind", ["HashStore", "FileStore"])
-def test_set_wakes_waiters_of_the_other_stores(kind: str, tmp_path: Path) -> None:
-    store = HashStore() if kind == "HashStore" else FileStore(str(tmp_path / "store"), -1)
-    assert woken_by(store, "k", lambda store: store.set("k", "1"))
-
-
 # -- order, replies, connections
-
-
-def test_what_was_appended_before_a_flag_is_there_when_the_flag_is(tcp: Store) -> None:
-    reader = tcp.clone()
-    for turn in range(200):
-        tcp.append(f"arrived{turn}", "me,")
-        tcp.set(f"full{turn}", "1")
-        reader.wait([f"full{turn}"], LONG)
-        assert reader.compare_set(f"arrived{turn}", PROBE, PROBE) == b"me,"
-
-
-def test_appends_of_several_connections_are_all_kept(tcp: Store) -> None:
-    def sign(me: int) -> None:
-        mine = tcp.clone()
-        for _ in range(50):
-            mine.append("arrived", f"{me},")
-        mine.check(["arrived"])
-
-    threads = [threading.Thread(target=sign, args=(me,)) for me in range(4)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    signatures = tcp.get("arrived").decode().split(",")[:-1]
-    assert sorted(signatures) == sorted(str(me) for me in range(4) for _ in range(50))
 
 
 @pytest.mark.processes
@@ -197,14 +76,6 @@ def test_set_has_no_reply_and_so_succeeds_on_a_dead_server() -> None:
         store.set("k", "2")  # no error
         with pytest.raises(DistNetworkError):
             store.check(["k"])
-
-
-def test_a_clone_works_while_the_original_is_blocked(tcp: Store) -> None:
-    clone = tcp.clone()
-    thread = threading.Thread(target=tcp.wait, args=(["k"], LONG))
-    thread.start()
-    clone.set("k", "1")  # it would have to wait for the end of the wait if they shared the connection
-    thread.join()
 
 
 @pytest.mark.processes
@@ -284,23 +155,7 @@ def test_what_a_killed_client_had_sent_stays(server: StoreServer) -> None:
     assert (store.get("dead_set"), store.get("dead_append"), store.add("dead_add", 0)) == (b"x", b"x,", 3)
 
 
-# -- time-outs, deletion, counting
-
-
-def test_a_timeout_is_an_error_of_its_own_and_leaves_the_connection_usable(tcp: Store) -> None:
-    for _ in range(3):
-        with pytest.raises(DistStoreError):
-            tcp.wait(["missing"], SOON)
-        assert tcp.add("n", 0) == 0
-    assert issubclass(DistStoreError, RuntimeError)
-    assert not issubclass(DistStoreError, DistNetworkError)
-
-
-def test_a_missing_key_is_a_timeout_and_no_key_error(tcp: Store) -> None:
-    store = tcp.clone()
-    store.set_timeout(SOON)
-    with pytest.raises(DistStoreError):
-        store.get("missing")
+# -- time-outs
 
 
 @pytest.mark.slow
@@ -308,29 +163,6 @@ def test_the_timeout_of_a_file_store_is_a_plain_runtime_error(tmp_path: Path) ->
     with pytest.raises(RuntimeError, match=r"(?i)timeout") as caught:
         FileStore(str(tmp_path / "store"), -1).wait(["missing"], SOON)
     assert not isinstance(caught.value, DistStoreError)
-
-
-def test_delete(store: Store) -> None:
-    store.set("k", "1")
-    assert store.delete_key("k")
-    assert store.delete_key("k") == isinstance(store, FileStore)  # no error, and FileStore even says that it was there
-    assert not is_there(store, "k")
-    assert store.compare_set("k", "", "again") == b"again"
-
-
-def test_add_counts_atomically(tcp: Store) -> None:
-    seen: list[int] = []
-
-    def count() -> None:
-        mine = tcp.clone()
-        seen.extend(mine.add("n", 1) for _ in range(100))
-
-    threads = [threading.Thread(target=count) for _ in range(4)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    assert sorted(seen) == list(range(1, 401))  # each number is given out once: the last to arrive knows it
 
 
 # -- the server
@@ -347,21 +179,8 @@ def test_without_a_listening_socket_of_ours_it_listens_everywhere() -> None:
 
 
 def listening_addresses(port: int) -> set[str]:
-    found = set()
-    for table, family in (("/proc/net/tcp", socket.AF_INET), ("/proc/net/tcp6", socket.AF_INET6)):
-        try:
-            lines = Path(table).read_text().splitlines()[1:]
-        except OSError:
-            if family == socket.AF_INET:
-                pytest.skip("needs /proc/net/tcp")
-            continue
-        for line in lines:
-            fields = line.split()
-            address, _, number = fields[1].partition(":")
-            if int(number, 16) == port and fields[3] == "0A":
-                words = [bytes.fromhex(address[i : i + 8])[::-1] for i in range(0, len(address), 8)]
-                found.add(socket.inet_ntop(family, b"".join(words)))
-    return found
+    listening = (each.laddr for each in psutil.net_connections("tcp") if each.status == psutil.CONN_LISTEN)
+    return {each.ip for each in listening if each.port == port}
 
 
 @pytest.mark.long
@@ -399,24 +218,6 @@ def asleep(thread: threading.Thread) -> None:
         assert time.monotonic() < deadline
         seen = seen + 1 if state.read_text().rpartition(")")[2].split()[0] == "S" else 0
         threading.Event().wait(0.005)
-
-
-@needs_native_barrier
-def test_the_native_barrier_lets_all_through_at_once_and_is_for_one_use(server: StoreServer) -> None:
-    store = connect(server.address)  # under a PrefixStore the barrier is not the server's command
-    with ThreadPoolExecutor(1) as pool:
-        first = pool.submit(store.clone().barrier, "barrier, used once", 2, timedelta(seconds=30))
-        store.barrier("barrier, used once", 2, timedelta(seconds=30))
-        first.result(30)
-    store.barrier("barrier, used once", 2, timedelta(seconds=5))  # from now on open to anyone
-
-
-@needs_native_barrier
-def test_who_ran_out_of_patience_at_the_native_barrier_stays_counted(server: StoreServer) -> None:
-    store = connect(server.address)
-    with pytest.raises(DistStoreError):
-        store.barrier("barrier, left", 2, timedelta(milliseconds=1))
-    store.clone().barrier("barrier, left", 2, timedelta(seconds=30))
 
 
 def let_through(store: Store, key: str, done: Callable[[Store], object], patience: timedelta) -> bool:

@@ -13,12 +13,11 @@ import pytest
 import torch
 from torch import nn
 
-import coxless
 from coxless import CorruptStoreError, Crew
 from coxless.launcher.supervisor import mark_dead
 from coxless.protocol import keys
 from coxless.protocol.operations import CompareSet, Operation, Read
-from coxless.protocol.values import encode_members, epoch_of, parse_record
+from coxless.protocol.values import parse_record
 from coxless.stores.server import StoreServer
 from coxless.training import Background, DataParallel, open_group
 from tests.impl.crews import crew_of, in_threads, inside
@@ -303,25 +302,6 @@ def test_a_foreign_number_in_a_count_opens_or_closes_a_barrier_but_decides_nothi
             assert [(i.number, i.epoch) for i in iterations] == [(number, iterations[0].epoch)] * 2
 
 
-def test_a_foreign_sign_that_an_iteration_is_over_does_not_keep_a_rank_busy(server: StoreServer, store: Any) -> None:
-    """The value looks like one of the crew.
-
-    The rank reads it again after each patience, and continues when the other comes.
-    """
-    with ExitStack() as stack:
-        crew, other = Scene(server.address, store, stack).pair()
-        store.set(keys.full(1), "1")
-        looks: list[str] = []
-        crew._driver.observers.append(lambda state, operation, reply: looks.append(operation.step))
-        crew._timeout = 1.0
-        with pytest.raises(coxless.IterationTimeoutError, match="rank 1"):
-            crew.advance()
-        assert looks.count("read_register") <= 1.0 / 0.020 + 2
-        crew._timeout = 60.0
-        iterations = in_threads(2, lambda rank: (crew, other)[rank].advance())
-        assert [i.number for i in iterations] == [2, 2]
-
-
 def test_a_foreign_key_does_not_end_the_heartbeats(server: StoreServer, store: Any) -> None:
     """The housekeeper lists the keys when a member has gone. Keys with names like ours must not disturb it."""
     for key in (
@@ -474,25 +454,3 @@ def test_a_foreign_reply_at_any_point_of_a_run_is_one_error() -> None:
         *("create_register", "read_members", "read_register", "read_arrived", "raise_attention"),
         *("propose_same_epoch", "propose_new_epoch", "restore_register"),
     }
-
-
-def test_only_what_somebody_can_have_decided_is_a_record() -> None:
-    listed = encode_members(())
-    epoch = epoch_of(3, listed)
-    good = f"c1 ab 3 {epoch} 1 0 0.1-a"
-    assert str(parse_record(good)) == good
-    for text in (
-        f"c1 ab 2 {epoch} 1 0 0.1-a",  # before its epoch
-        "c1 ab 3 0 1 0 0.1-a",  # an iteration without members
-        f"c1 ab 3 {epoch} 1 0 -",  # that nobody won
-        f"c1 ab 0 {epoch} 1 0 0.1-a",
-        "c1 ab 0 0 1 1 -",  # genesis, committed
-        f"c1 ab 3 {epoch} 1 0 1000000.1-a",  # no such rank
-        f"c1 ab 03 {epoch} 1 0 0.1-a",
-        f"c1 ab 3 {epoch} 1 0 0.1-A",
-        f"c2 ab 3 {epoch} 1 0 0.1-a",
-        good + "\n",
-        good + " ",
-    ):
-        with pytest.raises(CorruptStoreError):
-            parse_record(text)

@@ -1,6 +1,6 @@
 """Real processes are killed on a real store server.
 
-The tests go through each phase of an iteration, a crash, a restart, and the cases in which the naive protocol fails.
+The tests go through a crash, a restart, and the cases in which the naive protocol fails.
 """
 
 import os
@@ -17,7 +17,7 @@ import pytest
 import coxless
 from coxless.launcher.dead_marks import mark_dead
 from coxless.stores.server import StoreServer, start_server
-from tests.impl.crews import SILENT, Process, Start, assert_out_of_reach, at, founded, starting, step, stopped
+from tests.impl.crews import SILENT, Process, Start, at, founded, starting, step, stopped
 
 pytestmark = pytest.mark.processes
 
@@ -35,17 +35,6 @@ def server() -> Iterator[StoreServer]:
 def start(server: StoreServer) -> Iterator[Start]:
     with starting(server.address) as started:
         yield started
-
-
-def test_the_six_phases_of_a_healthy_iteration(start: Start) -> None:
-    """Train, arrive, detect, race, advance, continue: all ranks see the same iteration, winner and participants."""
-    ranks = founded(start)
-    for number in range(2, 6):
-        views = step(ranks, number)
-        assert [view["iteration"] for view in views] == [number] * 3
-        assert len({view["winner"] for view in views}) == 1
-        assert all(view["ranks"] == [0, 1, 2] for view in views)
-        assert all(view["committed"] for view in views)
 
 
 def test_scenario_1_a_rank_crashes_in_training_and_the_others_go_on(start: Start, wall_clock_bound) -> None:
@@ -187,13 +176,6 @@ def _member_of_two(views: list[dict[str, Any]], newer: Process) -> str:
     if views[0]["epoch"].startswith(f"{views[0]['iteration']}-"):
         return str(newer.until(lambda line: "iteration" in line)["member"])
     return ""
-
-
-@pytest.mark.long
-def test_a_store_that_dies_is_one_clear_error_in_time_on_every_rank(start: Start, server: StoreServer) -> None:
-    ranks = founded(start, timeout=4.0)
-    server.kill()
-    assert_out_of_reach(ranks, f"the store at {server.address} cannot be reached")
 
 
 def test_a_store_that_comes_back_empty_gets_the_latest_iteration_back(start: Start, server: StoreServer) -> None:

@@ -21,7 +21,7 @@ def crew_of_members(size: int) -> tuple[Member, ...]:
     return tuple(Member(rank, 1, f"{rank:x}") for rank in range(size))
 
 
-@pytest.mark.parametrize(("size", "looking"), [(1, 1), (8, 8), (15, 15), (16, 8), (33, 9), (40, 8), (1000, 8)])
+@pytest.mark.parametrize(("size", "looking"), [(1, 1), (15, 15), (16, 8), (24, 8), (33, 9), (100, 9), (1000, 8)])
 def test_a_few_of_those_who_are_present_look_who_else_is_alive(size: int, looking: int) -> None:
     present = crew_of_members(size)
     monitors = [member for member in present if is_monitor(member, present)]

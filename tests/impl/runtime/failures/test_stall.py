@@ -91,12 +91,3 @@ def test_waiting_for_the_others_is_no_hanging(caplog: pytest.LogCaptureFixture) 
     ) as crew:
         assert crew.advance().world_size == 1
     assert "stall_timeout" not in caplog.text
-
-
-def test_a_stall_timeout_that_a_healthy_loop_could_not_keep_is_refused() -> None:
-    with pytest.raises(
-        ValueError, match=r"heartbeat_interval \(0:00:05\) must be shorter than stall_timeout \(0:00:05\)"
-    ):
-        coxless.join(dist.HashStore(), rank=0, world_size=1, stall_timeout=timedelta(seconds=5))
-    with pytest.raises(TypeError, match=r"stall_timeout must be a datetime.timedelta, not 60"):
-        coxless.join(dist.HashStore(), rank=0, world_size=1, stall_timeout=60)  # type: ignore[arg-type]

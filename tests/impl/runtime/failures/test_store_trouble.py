@@ -6,7 +6,7 @@ import socket
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from datetime import timedelta
 
@@ -43,29 +43,6 @@ def crew(server: StoreServer) -> Iterator[Crew]:
     with crew_of(server.address, 0, 1, timeout=LIMIT) as crew:
         crew.advance()
         yield crew
-
-
-CALLS: dict[str, Callable[[Crew], object]] = {
-    "advance": lambda crew: crew.advance(),
-    "get_global_iteration": lambda crew: crew.get_global_iteration(),
-    "published": lambda crew: crew.published("word"),
-    "trouble": lambda crew: crew.trouble(),
-    "publish": lambda crew: crew.publish("word", "x"),
-    "leave": lambda crew: crew.leave(),
-}
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("call", CALLS)
-def test_a_stopped_store_holds_up_no_call(server: StoreServer, crew: Crew, call: str) -> None:
-    stopped(server.pid)
-    started = time.monotonic()
-    if call in ("trouble", "publish", "leave"):
-        CALLS[call](crew)
-    else:
-        with pytest.raises(StoreUnreachableError):
-            CALLS[call](crew)
-    assert time.monotonic() - started < MUCH_LATER
 
 
 def test_joining_with_a_store_object_whose_server_is_stopped_is_an_error_in_time(

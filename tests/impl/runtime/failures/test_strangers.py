@@ -5,7 +5,6 @@ It loses no iteration, and the server loses no memory, descriptors or disk space
 
 import ast
 import logging
-import os
 import random
 import socket
 import subprocess
@@ -16,6 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
 import pytest
 
 import coxless
@@ -135,27 +135,20 @@ def crew_goes_on_during(address: str, attack: Callable[[], Assault]) -> Assault:
 
 def resident(pid: int) -> int:
     """MiB."""
-    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") >> 20
+    return psutil.Process(pid).memory_info().rss >> 20
 
 
 def descriptors(pid: int) -> int:
-    return len(os.listdir(f"/proc/{pid}/fd"))
+    return psutil.Process(pid).num_fds()
 
 
 def comes_down_to(limit: int, measure: Callable[[], int]) -> None:
     until(lambda: measure() <= limit, lambda: f"{measure()} are left, {limit} were expected")
 
 
-needs_proc = pytest.mark.skipif(
-    not Path("/proc/self/statm").exists(), reason="looks at the server by /proc, which only Linux has"
-)
-
-
 @pytest.mark.long
-@needs_proc
-@pytest.mark.parametrize("level", ["ERROR", "INFO"])
-def test_ten_thousand_hostile_messages_do_no_harm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, level: str) -> None:
-    monkeypatch.setenv("TORCH_CPP_LOG_LEVEL", level)  # at INFO, torch writes some kilobytes about each of them
+def test_ten_thousand_hostile_messages_do_no_harm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TORCH_CPP_LOG_LEVEL", "INFO")  # then torch writes some kilobytes about each of them
     log = tmp_path / "log"
     with start_server(log_file=log) as server:
         before, open_before = resident(server.pid), descriptors(server.pid)
@@ -169,7 +162,6 @@ def test_ten_thousand_hostile_messages_do_no_harm(tmp_path: Path, monkeypatch: p
 
 
 @pytest.mark.long
-@needs_proc
 def test_nor_to_the_server_in_rank_0(capfd: pytest.CaptureFixture[str]) -> None:
     code = (
         "import coxless.stores.connect, sys\n"

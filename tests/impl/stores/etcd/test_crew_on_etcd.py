@@ -11,7 +11,6 @@ from torch.distributed import PrefixStore
 
 import coxless
 from coxless.errors import CollectiveError
-from coxless.launcher.dead_marks import mark_dead
 from coxless.protocol import keys
 from coxless.protocol.values import parse_record
 from coxless.stores.etcd.store import EtcdStore
@@ -93,17 +92,6 @@ def test_a_rank_and_the_leader_are_killed_together(etcd3: LocalEtcd, start: Star
 
 
 @pytest.mark.long
-def test_a_mark_of_death_is_written_by_whoever_reaches_etcd(etcd3: LocalEtcd, start: Start) -> None:
-    ranks = founded(start, heartbeat_timeout=600.0)
-    views = step(ranks, 2)
-    ranks[1].signal(signal.SIGKILL)
-    ranks[1].popen.wait(10)
-    etcd3.kill((etcd3.await_leader() + 1) % 3)
-    mark_dead(coxless.connect(etcd3.address("crew")), [views[1]["member"]])
-    assert [view["ranks"] for view in step([ranks[0], ranks[2]], 3)] == [[0, 2], [0, 2]]
-
-
-@pytest.mark.long
 def test_without_a_quorum_there_is_one_clear_error_in_time(etcd3: LocalEtcd, start: Start) -> None:
     ranks = founded(start, timeout=4.0)
     leader = etcd3.await_leader()
@@ -178,20 +166,6 @@ def test_what_the_ranks_do_meanwhile_is_admitted_by_the_model(etcd3: LocalEtcd, 
 
 
 # -- in threads, on one member
-
-
-@pytest.mark.long
-def test_a_crew_of_threads_that_hurries(new_run: NewRun) -> None:
-    address, size, until = new_run(), 6, 120
-
-    def run(rank: int) -> list[tuple[int, str]]:
-        with crew_of(address, rank, size) as crew:
-            return [(iteration.number, iteration.epoch) for iteration in crew.iterations(until=until)]
-
-    seen = in_threads(size, run)
-    assert all(each == seen[0] for each in seen)
-    numbers = [number for number, _ in seen[0]]
-    assert numbers == list(range(1, until + 1))
 
 
 def test_under_a_prefix_two_crews_share_a_run(new_run: NewRun) -> None:

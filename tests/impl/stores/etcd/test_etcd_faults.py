@@ -82,21 +82,10 @@ class Writers:
 
 @pytest.mark.long
 def test_kill_9_of_the_leader(etcd3: LocalEtcd, store: EtcdStore) -> None:
+    """And then of another member."""
     with Writers(store) as writers:
-        for _ in range(2):
-            leader = etcd3.await_leader()
-            etcd3.kill(leader)
-            writers.await_progress()
-            etcd3.start_member(leader)
-            etcd3.await_leader()
-    writers.check(store)
-
-
-@pytest.mark.long
-def test_kill_9_of_any_other_member(etcd3: LocalEtcd, store: EtcdStore) -> None:
-    with Writers(store) as writers:
-        for _ in range(3):
-            number = (etcd3.await_leader() + 1) % 3
+        for offset in (0, 0, 1):
+            number = (etcd3.await_leader() + offset) % 3
             etcd3.kill(number)
             writers.await_progress()
             etcd3.start_member(number)

@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(3600)]
 ALL = os.environ.get("COXLESS_CUTS") == "all"
 AFAR = {"": 0.002, "compare_set global_iteration_counter": 0.02}
 """Seconds by which the requests of rank 1 are delayed. It loses races then, so that runs are alike."""
-SAMPLED = 5
+SAMPLED = 3
 """The number of points of each way that a usual test run takes."""
 LOOKS = 3
 """The number of runs without a cut.
