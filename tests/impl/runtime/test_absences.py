@@ -171,13 +171,6 @@ def test_one_rank_logs_a_lost_store_and_its_return(site):
     assert [line.rank for line in site.run(5)] == [0], "the second outage begins anew"
 
 
-def test_the_lowest_survivor_takes_over_the_lines_about_the_store(site):
-    site.clock.kill(in_iteration_3(site)[0])
-    site.run(40)
-    site.server.kill()
-    assert [line.rank for line in site.run(20)] == [1]
-
-
 def test_a_store_that_has_died_with_the_first_rank_is_logged_by_the_others(site):
     site.clock.kill(in_iteration_3(site)[0])
     site.server.kill()

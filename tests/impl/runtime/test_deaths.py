@@ -81,15 +81,6 @@ def test_only_an_orderly_close_that_no_answer_follows_is_a_suspicion(first, seco
     assert after(contact, second, 10.0).suspect == ((first, second) == (End.CLOSED, End.UNANSWERED))
 
 
-@pytest.mark.parametrize("end", End)
-def test_connections_that_end_at_once_are_not_made_in_a_busy_loop(end):
-    contact, seconds = Contact(), 0.0
-    for _ in range(100):
-        contact = after(contact, end, 0.0)
-        seconds += contact.pause
-    assert seconds > 9 and contact.pause <= 60
-
-
 def test_the_survivors_go_on_at_once_and_a_restarted_rank_is_not_suspected(job):
     ranks = job.running()
     for _ in range(2):

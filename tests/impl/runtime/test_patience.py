@@ -113,6 +113,9 @@ def test_the_pauses_between_two_checks_double_up_to_the_longest_patience() -> No
         assert {patience.next_pause(4).total_seconds() for _ in range(2000)} == {LONGEST}, "however long it takes"
     patience.begin_pauses()
     assert patience.next_pause(1000).total_seconds() == LONGEST
+    patience.begin_pauses()
+    assert [patience.next_pause(100).total_seconds() for _ in range(3)] == [0.1, 0.2, LONGEST]
+    assert [patience.after_no(size).total_seconds() for size in (1, 30, 900)] == [0.002, 0.03, LONGEST]
 
 
 def two_ranks(clock: Clock) -> tuple[VirtualStore, Any]:

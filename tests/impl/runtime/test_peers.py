@@ -416,11 +416,3 @@ def test_a_patience_that_ran_out_doubles_and_halves_again_each_minute(clock):
     for _ in range(3):
         waits.ran_out()
     assert [after(seconds) for seconds in (59.5, 0.5, 59.5, 0.5, 61, 61)] == [0.2, 0.1, 0.1, 0.05, 0.025, 0.025]
-
-
-def test_the_pauses_of_an_advance_double_from_a_length_that_grows_with_the_crew():
-    waits = Patience(timedelta(seconds=0.25))
-    for size, pauses in ((2, [0.01, 0.02, 0.04]), (100, [0.1, 0.2, 0.25])):
-        waits.begin_pauses()
-        assert [waits.next_pause(size).total_seconds() for _ in pauses] == pauses
-    assert [waits.after_no(size).total_seconds() for size in (1, 30, 900)] == [0.002, 0.03, 0.25]

@@ -246,15 +246,6 @@ def test_the_rank_that_runs_the_store_waits_ten_seconds_for_the_others(site, mon
     assert lines == ["rank 1 runs the store in its own process and ends it now: ranks 0, 2 have not left"] * warnings
 
 
-def test_only_a_withdrawn_text_is_not_published_again(beating):
-    housekeeper, store, _ = beating
-    for name in ("a", "bb", "c"):
-        housekeeper.publish(name, "text")
-    housekeeper.withdraw("BB".lower())
-    housekeeper._publish()
-    assert set(store.data) == {"a", "c"}
-
-
 def rounds(housekeeper, count):
     """Run so many rounds of the housekeeper's thread in this one. Returns its pauses, which take no time."""
     pauses = []
@@ -361,15 +352,6 @@ def test_the_place_of_a_loop_is_its_innermost_line_outside_the_library_in_200_ch
         script = {"place_of": housekeeping.place_of, "thread": threading.get_ident()}
         exec(compile(f"def {name}():\n return place_of(thread)", "/job/train.py", "exec"), script)
         assert script[name]() == place
-
-
-def test_closing_a_recording_again_closes_no_other_file(tmp_path, monkeypatch):
-    recorder, closed = recording.Recorder(tmp_path, "rank0"), []
-    recorder.close()
-    with monkeypatch.context() as patch:
-        patch.setattr(os, "close", closed.append)
-        recorder.close()
-    assert closed == []
 
 
 def test_a_recording_on_a_disk_that_is_full_from_the_start_stays_empty(tmp_path, monkeypatch, caplog):

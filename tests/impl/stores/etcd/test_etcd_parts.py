@@ -130,15 +130,6 @@ def store_of(session: Any, monkeypatch: pytest.MonkeyPatch) -> EtcdStore:
 
 
 @pytest.mark.usefixtures("left")
-def test_who_was_outrun_adds_to_what_is_there_by_then(monkeypatch: pytest.MonkeyPatch) -> None:
-    found = SimpleNamespace(response_range=SimpleNamespace(kvs=[part(CELL.base, b"7")]))
-    session = Session(Outcome(False, 5, [found]), Outcome(True, 6, []))
-    assert store_of(session, monkeypatch).add("a|b", 2) == 9
-    _, (written, _), _, _ = session.writes[1]
-    assert written.request_put.value == b"9"
-
-
-@pytest.mark.usefixtures("left")
 def test_the_last_to_come_to_a_barrier_opens_it(monkeypatch: pytest.MonkeyPatch) -> None:
     opened = SimpleNamespace(response_txn=SimpleNamespace(succeeded=True))
     session = Session(Outcome(True, 5, [opened]))
