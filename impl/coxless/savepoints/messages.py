@@ -15,7 +15,7 @@ import time
 from collections.abc import Sequence
 from enum import StrEnum, auto
 from operator import itemgetter
-from typing import Any, NamedTuple
+from typing import Any
 
 from coxless.launcher.torch_environment import SAVEPOINTS
 from coxless.savepoints.machine import NEVER as NEVER
@@ -32,18 +32,16 @@ TICK, BOUNDARY, STEP, IN_LOOP, READY, SIGNALLED, DUE, RELEASED = range(8)
 """A rank's numbers on the page. It writes its tick, that of its last boundary, its step, whether it is in a tracked
 loop, whether its slots are prepared, and whether it got SIGTERM. The launcher writes the tick from which the rank has
 to ask for a savepoint, and whether SIGTERM may end it. So does a rank whose script has ended."""
-IN_CALL, ABORTED = range(8, 10)
-"""Whether the rank is in an elastic function, and whether the launcher wants it to leave that."""
-IN_TRAINING = 10
+IN_TRAINING = 8
 """Whether the rank has called `track` or a Trainer in this start."""
-PAST_SET_UP = 11
+PAST_SET_UP = 9
 """Whether it has come to its first tracked loop."""
-SAMPLES, WAITED, INSPECTED = range(12, 15)
+SAMPLES, WAITED, INSPECTED = range(10, 13)
 """Its `health.sampler` counts the samples, or writes -1 at its end, and the microseconds of waiting for other ranks.
 The launcher writes whether it wants snapshots."""
-RUNS_AHEAD = 15
+RUNS_AHEAD = 13
 """Whether those waits include the work of the rank's own GPU, so that they tell nothing about its speed."""
-STATUS = itemgetter(TICK, BOUNDARY, STEP, IN_LOOP, READY, SIGNALLED, IN_CALL, IN_TRAINING, PAST_SET_UP)
+STATUS = itemgetter(TICK, BOUNDARY, STEP, IN_LOOP, READY, SIGNALLED, IN_TRAINING, PAST_SET_UP)
 """Reads a row in the order of `lifecycle.events.RankStatus`."""
 _ROW = 128
 _CLOSE_ON_EXEC = 1
@@ -51,17 +49,6 @@ _CLOSE_ON_EXEC = 1
 Message = dict[str, Any]
 _LENGTH = struct.Struct("<Q")
 _CREDENTIALS = struct.Struct("iII")
-
-
-class Elastic(NamedTuple):
-    """What the launcher needs of the options of `coxless.elastic`. Its own flags win."""
-
-    checkpoint: str | None
-    keep: int
-    attempts: int
-    wait: float | None
-    """Seconds."""
-    start_over: bool
 
 
 class Result(StrEnum):

@@ -62,20 +62,11 @@ class Outcome(StrEnum):
     STOPPED = auto()
 
 
-NO_CHECKPOINT = "and there is no checkpoint. Give --checkpoint"
-"""Marks the reason of an `Ending` whose state is lost. It is part of the stored format."""
-
-
 class Ending(NamedTuple):
     """That a job ends."""
 
     outcome: Outcome
     reason: str = ""
-
-    @property
-    def state_lost(self) -> bool:
-        """Whether it ends because no savepoint or checkpoint is left."""
-        return NO_CHECKPOINT in self.reason
 
 
 class Trial(NamedTuple):

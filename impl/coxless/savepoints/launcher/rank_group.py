@@ -11,13 +11,13 @@ from coxless.launcher.rank import Rank
 from coxless.launcher.rank_process import RankProcess, state_of
 from coxless.launcher.terminal.console import Console
 from coxless.savepoints import faults, vitals
-from coxless.savepoints.calls import Unparked
 from coxless.savepoints.launcher.drivers.keeper import Keeper
 from coxless.savepoints.launcher.drivers.out_of_memory import OutOfMemory
 from coxless.savepoints.launcher.lifecycle import effects as do
 from coxless.savepoints.launcher.lifecycle import events as on
 from coxless.savepoints.launcher.lifecycle.state import GroupPhase
-from coxless.savepoints.messages import IN_CALL, TICK, WAITED
+from coxless.savepoints.messages import TICK, WAITED
+from coxless.savepoints.records import Outcome
 from coxless.stores.address import TcpAddress
 
 _READ_PROC_EVERY = 0.5
@@ -35,13 +35,8 @@ class RankGroup:
         console: Console | None = None,
     ) -> None:
         """launch: starts a rank's process. write: adds text to a rank's stream."""
-        self._ranks, self._keeper, self._driver, self._launch, self._write = (
-            list(ranks),
-            keeper,
-            keeper.driver,
-            launch,
-            write,
-        )
+        self._ranks, self._keeper, self._driver = ranks, keeper, keeper.driver
+        self._launch, self._write = launch, write
         self.store: str | None = None
         """The address at which the ranks of a restart meet. The job's store has the keys of the first start."""
         self.reason = ""
@@ -85,7 +80,7 @@ class RankGroup:
         with driver.lock:
             start, processes = driver.start, tuple(map(self._process, range(len(self._ranks))))
             self._keeper.settle_exits(processes)
-            told = tuple(start.raised.items()), start.refusal, start.drilled, start.timeout, start.timeout_is_ours
+            told = tuple(start.raised.items()), start.refusal, start.drilled, start.timeout
             stall = driver.board.get(0, vitals.Kind.HUNG)
             stalled = stall.ranks if stall else ()
             self._out_of_memory.check()
@@ -113,11 +108,10 @@ class RankGroup:
                 printed = faults.DEBUGGER_QUIT
             code, pids = rank.returncode or 0, rank.leftovers()
             return on.Process(code, pids, watchdog or printed, finished, tracked_code=own)
-        pid, parked = rank.process.pid, self._keeper.parked.get(self._keeper.processes[number])
+        pid, waited = rank.process.pid, self._driver.start.rows[number][WAITED]
         stopped, exiting = self._kernel.get(pid, (False, False))
-        parked_since, waited = parked.since if parked else None, self._driver.start.rows[number][WAITED]
         prompt = self._is_at_prompt(number, pid)
-        return on.Process(None, (pid,), watchdog, finished, stopped, exiting, parked_since, waited, prompt, own)
+        return on.Process(None, (pid,), watchdog, finished, stopped, exiting, waited, prompt, own)
 
     def _is_at_prompt(self, number: int, pid: int) -> bool:
         if self._console is None:
@@ -128,12 +122,11 @@ class RankGroup:
         return self._console.is_at_prompt(pid)
 
     def _perform(self, effect: do.ProcessEffect) -> None:
-        keeper = self._keeper
         match effect:
             case do.StartRanks():
                 self._start(effect)
-            case do.Kill(rank, why):
-                self._ranks[rank].end_with_the_others(why)
+            case do.Kill(rank):
+                self._ranks[rank].end_with_the_others("the launcher ends all ranks together")
             case do.DumpStacks(rank, reason) if (process := self._ranks[rank].process) is not None:
                 self._ranks[rank].report_hang(reason)
                 process.signal_main_thread(STACK_SIGNAL)
@@ -143,31 +136,20 @@ class RankGroup:
             case do.Charge(rank):
                 for each in self._driver.dispatch(on.Charged(self._ranks[rank].charge())):
                     self._perform(each)
-            case do.Retire(rank):
-                keeper.unpark(Unparked(), [keeper.processes.pop(rank)])
-                self._ranks.pop(rank).end(Kind.GAVE_UP)
-            case do.Dismiss(result, failed, traceback):
+            case do.EndRanks(result, traceback):
                 self.reason = result.reason
                 if traceback is not None:
                     self._write(traceback[0], "stderr", traceback[1])
-                keeper.unpark(
-                    Unparked(None, result.reason or "it has ended without this rank", failed, result.state_lost)
-                )
-            case do.EndRanks(finished):
                 for each in self._ranks:
-                    each.end(Kind.FINISHED if finished else Kind.GAVE_UP)
+                    each.end(Kind.FINISHED if result.outcome is Outcome.FINISHED else Kind.GAVE_UP)
 
     def _start(self, effect: do.StartRanks) -> None:
-        self.store, start = str(TcpAddress(*effect.rendezvous)), self._driver.start
-        for row, rank in zip(start.rows, self._ranks, strict=True):
-            row[IN_CALL] = rank.process is not None  # so it may be parked again before it has said hello
-        self._keeper.unpark(Unparked(start.number))
+        self.store = str(TcpAddress(*effect.rendezvous))
         try:
             for number, rank in enumerate(self._ranks):
-                if rank.process is None:
-                    if effect.again:
-                        rank.restarts.restarted(time.monotonic(), counts=number == effect.culprit)
-                    rank.ended = None
-                    self._launch(rank.number)
+                if effect.again:
+                    rank.restarts.restarted(time.monotonic(), counts=number == effect.culprit)
+                rank.ended = None
+                self._launch(rank.number)
         except (OSError, RuntimeError, CoxlessError) as error:  # no process or memory is left
             self._driver.dispatch(on.Fatal(f"the ranks cannot be {'re' * effect.again}started: {error}"))

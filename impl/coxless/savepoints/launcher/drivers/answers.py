@@ -56,8 +56,8 @@ class Answers:
     def wait(self, start: Start, done: Callable[[], object], seconds: float | None = None) -> bool:
         """Wait under the lock, in the thread of a rank of this start. Returns False after a timeout."""
         driver = self._driver
-        came = driver.lock.wait_for(lambda: start is not driver.start or start.aborted or done(), seconds)
-        if start is not driver.start or start.aborted:
+        came = driver.lock.wait_for(lambda: start is not driver.start or done(), seconds)
+        if start is not driver.start:
             raise ConnectionAbortedError("its start is over")
         return bool(came)
 
@@ -126,9 +126,8 @@ class Answers:
                 if len(start.running) == len(start.ranks):
                     driver.history.running(driver.state.saved_step)
                     driver.phases.follow(driver.sample())
-            case calls.Timeout(seconds, applied):
+            case calls.Timeout(seconds):
                 start.timeout = max(start.timeout, seconds)
-                start.timeout_is_ours |= not applied
             case calls.Failed(error):
                 start.raised.setdefault(rank, error)
                 driver.wakeup.set()
@@ -151,7 +150,7 @@ class Answers:
 
     def _ask(self, start: Start, rank: int, ask: calls.Ask) -> calls.Grant:
         driver = self._driver
-        driver.dispatch(on.Asked(rank, ask.tick, ask.step, ask.wanted, ask.final, ask.bound))
+        driver.dispatch(on.Asked(rank, ask.tick, ask.step, ask.wanted, ask.final))
         self.wait(start, lambda: rank in driver.grants)
         granted = driver.grants.pop(rank)
         owners = None if ask.plan == self._owners.version else self._owners_of(rank)
@@ -248,7 +247,7 @@ class Answers:
         driver = self._driver
         if isinstance(call, calls.Written):
             failure = self._objection(rank, call) or driver.open_written(rank)
-            event = on.Copied(rank, failure, call.place, call.pause, call.size, call.owed)
+            event = on.Copied(rank, failure, call.place, call.pause, call.size)
         else:
             event = on.Copied(rank, call.reason)
         driver.dispatch(event)

@@ -25,7 +25,6 @@ from coxless.savepoints.machine import Saved
 from coxless.savepoints.records import Part, Past
 from coxless.savepoints.slots import Base, Reader
 from coxless.storage import activity
-from coxless.storage.files import Place
 from coxless.storage.objects import Url
 from coxless.storage.ownership import FolderTakenError, JobEndedError
 
@@ -44,17 +43,13 @@ class Archiver:
     def __init__(self, driver: Driver, wire: Callable[[], Wire]) -> None:
         job, self._driver, self._wire = driver.job, driver, wire
         self.folder: Folder | None = None
-        self.use_folder(job.settings.checkpoint())
+        if (place := job.settings.checkpoint()) is not None:
+            self.folder = Folder(place, job.run_id)
+            self.folder.allow_delayed_writes = job.settings.allow_delayed_writes()
         self._rescue, self._has_rescue = Folder(job.rescue, job.run_id), False
         self._rescue.allow_delayed_writes = True  # a late copy is better than none
         self._discarded: list[Saved] = []
         driver.on_write = self._perform
-
-    def use_folder(self, place: Place | None) -> None:
-        """Set the checkpoint folder, unless `place` is None. Does no I/O."""
-        if place is not None:
-            self.folder = Folder(place, self._driver.job.run_id)
-            self.folder.allow_delayed_writes = self._driver.job.settings.allow_delayed_writes()
 
     @property
     def address(self) -> str:

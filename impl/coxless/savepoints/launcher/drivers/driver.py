@@ -145,8 +145,6 @@ class Driver:
                 self.board.clear()
                 self.start.ranks, self.start.world_size = range(*part), plan.past.size
                 self.start.restarted = plan.pause is not None or (self.job.alone and self.start.number > 0)
-            case do.AbortCalls():
-                self.abort_calls()
             case do.RetireStart():
                 self._retire(effect)
             case do.Committed(saved, at, size, pause):
@@ -168,20 +166,12 @@ class Driver:
                 self.on_write(effect)
         return None
 
-    def abort_calls(self) -> None:
-        """Have the ranks leave their elastic function."""
-        with self.lock:
-            self.start.aborted = True
-            for row in self.start.rows:
-                row[messages.ABORTED] = 1
-            self.lock.notify_all()
-
     def _retire(self, effect: do.RetireStart) -> None:
         ended = self.start
         self.journal("ended")
         for rank, slot in effect.writers:
             self.memory.put(rank, slot, None)
-        self.start = Start.new(ended.number + 1, ended.ranks[: effect.ranks], ended.world_size)
+        self.start = Start.new(ended.number + 1, ended.ranks, ended.world_size)
         self.grants.clear()
         self.board.clear()
         self.meter.reads.clear()

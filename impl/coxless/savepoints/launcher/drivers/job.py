@@ -15,7 +15,6 @@ from coxless.savepoints.launcher.drivers.history import Report
 from coxless.savepoints.launcher.drivers.memory import is_other_disk
 from coxless.savepoints.launcher.lifecycle.events import Config
 from coxless.savepoints.launcher.lifecycle.planning import Limits
-from coxless.savepoints.messages import Elastic
 from coxless.storage.files import Place
 
 if TYPE_CHECKING:  # a job on one machine does not load it
@@ -77,19 +76,16 @@ class Job(NamedTuple):
         """That of the launchers' crew. Raises ValueError for a wrong variable."""
         return self.settings.timing(**_TIMING)
 
-    def config(self, elastic: Elastic | None, folder: Place | None) -> Config:
-        """The flags, with the options of an elastic function. Raises ValueError for a wrong variable."""
+    def config(self, folder: Place | None) -> Config:
+        """The flags. Raises ValueError for a wrong variable."""
         settings, timing = self.settings, self.timing()
-        waits = elastic and elastic.wait, _seconds(settings.duration(REJOIN_TIMEOUT, zero=True)), _REJOIN
+        rejoin = _seconds(settings.duration(REJOIN_TIMEOUT, zero=True))
         limits = Limits(
             self.world_size,
-            settings.min_ranks(1 if elastic else self.world_size, self.world_size)
-            if elastic or not self.alone
-            else self.world_size,
+            self.world_size if self.alone else settings.min_ranks(self.world_size, self.world_size),
             timing.join_timeout.total_seconds(),
-            next(each for each in waits if each is not None),
+            _REJOIN if rejoin is None else rejoin,
             timing.timeout.total_seconds(),
-            elastic is not None and elastic.start_over,
         )
         return Config(
             limits,
@@ -100,7 +96,6 @@ class Job(NamedTuple):
             timing.heartbeat_timeout.total_seconds(),
             _seconds(settings.duration(STALL_TIMEOUT)),
             _seconds(settings.duration(SETUP_TIMEOUT)),
-            elastic and elastic.attempts,
             is_other_disk(self.rescue, folder if isinstance(folder, Path) else None),
             self.line,
             self.entropy,

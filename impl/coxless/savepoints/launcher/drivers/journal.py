@@ -47,10 +47,8 @@ class Journal:
         """Write what the launcher has been told, if that bears on a savepoint."""
         match event if self._record is not None else None:
             case on.Protected(config):
-                self._has_begun, start_over = True, config.limits.start_over
-                self(
-                    "launcher", format=FORMAT, alone=config.alone, checkpoints=config.checkpoints, start_over=start_over
-                )
+                self._has_begun = True
+                self("launcher", format=FORMAT, alone=config.alone, checkpoints=config.checkpoints, start_over=False)
             case on.Copied(rank, failure, place):
                 self("copied", rank=rank, whole=not failure, place=place)
             case on.Decided(decision):

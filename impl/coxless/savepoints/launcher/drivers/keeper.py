@@ -3,36 +3,29 @@
 import logging
 import os
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from coxless.errors import CheckpointError, CoxlessError
-from coxless.runtime.config import CHECKPOINT, Settings
+from coxless.runtime.config import Settings
 from coxless.savepoints import calls
 from coxless.savepoints.entropy import Entropy
-from coxless.savepoints.faults import Raised
 from coxless.savepoints.launcher.drivers.answers import Answers
 from coxless.savepoints.launcher.drivers.archiver import UNSEEDED
 from coxless.savepoints.launcher.drivers.cluster.node import Node
 from coxless.savepoints.launcher.drivers.driver import Driver
 from coxless.savepoints.launcher.drivers.job import Job
-from coxless.savepoints.launcher.drivers.server import Parked, Peer, Reply, Server, Start
+from coxless.savepoints.launcher.drivers.server import Peer, Reply, Server, Start
 from coxless.savepoints.launcher.lifecycle import events as on
 from coxless.savepoints.launcher.lifecycle.effects import Target
 from coxless.savepoints.launcher.lifecycle.planning import reads_remotely
 from coxless.savepoints.launcher.lifecycle.state import Phase
-from coxless.savepoints.messages import BOUNDARY, IN_CALL, RELEASED, STEP, TICK, Elastic
+from coxless.savepoints.messages import BOUNDARY, RELEASED, STEP, TICK
 
 logger = logging.getLogger(__name__)
 
 _OTHER_RANKS = "RANK and WORLD_SIZE are not those of its launcher, as with --sharded, which savepoints do not need"
-_TOO_LATE = (
-    "with --savepoints, or job_info() outside of the elastic function, the launcher needs the checkpoint folder before "
-    "the script runs: give --checkpoint"
-)
 _HOW_TO_SEED = "Or let 'coxless run' start the script itself, or give it --savepoints and keep its PYTHONPATH"
-_STOPPING = calls.Unparked(over="the job is being stopped")
-_LEFT = Raised("CoxlessError", "it has left its elastic function", "a call of its launcher", "", in_collective=False)
 _NO_FINAL_ONE = "no checkpoint has the last weights. Let the script save them"
 
 
@@ -43,13 +36,8 @@ class Keeper:
         self.driver = Driver(job)
         self.protects = False
         """Whether the script is known to keep savepoints."""
-        self.processes = list(range(len(job.ranks)))
-        """Which of the launcher's processes runs each rank of the present start."""
-        self.parked: dict[int, Parked] = {}
-        """By process."""
         self._node, self._lock = Node(self.driver), self.driver.lock
         self._answers = Answers(self.driver, self._node.messenger)
-        self._elastic: Elastic | None = None
         self._told_unseeded = False
         self.server = Server(self._answer)
 
@@ -78,21 +66,21 @@ class Keeper:
         return f"{self.server.name}/{self.start.number}/{process}"
 
     def protect(self, *, started: bool) -> None:
-        """The script keeps savepoints. started: its ranks run already."""
+        """The script keeps savepoints. Only the first call counts. started: its ranks run already."""
         driver, job, folder = self.driver, self.driver.job, self._node.archiver.folder
         with self._lock:
+            if self.protects:
+                return
             try:
-                config = job.config(self._elastic, folder.path if folder else None)
+                config = job.config(folder.path if folder else None)
             except ValueError as error:  # it still joins, so that the other machines learn of it
                 driver.dispatch(on.Fatal(str(error)))
-                config = job._replace(settings=Settings({})).config(self._elastic, folder.path if folder else None)
+                config = job._replace(settings=Settings({})).config(folder.path if folder else None)
             if folder is not None:
                 folder.keep, folder.keep_every = config.keep or folder.keep, config.keep_every
-            is_new = driver.state.ring.phase is Phase.UNPROTECTED
             driver.dispatch(on.Protected(config, started))
-            if is_new:
-                self.protects = True
-                self._node.start()
+            self.protects = True
+            self._node.start()
 
     def settle_exits(self, processes: Sequence[on.Process]) -> None:
         """See `Answers.settle_exits`. Call it before the state machine sees these processes."""
@@ -106,9 +94,9 @@ class Keeper:
         if peer.start is not None:
             return self._answers.answer(peer.start, peer.rank, call)
         with self._lock:
-            if not isinstance(call, calls.Hello | calls.Park) or call.start != str(self.start.number):
+            if not isinstance(call, calls.Hello) or call.start != str(self.start.number):
                 raise ConnectionAbortedError("its start is over")
-            return (self._park(call), ()) if isinstance(call, calls.Park) else self._welcome(peer, call)
+            return self._welcome(peer, call)
 
     def _roll_back(self, call: calls.RollBack) -> calls.RolledBack:
         try:
@@ -121,7 +109,7 @@ class Keeper:
     def _welcome(self, peer: Peer, hello: calls.Hello) -> Reply:
         start, driver, archiver = self.start, self.driver, self._node.archiver
         if (rank := self._rank_of(hello)) is None:
-            if archiver.folder is None or hello.elastic:
+            if archiver.folder is None:
                 return calls.Welcome(_OTHER_RANKS), ()
             driver.dispatch(on.Fatal(f"no checkpoint of this job can be written: {_OTHER_RANKS}"))
             rank = 0
@@ -134,18 +122,13 @@ class Keeper:
             driver.dispatch(on.Fatal(reason))
         start.attached.update(() if hello.only_asks else [rank])
         row = start.rows[rank]
-        row[IN_CALL] |= hello.elastic is not None
-        if hello.elastic and self._elastic is None:
-            self._apply_elastic_options(hello.elastic)
-        elif not self.protects:
-            self.protect(started=True)
+        self.protect(started=True)
         self._answers.wait(start, lambda: driver.state.group.planned and not driver.state.fatal)
         state, job, saved = driver.state, driver.job, driver.state.latest
         if not start.begun:
-            start.begun, start.iteration = True, start.number + state.rounds.ledger.rounds + 1
-            driver.history.resumed_at = state.saved_step
+            start.begun, driver.history.resumed_at = True, state.saved_step
         peer.start, peer.rank = start, rank
-        if not (hello.seeded or hello.only_asks or self._told_unseeded) and (job.entropy or (saved and hello.elastic)):
+        if not (hello.seeded or hello.only_asks or self._told_unseeded) and job.entropy:
             self._told_unseeded = True
             logger.warning("the ranks have not got the job's random seed. %s. %s", UNSEEDED, _HOW_TO_SEED)
         if not hello.only_asks:
@@ -167,46 +150,16 @@ class Keeper:
             resume=saved,
             reads_remotely=state.ring.start is not None and reads_remotely(state.ring.start),
             released=archiver.address if saved is None and archiver.folder and archiver.folder.released else None,
-            store=job.present_store if hello.elastic else "",
-            name=state.ring.name,
-            iteration=start.iteration,
-            archives=archiver.folder is not None,
             checkpoint=str(archiver.folder.path) if archiver.folder else "",
         )
         return welcome, [os.dup(start.page)]
 
     def _rank_of(self, hello: calls.Hello) -> int | None:
-        """Counted from 0 here. A process that has outlived a start still has the variables of that one."""
-        if hello.elastic:
-            fits = str(hello.world_size) in map(str, range(self.driver.job.world_size + 1))
-            return self.processes.index(hello.process) if fits else None
+        """Counted from 0 here."""
         ranks = list(map(str, self.start.ranks))
         return (
             ranks.index(hello.rank) if hello.world_size == str(self.start.world_size) and hello.rank in ranks else None
         )
-
-    def _apply_elastic_options(self, elastic: Elastic) -> None:
-        archiver, self._elastic = self._node.archiver, elastic
-        try:
-            if archiver.folder is None and elastic.checkpoint and self.protects:
-                raise ValueError(_TOO_LATE)
-            if archiver.folder is None:
-                archiver.use_folder(Settings({CHECKPOINT: elastic.checkpoint or ""}).checkpoint())
-        except ValueError as error:
-            self.driver.dispatch(on.Fatal(str(error)))
-        if archiver.folder is not None:
-            archiver.folder.keep = elastic.keep
-        self.protect(started=True)
-
-    def _park(self, call: calls.Park) -> calls.Unparked | None:
-        start, parked = self.start, Parked(call.since)
-        if start.released:
-            return _STOPPING
-        if not start.aborted:
-            start.raised.setdefault(self.processes.index(call.process), _LEFT)
-        self.parked[call.process] = parked
-        self._lock.wait_for(lambda: parked.answer is not None)
-        return parked.answer
 
     # --- In the supervisor's thread
 
@@ -219,13 +172,6 @@ class Keeper:
         """Let the ranks go on that wait at the last savepoint."""
         with self._lock:
             self.start.released = True
-            self.unpark(_STOPPING)
-
-    def unpark(self, answer: calls.Unparked, processes: Iterable[int] | None = None) -> None:
-        """Answer these parked processes, or all."""
-        with self._lock:
-            for process in list(self.parked if processes is None else self.parked.keys() & processes):
-                self.parked.pop(process).answer = answer
             self._lock.notify_all()
 
     def close(self, cancelled: Callable[[], bool], *, finished: bool) -> None:
@@ -237,7 +183,6 @@ class Keeper:
         """
         driver = self.driver
         driver.dispatch(on.Closed())
-        self.unpark(calls.Unparked(over="the launcher has ended"))
         self.server.close()
         while driver.state.ring.phase is not Phase.LEFT:
             time.sleep(0.01)

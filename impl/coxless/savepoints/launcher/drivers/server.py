@@ -56,31 +56,16 @@ class Start:
     """`--drill` has had its first rank killed."""
     timeout: float = 0.0
     """The longest time (s) that a collective of the script may take; 0 if that is not known."""
-    timeout_is_ours: bool = False
-    """Its torch cannot shorten the timeout of a group, so the launcher has to watch the time."""
     released: bool = False
     """No rank has to wait for the launcher any more."""
     refusal: str = ""
     """Why the script cannot train with this number of ranks."""
-    aborted: bool = False
-    """It is over, and the ranks have to leave their elastic function."""
-    iteration: int = 0
-    """It counts the starts and rounds of the launcher, up to this start."""
 
     @classmethod
     def new(cls, number: int, ranks: range, world_size: int) -> Self:
         """A start with a new page, which the caller closes."""
         page = messages.new_page(len(ranks))
         return cls(number, ranks, world_size, page, messages.rows_of(page))
-
-
-@dataclass
-class Parked:
-    """A process that has left its elastic function, and waits for the next start."""
-
-    since: int
-    """See `calls.Park`."""
-    answer: calls.Unparked | None = None
 
 
 @dataclass

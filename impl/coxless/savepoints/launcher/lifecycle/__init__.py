@@ -6,7 +6,7 @@ rank, a *boundary* is the place between two steps, and a *tick* numbers a bounda
 
 The launchers of a job run the protocol as one crew, and each votes for its own ranks. They form a ring, in which each
 keeps a *mirror*, a copy of the savepoint of the machine before it. A single machine has no mirror, and its commits do
-not wait for the store. A *start* is one run of all ranks, from the top of the script or of its elastic function.
+not wait for the store. A *start* is one run of all ranks, from the top of the script.
 
 1. When a savepoint is due, the first launcher sets a *fence*: each rank waits at its next boundary until the highest
    tick of all machines is known. These calls go down a tree, so no launcher makes more than eight at once.

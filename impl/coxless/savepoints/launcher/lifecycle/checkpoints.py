@@ -38,7 +38,7 @@ def is_due(state: Launcher) -> bool:
     if state.rounds.urgent_at < math.inf:  # only if the ranks may not come to the last savepoint
         is_late = state.now - state.rounds.urgent_at >= state.config.grace / 4
         return is_late and not (own.failed or state.rounds.ledger.round or state.rounds.last_taken)
-    return state.now >= own.next_at or (own.reached < own.owed and not own.failed)
+    return state.now >= own.next_at
 
 
 def has(state: Launcher, order: Order) -> bool:
@@ -144,7 +144,6 @@ def ended(state: Launcher, event: WriteEnded, out: Effects) -> Launcher:
     interval = state.config.checkpoint_interval
     return state.with_costs(write=seconds if order.parts else state.costs.write).with_checkpoints(
         complete=own.complete if event.location is None else order.saved,  # else another machine has the last part
-        reached=order.saved.tick,
         failed=False,
         next_at=state.now + min(_REST * seconds, _LONGEST_REST) if interval is None else write.began + interval,
     )

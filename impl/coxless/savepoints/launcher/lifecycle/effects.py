@@ -79,15 +79,9 @@ class BeginStart:
 
 
 @message
-class AbortCalls:
-    """Have the ranks leave their elastic function."""
-
-
-@message
 class RetireStart:
-    """Close the page and the connections of a start, and make a page for so many ranks."""
+    """Close the page and the connections of a start, and make a new page."""
 
-    ranks: int
     writers: tuple[tuple[int, int], ...]
     """The rank and slot of each unfinished copy. A process that has escaped the kill may still write there."""
 
@@ -185,7 +179,7 @@ class Warn:
 
 @message
 class StartRanks:
-    """Start a process for each rank that has none, and unpark the others."""
+    """Start a process for each rank."""
 
     rendezvous: tuple[str, int]
     again: bool
@@ -197,7 +191,6 @@ class Kill:
     """Send SIGKILL to a rank's process group."""
 
     rank: int
-    why: str = "the launcher ends all ranks together"
 
 
 @message
@@ -223,26 +216,12 @@ class Charge:
 
 
 @message
-class Retire:
-    """Go on without this rank."""
-
-    rank: int
-
-
-@message
-class Dismiss:
-    """Tell the parked ranks that the job is over, and print a rank's traceback."""
-
-    result: Ending
-    failed: bool
-    traceback: tuple[int, str] | None
-
-
-@message
 class EndRanks:
     """No rank is started again."""
 
-    finished: bool
+    result: Ending
+    traceback: tuple[int, str] | None
+    """To be printed, with the rank that has raised the error."""
 
 
 # --- By the crew's thread, after `CrewIdle`. One runs at a time, and may block
@@ -354,22 +333,11 @@ class SendFingerprints:
     peer: Machine
 
 
-ProcessEffect = StartRanks | Kill | DumpStacks | Abandon | Charge | Retire | Dismiss | EndRanks
+ProcessEffect = StartRanks | Kill | DumpStacks | Abandon | Charge | EndRanks
 CrewTask = Join | Vote | Send | Pull | SendReport | OpenFolder | SendPlan | CheckFolder | Load | Probe | Listen | Leave
 ControlTask = Send | SendFingerprints
 Effect = (
-    (
-        Granted
-        | AbortCalls
-        | OpenSlots
-        | DetachSlots
-        | Recount
-        | BeginStart
-        | RetireStart
-        | BeginWrite
-        | DiscardBackup
-        | MeasureRoom
-    )
+    (Granted | OpenSlots | DetachSlots | Recount | BeginStart | RetireStart | BeginWrite | DiscardBackup | MeasureRoom)
     | (Committed | NotCommitted | Adopted | TellPlan | TellWrite | TellRescue | Warn)
     | (ProcessEffect | CrewTask | ControlTask)
 )

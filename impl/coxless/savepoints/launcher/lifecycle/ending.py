@@ -126,7 +126,7 @@ def task_ended(state: Launcher, task: CrewTask | None, result: on.TaskResult, ou
     if ring.phase is Phase.RETRYING and verdict is not None:
         if decision.committed or not decision.all_run:
             return _secured(state.with_retries(are_over=True), plan, verdict, out)
-        return _write(state.with_checkpoints(failed=False), plan, ring.view.me._replace(ranks=len(state.ranks)))
+        return _write(state.with_checkpoints(failed=False), plan, ring.view.me)
     if decision.committed or not state.config.checkpoints:
         return _secured(state, plan, decision, out)
     state = state.with_retries(verdict=decision)

@@ -27,8 +27,6 @@ class Config(NamedTuple):
     """The time after which a link counts as cut."""
     stall_timeout: float | None = None
     setup_timeout: float | None = None
-    attempts: int | None = None
-    """Of an elastic function; None without one."""
     backs_up: bool = False
     """The rescue folder is on a disk, and on another one than the checkpoint folder."""
     line: Line = ()
@@ -51,7 +49,6 @@ class RankStatus(NamedTuple):
     in_loop: int = 0
     ready: int = 0
     signalled: int = 0
-    in_call: int = 0
     in_training: int = 0
     past_set_up: int = 0
     attached: bool = False
@@ -70,8 +67,6 @@ class Process(NamedTuple):
     finished: bool = False
     stopped: bool = False
     exiting: bool = False
-    parked: int | None = None
-    """See `calls.Park.since`."""
     waited: int = 0
     """The microseconds that it has spent in collectives. See `messages.WAITED`."""
     at_prompt: bool = False
@@ -124,7 +119,7 @@ class Tick:
 
 @message
 class Protected:
-    """The script is known to keep savepoints. It comes again if an elastic function changes the configuration."""
+    """The script is known to keep savepoints."""
 
     config: Config
     started: bool
@@ -169,7 +164,6 @@ class Polled:
     drilled: bool = False
     timeout: float = 0.0
     """Of the script's collectives; 0 if it is not known."""
-    timeout_is_ours: bool = False
     standby_pending: bool = False
     """A restart has to wait: for the standby, or until the savepoints have left the memory."""
     stalled: tuple[int, ...] = ()
@@ -196,8 +190,6 @@ class Asked:
     """It wants a savepoint here, even if none is due."""
     final: bool = False
     """The training ends here."""
-    bound: tuple[int, float] | None = None
-    """`every=` of an elastic function: a tick that has to be in the folder first, and how long to wait for that."""
 
 
 @message
@@ -209,7 +201,6 @@ class Copied:
     place: str = ""
     pause: float = 0.0
     size: int = 0
-    owed: bool = False
 
 
 @message

@@ -1,7 +1,4 @@
-"""The processes of this machine's ranks. They end and start together, since their process groups cannot lose one.
-
-A rank in an elastic function keeps its process if it leaves the function in time: it is *parked* until the next start.
-"""
+"""The processes of this machine's ranks. They end and start together, since their process groups cannot lose one."""
 
 from collections.abc import Sequence
 
@@ -20,8 +17,6 @@ from coxless.savepoints.records import Failure, Outcome
 
 _TIME_TO_END = 2.0
 """Seconds for the `atexit` handlers of a rank that has raised an error."""
-_TIME_TO_LEAVE = 10.0
-"""Seconds for a rank to leave its elastic function. After that a restart is the shorter wait."""
 _TIME_FOR_STACKS = 0.2
 _FOR_THE_OUTPUT = 0.2
 """Seconds until the last lines of a process that has ended are read."""
@@ -45,16 +40,11 @@ def polled(state: Launcher, event: Polled, out: Effects) -> Launcher:
         return _end(state, event, out)
     if state.group.phase is GroupPhase.DUE:
         return _start(state, event, out)
-    if state.ring.phase is Phase.LEFT and (result := state.end.result) is not None:
-        if state.group.phase is GroupPhase.DOWN:
-            fault = state.group.fault
-            shown = state.starts.blamed and result.outcome is Outcome.FAILED
-            traceback = (state.ring.part.first + fault.rank, fault.traceback) if fault and shown else None
-            out.append(do.Dismiss(result, fault is not None, traceback))
-            state = _enter(state, GroupPhase.CLOSING)
-        if state.group.phase is GroupPhase.CLOSING and all(each.code is not None for each in event.processes):
-            out.append(do.EndRanks(result.outcome is Outcome.FINISHED))
-            state = _enter(state, GroupPhase.OVER)
+    if state.ring.phase is Phase.LEFT and state.group.phase is GroupPhase.DOWN and (result := state.end.result):
+        fault, shown = state.group.fault, state.starts.blamed and result.outcome is Outcome.FAILED
+        traceback = (state.ring.part.first + fault.rank, fault.traceback) if fault and shown else None
+        out.append(do.EndRanks(result, traceback))
+        return _enter(state, GroupPhase.OVER)
     return state
 
 
@@ -174,27 +164,25 @@ def _halt_for(state: Launcher, fault: Fault | None) -> Halt:
 def _begin_end(state: Launcher, fault: Fault | None, event: Polled, out: Effects) -> Launcher:
     state = _enter(control.halt(state, _halt_for(state, fault)), GroupPhase.ENDING)
     state = state.with_group(fault=fault, silent=fault is not None and fault.hung)
-    if is_elastic := state.config.attempts is not None:
-        out.append(do.AbortCalls())
     if fault is None or not fault.hung:
         return state
     if hangs.is_overdue(fault):  # any of these may keep the others waiting
         out += [do.DumpStacks(rank, f"it is still in its {stage}") for rank, stage in hangs.late(state, event).items()]
     elif event.processes[fault.rank].code is None and state.ranks[fault.rank].attached:
-        for rank in () if is_elastic else range(len(state.ranks)):  # or a stopped rank would train on with them
-            state = state if rank == fault.rank else _kill(state, do.Kill(rank), out)
+        for rank in range(len(state.ranks)):  # or a stopped rank would train on with them
+            state = state if rank == fault.rank else _kill(state, rank, out)
         out.append(do.DumpStacks(fault.rank, f"it {fault.reason}"))
     return state.with_group(idle_since=state.group.times[fault.rank].moved_at, since=state.now + _TIME_FOR_STACKS)
 
 
-def _kill(state: Launcher, kill: do.Kill, out: Effects) -> Launcher:
+def _kill(state: Launcher, rank: int, out: Effects) -> Launcher:
     group = state.group
-    if kill.rank in group.killed:
+    if rank in group.killed:
         return state
-    out.append(kill)
+    out.append(do.Kill(rank))
     times = list(group.times)
-    times[kill.rank] = times[kill.rank]._replace(dying_at=min(times[kill.rank].dying_at, state.now))
-    return state.with_group(killed=group.killed | {kill.rank}, times=tuple(times))
+    times[rank] = times[rank]._replace(dying_at=min(times[rank].dying_at, state.now))
+    return state.with_group(killed=group.killed | {rank}, times=tuple(times))
 
 
 def _reap(state: Launcher, event: Polled, out: Effects) -> tuple[Launcher, bool]:
@@ -219,82 +207,53 @@ def _reap(state: Launcher, event: Polled, out: Effects) -> tuple[Launcher, bool]
 
 def _end(state: Launcher, event: Polled, out: Effects) -> Launcher:
     fault, told, settled = state.group.fault, dict(event.raised), True
-    for rank, (status, process) in enumerate(zip(state.ranks, event.processes, strict=True)):
+    for rank, process in enumerate(event.processes):
         is_culprit = fault is not None and fault.lateness < OF_A_COLLECTIVE and rank == fault.rank
-        may_park = not (status.signalled or (fault and is_culprit and fault.hung))
-        if process.code is None and process.parked is not None and may_park:
-            continue
         if process.code is None and rank in told and process.at_prompt and rank not in state.group.killed:
             state, settled = state.with_group(since=state.now), False  # a post-mortem debugger
             continue
-        patience = _TIME_TO_LEAVE if status.in_call and may_park else _TIME_TO_END * (is_culprit and rank in told)
+        patience = _TIME_TO_END * (is_culprit and rank in told)
         if process.code is not None or state.now >= state.group.since + patience:
-            state = _kill(state, do.Kill(rank), out)
+            state = _kill(state, rank, out)
         settled &= rank in state.group.killed
     state, gone = _reap(state, event, out)
     if not (settled and gone):
         return state
     state = state.with_starts(refusal=event.refusal)
     if fault is None:
-        return _down(state, len(state.ranks), out)
-    if (allowed := state.config.attempts) is not None and fault.rank not in state.group.killed:
-        return _attempt_failed(state, fault, allowed, out)
+        return _down(state, out)
     if state.group.drilled or state.group.timed_out_in_pause:  # it uses up no restart
         return charged(state, 0.0, out)
     out.append(do.Charge(fault.rank))
     return _enter(state, GroupPhase.CHARGING)
 
 
-def _failure(state: Launcher, fault: Fault, identity: str, delay: float | None) -> Failure:
+def charged(state: Launcher, delay: float | None, out: Effects) -> Launcher:
+    """The restart policy has answered."""
+    fault = state.group.fault
+    assert fault is not None
     status = state.ranks[fault.rank]
     flag = "--setup-timeout" if hangs.is_overdue(fault) else "--collective-timeout"
-    return Failure(
+    failure = Failure(
         "",
         state.ring.part.first + fault.rank,
         fault.reason[:1000],
-        identity,
+        _identity(fault),
         fault.lateness,
         delay,
         step=max(status.step, state.saved_step),
         boundary=status.boundary if fault.identity else 0,
         advice=f". If it only needs longer there, raise {flag}" * fault.hung,
     )
+    return _down(state.with_starts(failure=failure), out)
 
 
-def _attempt_failed(state: Launcher, fault: Fault, allowed: int, out: Effects) -> Launcher:
-    """A failure in an elastic function has cost no process. The rank raises its error itself at the end."""
-    step = state.ranks[fault.rank].step
-    attempts = (*state.starts.attempts, step)
-    left = allowed - attempts.count(step)
-    if state.config.alone and left <= 0:
-        reason = f"in attempt {attempts.count(step)} after step {step}, rank {fault.rank} {fault.reason}"
-        state = state._replace(fatal=reason)
-    # The plans end a job at the second error with one identity, so only the last two attempts have it.
-    failure = _failure(state, fault, _identity(fault) * (left <= 1 and not state.config.alone), 0.0)
-    state = state.with_starts(attempts=attempts, failure=failure).with_group(fault=fault._replace(traceback=""))
-    return _down(state, len(state.ranks), out)
-
-
-def charged(state: Launcher, delay: float | None, out: Effects) -> Launcher:
-    """The restart policy has answered. An elastic function on one machine can go on without the culprit."""
-    fault, config, ranks = state.group.fault, state.config, len(state.ranks)
-    assert fault is not None
-    shrinks = config.alone and config.attempts is not None
-    if shrinks and delay is None and ranks > config.limits.least:
-        out += [do.Retire(fault.rank), do.Warn(f"the training goes on with {ranks - 1} of {config.limits.full} ranks")]
-        state = _down(state.with_starts(failure=_failure(state, fault, "", 0.0), attempts=()), ranks - 1, out)
-        return state.with_group(fault=None)
-    return _down(state.with_starts(failure=_failure(state, fault, _identity(fault) * (not shrinks), delay)), ranks, out)
-
-
-def _down(state: Launcher, ranks: int, out: Effects) -> Launcher:
-    """No process of the start is left, and the next has so many ranks."""
+def _down(state: Launcher, out: Effects) -> Launcher:
+    """No process of the start is left."""
     group, starts, current = state.group, state.starts, state.rounds.ledger.round
     step, trained = max(each.step for each in state.ranks), all(each.running for each in state.ranks)
     moved_at = max((each.moved_at for each in group.times), default=state.now)
-    out.append(
-        do.RetireStart(ranks, tuple((rank, current.savepoint.slot) for rank in current.writing) if current else ())
-    )
+    out.append(do.RetireStart(tuple((rank, current.savepoint.slot) for rank in current.writing) if current else ()))
     state = state.with_starts(
         steps=step or starts.steps,
         step=max(step, state.saved_step),
@@ -304,36 +263,30 @@ def _down(state: Launcher, ranks: int, out: Effects) -> Launcher:
         was_interrupted=any(each.in_loop for each in state.ranks) if trained else starts.was_interrupted,
         overrun=min(hangs.set_up_limit(state), 1e9) if group.fault and hangs.is_overdue(group.fault) else 0.0,
     )
-    times = (RankTimes(-1, state.now),) * ranks
+    times = (RankTimes(-1, state.now),) * len(state.ranks)
     ended = Group(
         since=state.now, began=state.now, times=times, silent=group.silent, fault=group.fault, drilled=group.drilled
     )
-    return rounds.ranks_ended(state)._replace(ranks=(RankStatus(),) * ranks, group=ended)
+    return rounds.ranks_ended(state)._replace(ranks=(RankStatus(),) * len(times), group=ended)
 
 
 def closed(state: Launcher, out: Effects) -> Launcher:
     """The supervisor has ended all processes."""
-    return _enter(_down(state, len(state.ranks), out), GroupPhase.OVER)
+    return _enter(_down(state, out), GroupPhase.OVER)
 
 
 # --- The next start
 
 
 def _start(state: Launcher, event: Polled, out: Effects) -> Launcher:
-    plan, tick = state.ring.start, state.latest.tick if state.latest else -1
+    plan = state.ring.start
     assert plan is not None
-    for rank, process in enumerate(event.processes):
-        if process.code is None and state.starts.reseeds:
-            state = _kill(state, do.Kill(rank, "only a new process can get the job's random seed"), out)
-        if process.code is None and (process.parked is None or process.parked > tick):
-            state = _kill(state, do.Kill(rank, "only a new process has its objects as they were"), out)
-    state, gone = _reap(state, event, out)
     if state.training.halt is not None or state.fatal or state.starts.broken:
         return _enter(control.halt(state, Halt()), GroupPhase.DOWN)
-    if not gone or event.standby_pending or state.now < state.group.since + plan.delay:
+    if event.standby_pending or state.now < state.group.since + plan.delay:
         return state
     fault, starts = state.group.fault, state.starts
     culprit = fault.rank if fault and starts.blamed and not state.group.drilled else None
     out.append(do.StartRanks((plan.machines[0].address, plan.rendezvous_port), starts.begun > 0, culprit))
     state = state._replace(group=Group(GroupPhase.RUNNING, state.now, state.now, planned=True))
-    return state.with_starts(begun=starts.begun + 1, blamed=False, reseeds=False)
+    return state.with_starts(begun=starts.begun + 1, blamed=False)

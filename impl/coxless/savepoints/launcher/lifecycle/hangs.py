@@ -51,7 +51,7 @@ def observed(state: Launcher, event: Polled) -> Launcher:
         state = state.with_costs(steps=(*state.costs.steps[-2:], now - before[0].moved_at))
     if any(each.signalled for each in state.ranks):
         state = state.with_group(signalled_at=min(state.group.signalled_at, now)).with_rounds(last_wanted=True)
-    if not state.starts.set_up and all(_stage(state, each) != SET_UP for each in state.ranks):
+    if not state.starts.set_up and all(_stage(each) != SET_UP for each in state.ranks):
         state = state.with_starts(set_up=max(now - state.group.began, 1e-3))
     return state
 
@@ -89,14 +89,13 @@ def _evidence(state: Launcher, event: Polled, rank: int, raised: faults.Raised |
         if raised is None and state.starts.was_interrupted and not status.running:
             return seen._replace(raised=faults.NOT_RESUMED)
         return seen
-    hangs, limit = "", state.config.stall_timeout or (event.timeout_is_ours and event.timeout)
+    hangs, limit = "", state.config.stall_timeout
     if now - times.stopped_at > (event.timeout or _STOPPED):
         hangs = f"has been stopped for {now - times.stopped_at:.0f} s"
     elif status.in_loop and limit and now - times.moved_at > limit + _extension(state, event, rank, limit):
         hangs = f"has made no step for {limit:g} s"
     signalled = status.signalled and (rounds.last_is_over(state) or now - state.group.signalled_at > state.config.grace)
-    printed = process.printed if state.config.attempts is None else None  # an elastic function outlives its groups
-    return Evidence(rank, step, None, raised or printed, hangs=hangs, signalled=bool(signalled))
+    return Evidence(rank, step, None, raised or process.printed, hangs=hangs, signalled=bool(signalled))
 
 
 def _extension(state: Launcher, event: Polled, rank: int, limit: float) -> float:
@@ -107,9 +106,9 @@ def _extension(state: Launcher, event: Polled, rank: int, limit: float) -> float
     return _FOR_THE_CULPRIT * in_collective
 
 
-def _stage(state: Launcher, status: RankStatus) -> str:
-    """What a rank has not ended yet. An elastic function has deadlines of its own."""
-    if status.running or (state.config.attempts is not None and (status.attached or status.in_call)):
+def _stage(status: RankStatus) -> str:
+    """What a rank has not ended yet."""
+    if status.running:
         return ""
     return RESUME if status.past_set_up else SET_UP
 
@@ -117,7 +116,7 @@ def _stage(state: Launcher, status: RankStatus) -> str:
 def late(state: Launcher, event: Polled) -> dict[int, str]:
     """The living ranks that do not train yet, each with its stage."""
     alive = (rank for rank, each in enumerate(event.processes) if each.code is None)
-    return {rank: stage for rank in alive if (stage := _stage(state, state.ranks[rank]))}
+    return {rank: stage for rank in alive if (stage := _stage(state.ranks[rank]))}
 
 
 def set_up_limit(state: Launcher) -> float:

@@ -19,7 +19,7 @@ from coxless.savepoints.faults import OF_A_COLLECTIVE
 from coxless.savepoints.interval import FaultHistory
 from coxless.savepoints.launcher.lifecycle.blame import FailureAnalysis, cut_off, judge
 from coxless.savepoints.machine import Saved
-from coxless.savepoints.records import NO_CHECKPOINT, Absence, Action, Ending, Outcome, Part, Past, Placed, Plan, Report
+from coxless.savepoints.records import Absence, Action, Ending, Outcome, Part, Past, Placed, Plan, Report
 
 _AGAIN = 60.0
 """Seconds after which a job that waits says so again."""
@@ -41,8 +41,6 @@ class Limits(NamedTuple):
     """The same for a later one."""
     timeout: float
     """How much longer a job waits that cannot go on."""
-    start_over: bool = False
-    """A job that has lost its savepoint and has no checkpoint begins at step 0, in spite of M3."""
 
 
 class Fallback(NamedTuple):
@@ -290,9 +288,9 @@ def _fall_back(draft: Plan, reports: Sequence[Report], limits: Limits, fallback:
         return _end(draft, reports, Ending(Outcome.FAILED, reason))
     # A job that has begun without a checkpoint needs none now, and may have left parts of one in a hand-over.
     error = fallback.error if lost or not any(each.pause for each in reports) else ""
-    if whole is None and ((lost and not limits.start_over) or error):
+    if whole is None and (lost or error):
         reason = error or (
-            f"{lost}, {NO_CHECKPOINT} with a folder that has one: a job that was "
+            f"{lost}, and there is no checkpoint. Give --checkpoint with a folder that has one: a job that was "
             "stopped or has failed names it in the log of its first machine. Or begin at step 0 with another --run-id"
         )
         return _end(draft, reports, Ending(Outcome.FAILED, reason))

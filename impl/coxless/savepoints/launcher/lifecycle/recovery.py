@@ -4,7 +4,6 @@ from dataclasses import replace
 
 from coxless.launcher.records import Machine
 from coxless.savepoints import machine
-from coxless.savepoints.entropy import needs_restart
 from coxless.savepoints.launcher.lifecycle import checkpoints, commits, control, ending, planning, rounds, tasks
 from coxless.savepoints.launcher.lifecycle import effects as do
 from coxless.savepoints.launcher.lifecycle import events as on
@@ -141,10 +140,6 @@ def _may_report(state: Launcher) -> bool:
     return _are_down(state) or _is_unplanned(state)
 
 
-def _me(state: Launcher) -> Machine:
-    return state.ring.view.me._replace(ranks=len(state.ranks))
-
-
 def _report(state: Launcher) -> Report:
     ring, starts, config, facts = state.ring, state.starts, state.config, state.rounds.facts
     every = f"--savepoint-every {config.every}" if config.every else "no --savepoint-every"
@@ -154,7 +149,7 @@ def _report(state: Launcher) -> Report:
     every += "".join(f", --checkpoint-{name} {value}" for name, value in policy.items() if value is not None)
     fatal = state.fatal or starts.broken * config.alone
     return Report(
-        _me(state),
+        ring.view.me,
         ring.past,
         state.copies,
         f"{size}, {every} and {'a' if config.checkpoints else 'no'} --checkpoint",
@@ -183,7 +178,7 @@ def _report(state: Launcher) -> Report:
 def _plan(state: Launcher, fallback: Fallback | None) -> Launcher:
     reports, limits = state.recovery.reports, state.config.limits
     if state.config.alone:  # no other machine can come
-        limits = limits._replace(full=len(state.ranks), join_timeout=0.0, rejoin_timeout=0.0)
+        limits = limits._replace(join_timeout=0.0, rejoin_timeout=0.0)
     pause = max((each.pause for each in reports if each.pause), default=None)
     if (plan := planning.plan(reports, limits, fallback)) is None:
         past = planning.past_of(reports)
@@ -203,7 +198,7 @@ def _has_to_prove_access(state: Launcher, pause: Pause | None) -> bool:
 
 
 def _prepare(state: Launcher, plan: Plan, out: Effects) -> Launcher:
-    me, saved, pending = _me(state), plan.saved, state.rounds.facts.saved
+    me, saved, pending = state.ring.view.me, plan.saved, state.rounds.facts.saved
     is_pending = saved is not None and pending is not None and saved.number == pending.number
     state = state.with_facts(confirmed=True) if is_pending else rounds.fail(state, rounds.ENDED)
     if is_pending and (plan.uploads or plan.action is Action.END):
@@ -291,12 +286,7 @@ def _adopt(state: Launcher, plan: Plan, me: Machine, out: Effects) -> Launcher:
     parts = plan.kept_by(me)
     if loaded or saved != state.latest:
         out.append(do.Adopted(saved, loaded))
-    if (
-        loaded
-        or saved != state.latest
-        or ledger.ranks != len(state.ranks)
-        or (saved and set(state.parts_of(saved)) != set(parts))
-    ):
+    if loaded or saved != state.latest or (saved and set(state.parts_of(saved)) != set(parts)):
         out.append(do.DetachSlots())
         committed = saved and machine.Savepoint(saved.number, ledger.pinned or 0, saved.tick)
         state = state.with_rounds(ledger=replace(ledger, committed=committed))
@@ -310,8 +300,6 @@ def _begin_start(state: Launcher, plan: Plan, me: Machine, out: Effects) -> Laun
     ring, place = state.ring, plan.machines.index(me)
     part = planning.parts_of(plan.machines)[place]
     out.append(do.BeginStart(plan, part))
-    if ring.start is None:
-        state = state.with_starts(reseeds=needs_restart(state.config.entropy, plan.past.entropy, range(*part)))
     moved = ring.start is None or (part, plan.past.size) != (ring.part, ring.start.past.size)
     state = rounds.begin(state, plan.cause.boundary if plan.cause else 0, moved=moved).with_checkpoints(asked=None)
     state = (

@@ -135,8 +135,6 @@ def copied(state: Launcher, event: Copied) -> Launcher:
         facts = facts._replace(reason=facts.reason or failure)
     else:
         facts = facts._replace(place=event.place, pause=max(facts.pause, event.pause), size=facts.size + event.size)
-    if event.owed:
-        state = state.with_checkpoints(owed=own.ledger.round.savepoint.tick)
     ledger = machine.written(own.ledger, event.rank, whole=not failure)
     return state.with_rounds(ledger=ledger, facts=facts, held=own.held | {event.rank} if facts.last else own.held)
 
@@ -188,11 +186,11 @@ def _serve(state: Launcher, waiter: Waiter, out: Effects) -> Launcher:
             state = state.once("slow permanent", out, do.Warn(text))
         return state.with_rounds(waiting=(*own.waiting, waiter))
     if waiter.admitted is None:
-        if own.fenced_at is not None or _awaits_checkpoint(state, waiter):
+        if own.fenced_at is not None:
             return state.with_rounds(waiting=(*own.waiting, waiter))
         state = state.with_rounds(
             expected=frozenset(each for each in own.expected if each >= tick),
-            fence_wait=max(own.fence_wait, 0.0 if waiter.asked.bound else state.now - waiter.since),
+            fence_wait=max(own.fence_wait, state.now - waiter.since),
         )
         awaited = own.ledger.round is not None and tick == own.ledger.round.savepoint.tick
         if not (waiter.asked.wanted or awaited or tick >= _due(state)):
@@ -248,15 +246,6 @@ def _awaits_permanent(state: Launcher, waiter: Waiter) -> bool:
 
 def _is_queued(state: Launcher, order: Order) -> bool:
     return all(each.order != order for each in state.checkpoints.writes)
-
-
-def _awaits_checkpoint(state: Launcher, waiter: Waiter) -> bool:
-    if waiter.asked.bound is None or state.rounds.urgent_at < math.inf:
-        return False
-    (tick, seconds), current = waiter.asked.bound, state.rounds.ledger.round
-    exists = (current and current.savepoint.tick == tick) or (state.latest and state.latest.tick >= tick)
-    lags = state.checkpoints.reached < tick and not state.checkpoints.failed
-    return bool(exists) and lags and state.now < waiter.since + seconds
 
 
 def _hold(state: Launcher, waiter: Waiter, out: Effects) -> Launcher:
@@ -387,7 +376,7 @@ def begin(state: Launcher, before_error: int, *, moved: bool) -> Launcher:
     own, next_at = state.rounds, state.rounds.next_at
     if not state.config.every:  # after a move, the state has to be in its new layout soon
         next_at = state.now + chosen_interval(state, restarts=True) if state.latest and not moved else 0.0
-    ledger = replace(own.ledger, ranks=len(state.ranks), aborted=-1)
+    ledger = replace(own.ledger, aborted=-1)
     return state._replace(
         rounds=Rounds(ledger, next_at=next_at, before_error=before_error or NEVER, failures=own.failures)
     )

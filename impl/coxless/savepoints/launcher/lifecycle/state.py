@@ -120,8 +120,6 @@ class GroupPhase(Enum):
     ENDING = auto()
     CHARGING = auto()
     """They have ended, and the restart policy is asked."""
-    CLOSING = auto()
-    """The job has ended. The scripts of the ranks that were parked get an error, and may handle it."""
     OVER = auto()
 
 
@@ -187,16 +185,12 @@ class Starts(NamedTuple):
     """How long the first set-up has taken."""
     overrun: float = 0.0
     """The deadline that the set-up of the last start has exceeded."""
-    attempts: tuple[int, ...] = ()
-    """The step of each failure in an elastic function that has cost no process."""
     failure: Failure | None = None
     refusal: str = ""
     broken: str = ""
     """Why this machine can start no rank."""
     blamed: bool = False
     """A plan has named the last start's fault here as the cause."""
-    reseeds: bool = False
-    """The processes from before the first plan have another entropy than the job, so none may stay."""
 
 
 class Phase(Enum):
@@ -362,9 +356,6 @@ class Checkpoints(NamedTuple):
     """The latest one that is known to be whole in the checkpoint folder."""
     written: frozenset[tuple[Target, Saved, Part]] = frozenset()
     next_at: float = 0.0
-    owed: int = -1
-    """A savepoint from this tick on has to be written without a rest."""
-    reached: int = -1
     failed: bool = False
     bare: Order | None = None
     """The last write, until its fingerprints follow."""

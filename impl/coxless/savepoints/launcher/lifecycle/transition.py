@@ -101,8 +101,6 @@ def _apply(state: Launcher, event: on.Event, out: Effects) -> Launcher:
 
 def _protected(state: Launcher, event: on.Protected) -> Launcher:
     state, config = state._replace(config=event.config), event.config
-    if state.ring.phase is not Phase.UNPROTECTED:
-        return state
     if config.alone:  # it has all its machines from the outset, so a fault before the first plan counts
         state = state.with_ring(past=state.ring.past._replace(machines=1, size=config.limits.full)).with_recovery(
             ran=True

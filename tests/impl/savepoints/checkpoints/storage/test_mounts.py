@@ -125,8 +125,9 @@ def test_data_parallel_is_refused_likewise(mounted, monkeypatch, caplog):
 @pytest.mark.parametrize("allowed", ["0", "1"])
 def test_a_launcher_passes_its_flag_to_the_folder_and_never_refuses_a_rescue(mounted, allowed):
     path = mounted()
-    job = SimpleNamespace(settings=Settings({ALLOW: allowed}), run_id="run", rescue=path.with_name("rescue"))
-    (archiver := Archiver(SimpleNamespace(job=job), None)).use_folder(path)
+    settings = Settings({ALLOW: allowed, "COXLESS_CHECKPOINT": str(path)})
+    job = SimpleNamespace(settings=settings, run_id="run", rescue=path.with_name("rescue"))
+    archiver = Archiver(SimpleNamespace(job=job), None)
     archiver._rescue.take()
     with suppress(CheckpointError):
         archiver.folder.take()
@@ -169,13 +170,6 @@ SCRIPTS = {
 for step in coxless.track(model).range(2):
     print("trains")
 """,
-    "decorator": """
-@coxless.elastic(checkpoint=folder)
-def train():
-    for step in coxless.track(model).range(2):
-        print("trains")
-train()
-""",
     "DataParallel": """
 alone = {} if "RANK" in os.environ else {"store": torch.distributed.HashStore(), "rank": 0, "world_size": 1}
 with coxless.join(**alone) as crew:
@@ -188,9 +182,7 @@ with coxless.join(**alone) as crew:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("way", "launcher"), [("savepoints", True), *((way, each) for way in list(SCRIPTS)[1:] for each in (True, False))]
-)
+@pytest.mark.parametrize(("way", "launcher"), [("savepoints", True), ("DataParallel", True), ("DataParallel", False)])
 def test_on_a_real_mount_of_rclone_each_way_in_trains_only_if_the_user_insists(rclone, tmp_path, way, launcher):
     (script := tmp_path / "train.py").write_text(BEGINNING + SCRIPTS[way])
     for insists in (False, True):

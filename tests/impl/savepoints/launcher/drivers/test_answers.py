@@ -10,6 +10,7 @@ from coxless.runtime.config import Settings
 from coxless.savepoints import calls
 from coxless.savepoints.launcher.drivers import answers as answers_module
 from coxless.savepoints.launcher.drivers import keeper as keeper_module
+from coxless.savepoints.launcher.drivers.driver import Driver
 from coxless.savepoints.launcher.drivers.history import Taken
 from coxless.savepoints.launcher.drivers.server import Peer as Caller
 from coxless.savepoints.launcher.drivers.verdicts import Drill
@@ -19,7 +20,7 @@ from coxless.savepoints.launcher.lifecycle.effects import Target
 from coxless.savepoints.launcher.lifecycle.notices import Halt
 from coxless.savepoints.launcher.lifecycle.planning import Limits
 from coxless.savepoints.launcher.lifecycle.state import Phase
-from coxless.savepoints.messages import IN_CALL, PRIVATE, RELEASED, STEP, TICK, Elastic, Result
+from coxless.savepoints.messages import PRIVATE, RELEASED, STEP, TICK, Result
 from coxless.savepoints.vitals import Finding, Kind
 from tests.impl.savepoints.launcher.lifecycle.world import BUG, CLOSED
 from tests.impl.savepoints.launcher.states import (
@@ -31,8 +32,6 @@ from tests.impl.savepoints.launcher.states import (
     training,
     with_round,
 )
-
-ELASTIC = Elastic(None, 5, 3, 9.0, start_over=True)
 
 
 def without_descriptors(reply):
@@ -133,17 +132,20 @@ def test_the_waits_for_a_decision_are_bounded_unless_all_ranks_take_part(clock, 
     assert [clock.seconds_of(ask, 0, calls.GetCommitted(waits)) for waits in (False, True)] == [0, 10]
     assert [clock.seconds_of(ask, rank, calls.GetLast()) for rank in (0, 1)] == [60, 0]
     driver.start.attached = {0, 1}
-    clock.after(999, driver.abort_calls)
+    clock.after(999, Driver.dispatch, driver, on.Closed())
     with pytest.raises(ConnectionAbortedError):
         ask(0, calls.GetLast())
 
 
 def test_a_start_collects_what_its_ranks_say(driver, ask):
     assert [ask(rank, calls.Running()) and driver.history.has_trained for rank in (0, 1)] == [False, True]
-    assert [
-        ask(0, calls.Timeout(*each)) and driver.start.timeout_is_ours for each in ((9, True), (5, False), (5, True))
-    ] == [0, 1, 1]
-    for call in (calls.Failed(BUG), calls.Failed(CLOSED), calls.Finished()):
+    for call in (
+        calls.Timeout(9, True),
+        calls.Timeout(5, True),
+        calls.Failed(BUG),
+        calls.Failed(CLOSED),
+        calls.Finished(),
+    ):
         ask(1, call)
     assert (driver.start.timeout, driver.start.raised, driver.start.finished) == (9, {1: BUG}, {1})
 
@@ -182,11 +184,10 @@ def connect(keeper):
 
 
 def hello(**fields):
-    return replace(calls.Hello("13", 1, "7", "8", False, None), **fields)
+    return replace(calls.Hello("13", 1, "7", "8", False), **fields)
 
 
 def test_a_rank_is_welcomed_with_its_place_and_the_savepoint_to_resume(driver, connect, events):
-    driver.state = driver.state.with_rounds(ledger=replace(driver.state.rounds.ledger, rounds=6))
     connect(hello(only_asks=True))
     assert not driver.start.attached and driver.start.rows[1][STEP] == 0 and events[0].started
     assert connect(hello()) == calls.Welcome(
@@ -198,9 +199,6 @@ def test_a_rank_is_welcomed_with_its_place_and_the_savepoint_to_resume(driver, c
         launch="job",
         began=driver.start.began,
         resume=SAVED,
-        name="start 5",
-        iteration=20,
-        archives=True,
         checkpoint=str(driver.job.settings.checkpoint()),
     )
     assert (
@@ -225,36 +223,20 @@ def test_a_process_of_another_start_or_layout_and_a_second_one_are_refused(conne
         assert reason in events[0].reason
 
 
-def test_an_elastic_function_sets_the_limits_and_may_come_from_a_smaller_start(driver, connect, events):
-    driver.job = driver.job._replace(world_size=9)
-    assert [bool(connect(hello(elastic=ELASTIC, world_size=str(n))).refusal) for n in (2, 9, 10)] == [
-        False,
-        False,
-        True,
-    ]
-    assert (events[0].config.limits, events[0].config.attempts) == (Limits(9, 1, 300, 9, 600, True), 3)
-    assert driver.job.config(None, None).limits == Limits(9, 9, 300, 60, 600) and driver.start.rows[1][IN_CALL] == 1
-
-
 def test_ranks_without_the_seed_of_the_job_are_named_once(driver, connect, caplog):
     driver.job = driver.job._replace(entropy=((0, "seed"),))
     assert [connect(each) and len(caplog.messages) for each in (hello(seeded=True), hello(), hello())] == [0, 1, 1]
 
 
-def test_a_parked_process_waits_for_its_own_answer_or_a_stop(clock, driver, keeper, connect):
-    first, second = (clock.spawn(connect, calls.Park("13", process, 0)) for process in range(2))
-    clock.sleep(1)
-    keeper.unpark(calls.Unparked(14), [1, 2])
-    clock.sleep(1)
-    assert (first, second, list(driver.start.raised)) == ([], [calls.Unparked(14)], [0, 1])
+def test_a_rank_waits_at_the_last_savepoint_until_a_stop_releases_it(clock, driver, keeper, ask):
+    driver.state = driver.state.with_rounds(held=frozenset({1}))
+    answered = clock.spawn(ask, 1, calls.NotWritten("why"))
+    clock.sleep(99)
+    assert not answered
     keeper.resume_ranks()
     keeper.allow_sigterm()
     clock.sleep(1)
-    assert (
-        first == [connect(calls.Park("13", 1, 0))]
-        and "stopped" in first[0].over
-        and driver.start.rows[1][RELEASED] == 1
-    )
+    assert answered == [calls.Done()] and driver.start.rows[1][RELEASED] == 1
 
 
 def test_the_end_of_a_launcher_names_the_steps_that_are_not_saved(driver, keeper, caplog, monkeypatch):
@@ -284,6 +266,8 @@ def test_the_end_of_a_launcher_names_the_steps_that_are_not_saved(driver, keeper
     assert "nothing is saved" in warning(0, None) and warning(400, finished=True) == ""
 
 
-def test_on_one_machine_only_an_elastic_function_goes_on_with_fewer_ranks(job):
-    alone = job._replace(ranks=range(8), settings=Settings({"COXLESS_MIN_RANKS": "3"}))
-    assert [alone.config(each, None).limits.least for each in (ELASTIC, None)] == [3, 8]
+def test_only_a_job_on_several_machines_goes_on_with_fewer_ranks(job):
+    assert job.config(None).limits == Limits(8, 8, 300, 60, 600)
+    job = job._replace(settings=Settings({"COXLESS_MIN_RANKS": "3", "COXLESS_REJOIN_TIMEOUT": "0"}))
+    assert job.config(None).limits == Limits(8, 3, 300, 0, 600)
+    assert job._replace(ranks=range(8)).config(None).limits.least == 8

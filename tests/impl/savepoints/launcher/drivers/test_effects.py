@@ -20,7 +20,7 @@ from coxless.savepoints.launcher.lifecycle.effects import Order, Target
 from coxless.savepoints.launcher.lifecycle.planning import Fallback
 from coxless.savepoints.launcher.lifecycle.state import Write
 from coxless.savepoints.machine import NEVER
-from coxless.savepoints.messages import ABORTED, DUE, STEP
+from coxless.savepoints.messages import DUE, STEP
 from coxless.savepoints.records import (
     Part,
     Past,
@@ -67,10 +67,11 @@ def test_only_ranks_at_the_step_of_a_savepoint_are_recounted(driver, perform):
 
 def test_a_new_start_shares_no_page_and_no_unfinished_slot_with_the_old_one(driver, perform):
     old, slots = driver.start, [driver.memory.reserve(rank, 1, 9) for rank in range(2)]
-    perform(do.Granted(0, 5, 0.0), do.AbortCalls(), do.RetireStart(2, ((1, 1),)), do.RetireStart(2, ()))
+    perform(do.Granted(0, 5, 0.0), do.RetireStart(((1, 1),)), do.RetireStart(()))
     assert (driver.start.number, driver.start.ranks, driver.grants) == (2, range(6, 8), {})
     assert [driver.memory.get(rank, 1) for rank in range(2)] == [slots[0], None]
-    assert (old.rows[0][ABORTED], driver.start.rows[0][ABORTED], driver.start.rows[0][DUE]) == (1, 0, NEVER)
+    old.rows[0][STEP] = 5
+    assert (driver.start.rows[0][STEP], driver.start.rows[0][DUE]) == (0, NEVER)
 
 
 def test_all_machines_agree_whether_the_job_was_restarted(driver, perform):

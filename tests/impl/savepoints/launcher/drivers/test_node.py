@@ -104,7 +104,7 @@ def test_the_folder_gets_the_fence_and_its_loss_ends_the_job(clock, driver, node
     folder.path.mkdir()
     write_owner(folder.path, Owner("other"))
     node.start()
-    assert folder.fence == driver.job.failover.voter.fence and driver.job.failover.voter.witness.latest() is None
+    assert folder.fence == driver.job.failover.voter.fence
     clock.sleep(0.5)
     node.perform(do.Send("", notices.Poll(), MACHINES[1]))
     assert "has taken over" in next(each.reason for each in events if isinstance(each, on.Fatal))

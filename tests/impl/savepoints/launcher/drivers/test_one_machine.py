@@ -19,18 +19,17 @@ from coxless.savepoints.launcher.drivers import driver as driver_module
 from coxless.savepoints.launcher.drivers import keeper as keeper_module
 from coxless.savepoints.launcher.drivers.cluster import alone
 from coxless.savepoints.launcher.drivers.server import Peer as Caller
-from coxless.savepoints.messages import Elastic
 from tests.impl.savepoints.handmade_slots import fill
 
 
 class Launch:
-    def __init__(self, job, clock, elastic=None, **fields):
+    def __init__(self, job, clock, **fields):
         self.lines, self._clock = [], clock
         self.keeper = keeper_module.Keeper(
             job._replace(ranks=range(1), world_size=1, record=lambda kind, **line: self.lines.append(line), **fields)
         )
         self._answer = partial(keeper_module.Server.call_args.args[0], Caller())
-        self.welcome = self.ask(calls.Hello("0", 0, "0", "1", False, elastic, seeded=True))
+        self.welcome = self.ask(calls.Hello("0", 0, "0", "1", False, seeded=True))
 
     def ask(self, call):
         answer, descriptors = self._answer(call)
@@ -85,11 +84,11 @@ def test_the_journal_has_the_life_of_a_savepoint_in_its_order(launch):
     assert all(each.get("whole", True) and each.get("complete", True) for each in own.lines)
 
 
-def test_without_a_folder_the_state_is_rescued_and_an_elastic_function_resumes_it(job, launch):
+def test_without_a_folder_the_state_is_rescued_and_a_launch_with_that_folder_resumes_it(job, launch):
     with closing(launch(settings=Settings({}))) as first:
         first.save(5)
         first.save(6)
-    with closing(launch(Elastic(str(job.rescue), 3, 3, None, False), settings=Settings({}))) as second:
+    with closing(launch(settings=Settings({"COXLESS_CHECKPOINT": str(job.rescue)}))) as second:
         assert first.keeper.rescued and second.resumed() == 6
 
 

@@ -37,7 +37,7 @@ def restart(driver, events, monkeypatch):
 
     def end(new_kills, fault=KILLED, phase=GroupPhase.DUE):
         kills.return_value += new_kills
-        driver._retire(do.RetireStart(2, ()))
+        driver._retire(do.RetireStart(()))
         driver.state = driver.state.with_group(fault=fault, phase=phase)
         watch.check()
         while watch.delays_restart():

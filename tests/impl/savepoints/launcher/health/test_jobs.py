@@ -14,7 +14,6 @@ from coxless.savepoints.launcher.drivers.health import monitor, stalls, straggle
 from tests.impl.cli.test_savepoints import fits
 from tests.impl.savepoints.jobs import Job, real_jobs
 from tests.impl.savepoints.launcher.machines.conftest import machines  # noqa: F401
-from tests.project.tiers.older_torch.marks import needs_elastic
 from tests.project.tiers.polling import until
 
 pytestmark = real_jobs
@@ -51,10 +50,7 @@ def status_with(address, words):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "layout",
-    ["ddp", "fsdp", "islands", pytest.param("elastic", marks=needs_elastic)],
-)
+@pytest.mark.parametrize("layout", ["ddp", "fsdp", "islands"])
 def test_a_rank_that_hangs_or_is_slow_is_named_and_not_restarted(layout, impatient, tmp_path, caplog):
     job = Job("sick.py", 4 if layout == "islands" else 2, tmp_path, LAYOUT=layout, PACE=0.05)
     with running(job):

@@ -60,7 +60,7 @@ def test_a_bug_ends_the_job_with_one_traceback_and_the_step_before_it_and_blames
     job = raise_at(Job(machines, every=3, least=1), 5, lambda _, rank: rank in ranks).to_the_end()
     assert (len(job[0].starts), job.rescued) == (starts, [5])
     assert all("bad batch" in each.result.reason and not each.state.end.vacates for each in job)
-    assert [shown for each in job if (shown := each.effects(do.Dismiss)[0].traceback)] == [(min(ranks), BUG.traceback)]
+    assert [shown for each in job if (shown := each.effects(do.EndRanks)[0].traceback)] == [(min(ranks), BUG.traceback)]
 
 
 def test_a_machine_on_which_any_rank_fails_is_left_out():
@@ -150,7 +150,6 @@ def test_a_fatal_error_and_a_refusal_end_the_job():
     ("given", "polled", "stopped", "reason"),
     [
         ({"stall_timeout": 4.0}, {}, False, "has made no step for 4 s"),
-        ({}, {"timeout": 4.0, "timeout_is_ours": True}, False, "has made no step for 4 s"),
         ({}, {"timeout": 4.0}, True, "has been stopped for 4 s"),
     ],
 )
@@ -374,28 +373,3 @@ def test_a_start_ends_if_a_link_stays_cut_or_a_machine_answers_no_notice():
     cut[0].dispatch(on.LinkProbed(cut[0].state.ring.name, 1.0))
     deaf[1].deaf = True
     assert [len(each[0].starts) for each in (cut.run(1), deaf.run(15))] == [2, 1] and len(deaf.run(10)[0].starts) == 2
-
-
-# --- Elastic functions
-
-
-def test_an_elastic_function_keeps_its_processes_for_its_attempts():
-    job = raise_at(Job(ranks=2, every=100, attempts=3), 2, lambda _, rank: rank == 1)
-    job[0].copy_failure = "no savepoint passes the error"
-    assert "in attempt 3 after step 2, rank 1" in job.to_the_end()[0].result.reason
-    assert (job[0].effects(do.Kill), job[0].effects(do.EndRanks)) == ([], []), "the scripts may handle the error"
-
-
-def test_a_parked_process_is_replaced_if_the_savepoint_does_not_take_it_back():
-    job = Job(every=3, attempts=3, parks_since=4).to_step(5)
-    job[0].ranks[0].raised = BUG
-    assert ["only a new process" in each.why for each in restarted(job)[0].effects(do.Kill)] == [True]
-
-
-def test_an_elastic_function_goes_on_without_a_rank_that_has_no_restart_left():
-    job = Job(ranks=3, least=2, every=3, attempts=3, restarts=0).to_step(4)
-    job[0].ranks[1].kill()
-    job[0].ranks[0].hangs = True
-    assert restarted(job)[0].starts[1] == (3, 2) and job[0].times(do.Kill)[1] - job[0].times(do.Kill)[0] == 10.0
-    job.to_step(7)[0].ranks[0].kill()
-    assert job.to_the_end(within=20).rescued == [6] and len(job[0].effects(do.Retire)) == 1

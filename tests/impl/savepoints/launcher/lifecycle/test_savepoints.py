@@ -180,7 +180,7 @@ def test_a_job_that_finishes_writes_its_last_step_however_slow_the_write_and_the
     job = Job(machines, steps=10, upload=100.0, mirror=mirror, room=room, tick=1.0).to_the_end()
     assert (job.checkpoints, {each.result.outcome for each in job}) == ([10], {Outcome.FINISHED})
     assert job.now < 120 + mirror, "it waits neither for the older write nor for the last mirror"
-    assert job[0].commits[-1] == 10 and job[0].effects(do.EndRanks) == [do.EndRanks(finished=True)]
+    assert job[0].commits[-1] == 10 and job[0].effects(do.EndRanks) == [do.EndRanks(job[0].result, None)]
 
 
 def test_the_last_step_is_written_even_if_it_cannot_be_mirrored():

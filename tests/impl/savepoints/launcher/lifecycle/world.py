@@ -50,7 +50,7 @@ class Rank:
 
     @property
     def lives(self):
-        return self.process.code is None and self.process.parked is None
+        return self.process.code is None
 
 
 class Host:
@@ -126,11 +126,6 @@ class Host:
                 self.ranks[rank].kill()
             case do.Abandon(rank):
                 self.ranks[rank].kill()
-            case do.AbortCalls():
-                for each in self.ranks:
-                    each.become(parked=None if each.hangs else job.parks_since)
-            case do.Retire(rank):
-                del self.ranks[rank], self.restarts[rank]
             case do.RetireStart():
                 for each in self.ranks:
                     each.status, each.raised = on.RankStatus(), None
@@ -250,9 +245,7 @@ class Host:
                     now >= rank.began + self.set_up + self.resume,
                     saved[1:3] if saved else (0, self.skew),
                 )
-                rank.status = on.RankStatus(
-                    tick, tick, step, runs, 1, 0, bool(self.job.config.attempts), 1, 1, True, runs
-                )
+                rank.status = on.RankStatus(tick, tick, step, runs, 1, 0, 1, 1, True, runs)
 
 
 def _whole(folder):
@@ -263,7 +256,7 @@ class Job:
     """Its ranks step in lockstep. Times are seconds, and the other arguments are those of `Config`."""
 
     step_time, pause, set_up, mirror, load, backoff = 1.0, 0.01, 1.0, 0.0, 0.0, 0.0
-    size, room, restarts, steps, parks_since, tick = 1000, math.inf, 3, math.inf, -1, 0.25
+    size, room, restarts, steps, tick = 1000, math.inf, 3, math.inf, 0.25
     pulls_fail, full = False, ()
 
     def __init__(self, machines=1, *, ranks=1, least=None, upload=None, **given):

@@ -25,18 +25,6 @@ def test_a_record_comes_back_with_its_types():
 
 
 @pytest.mark.parametrize(
-    ("reason", "state_lost"),
-    [
-        ("the savepoint of step 4 was lost with all machines, and there is no checkpoint. Give --checkpoint", True),
-        ("rank 1 raised ValueError: the batch was lost with its worker", False),
-    ],
-)
-def test_an_ending_is_read_and_written_as_release_0_4_does(reason, state_lost):
-    ending = decoded(Ending, text := f'["failed", "{reason}"]')
-    assert (json.dumps(ending), ending.state_lost) == (text, state_lost)
-
-
-@pytest.mark.parametrize(
     "text",
     ["", "{}", "[" * 100_000, TEXT[:-1] + ",1]", TEXT.replace("failed", "won"), TEXT.replace("[0, 2]", '[0, "2"]')],
     ids=["empty", "object", "deep", "another field", "unknown outcome", "text for a number"],

@@ -74,7 +74,7 @@ class SteppedLauncher:
         vars(self.driver.memory)["free"] = lambda: _FREE_MEMORY
         self.node = _SteppedNode(self.driver)
         vars(self.node.archiver)["spawn"] = lambda write, work: self.writes.update({write.number: work})
-        self.dispatch(on.Protected(job.config(None, folder)._replace(grace=_LONGEST_WAIT), started=False))
+        self.dispatch(on.Protected(job.config(folder)._replace(grace=_LONGEST_WAIT), started=False))
         self.task(do.Join)
         wire = self.node.messenger.wire = crew.network.listen(LOOPBACK, self.node.messenger.answer, math.inf)
         self.member = SteppedMember(crew, Machine(name, who, 1, name, LOOPBACK, port=wire.port, secret=wire.secret))

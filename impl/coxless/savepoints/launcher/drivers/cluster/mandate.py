@@ -71,14 +71,11 @@ class Mandate:
         state, failover = self._launcher.state, self._failover
         has_trained, limits = state.ring.start is not None, state.config.limits
         owner = state.ring.past.job * (has_trained and failover.voter.witness is not None)
-        roster, has_state = (
-            self._roster._replace(least=limits.least, owner=owner),
-            has_trained and not limits.start_over,
-        )
+        roster = self._roster._replace(least=limits.least, owner=owner)
         had_trained, failover.has_trained = failover.has_trained, has_trained
         before, failover.job_view = (
             failover.job_view,
-            JobView(roster, self._nonces, self._server, state.ring.past.identity, has_state),
+            JobView(roster, self._nonces, self._server, state.ring.past.identity, has_trained),
         )
         is_news = has_trained != had_trained  # until the store has it, a launcher of an earlier job calls this one
         if is_news or before is None or (before.roster.digest, before.roster.owner) != (roster.digest, owner):

@@ -119,8 +119,7 @@ class Membership:
             if mandate := self._mandate:
                 self._retried(lambda: self._driver.ask(partial(mandate.introduce, nonce=self._driver.state.nonce)))
             self._vote_in_term(Vote(ok=False))
-            # With an elastic function, a new launcher has to learn the options from its own ranks.
-            self.crew.publish(SCRIPT, job.script if launcher.state.config.attempts is None else "")
+            self.crew.publish(SCRIPT, job.script)
             self._opened, self._told_progress = opened.pop_all(), False
 
     @property

@@ -15,7 +15,6 @@ import xxhash
 from coxless._internal.threads import ThreadFailure
 from coxless.errors import CheckpointError, CorruptStateError, CoxlessError, SupersededError
 from coxless.launcher import peers
-from coxless.launcher.failover.witness import Witness
 from coxless.launcher.records import Machine
 from coxless.launcher.wire import Wire
 from coxless.protocol.text import printable
@@ -107,8 +106,8 @@ class Node:
         """Take part until the launcher has left."""
         if (folder := self.archiver.folder) is not None:
             self._lease = Leaseholder(self._driver, folder)
-            if (failover := self._driver.job.failover) is not None:  # an elastic function may only now have named it
-                failover.voter.witness, folder.fence = Witness(folder.path), failover.voter.fence
+            if (failover := self._driver.job.failover) is not None:
+                folder.fence = failover.voter.fence
         threads = {"commits": self._run, "notices": self.messenger.run}
         if not self._driver.job.alone:
             threads |= {"link": self.messenger.watch_link, "files": self.messenger.spread_notes}

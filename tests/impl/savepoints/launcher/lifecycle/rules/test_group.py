@@ -13,15 +13,12 @@ from coxless.savepoints.records import Ending, Failure, Outcome, Past, Trial
 from tests.impl.savepoints.launcher.lifecycle.world import BUG, CLOSED, TIMED_OUT
 from tests.impl.savepoints.launcher.states import (
     ALIVE,
-    SAVED,
-    TRAINS,
     after,
     begins_after,
     effects,
     later,
     plan_of,
     training,
-    with_ranks,
     with_round,
 )
 
@@ -90,12 +87,10 @@ def test_a_hung_rank_prints_its_stacks_before_it_is_killed():
     assert begins_after(0.2, state, lambda it: do.Kill(1) in effects(group.polled, it, POLLED))
 
 
-def test_only_the_culprit_and_elastic_functions_get_time_to_end():
+def test_only_the_culprit_gets_time_to_end():
     assert effects(group.polled, ending(), raised(BUG)) == [do.Kill(0)]
     assert effects(group.polled, ending(FAULT._replace(lateness=OF_A_COLLECTIVE)), raised(BUG))[1] == do.Kill(1)
     assert begins_after(2, ending(), lambda it: do.Kill(1) in effects(group.polled, it, raised(BUG)))
-    in_call = with_ranks(ending(), 0, in_call=1)
-    assert begins_after(10, in_call, lambda it: do.Kill(0) in effects(group.polled, it, POLLED))
 
 
 def test_a_process_that_survives_sigkill_is_named_and_then_abandoned():
@@ -117,44 +112,18 @@ def test_a_failure_is_reported_with_its_rank_in_the_job_and_a_drill_costs_no_res
     assert hung.failure.advice.endswith("--setup-timeout") and hung.overrun == 9
 
 
-def test_an_elastic_function_has_its_attempts_at_each_step():
-    def failed(before, **config):
-        state = ending(attempts=5, **config).with_starts(attempts=(3, *[450] * before))
-        return after(group.polled, state, on.Polled((ALIVE._replace(parked=0),) * 2))
-
-    assert [bool(failed(n).starts.failure.identity) for n in range(5)] == [False, False, False, True, True]
-    assert [bool(failed(n, alone=True).fatal) for n in range(6)] == [False] * 4 + [True] * 2
-    assert failed(0).starts.failure.delay == 0 and not failed(4).fatal
-
-
-def test_an_elastic_function_on_one_machine_goes_on_without_a_rank_down_to_its_minimum():
-    state = ending(attempts=3, alone=True)._replace(ranks=(TRAINS,) * 6)
-    assert effects(group.charged, state, None) == [
-        do.Retire(1),
-        do.Warn("the training goes on with 5 of 8 ranks"),
-        do.RetireStart(5, ()),
-    ]
-    assert after(group.charged, state, None).starts.failure.delay == 0
-    assert effects(group.charged, state._replace(ranks=(TRAINS,) * 4), None) == [do.RetireStart(4, ())]
-
-
-def test_the_next_start_keeps_its_backoff_and_only_processes_that_can_roll_back():
+def test_the_next_start_keeps_its_backoff():
     plan = plan_of(delay=6.0, rendezvous_port=99)
     state = ending().with_group(phase=GroupPhase.DUE).with_ring(start=plan).with_starts(begun=3, blamed=True)
     assert begins_after(6, state, lambda it: effects(group.polled, it, GONE))
     assert effects(group.polled, later(state, 6), GONE) == [do.StartRanks(("127.0.0.1", 99), True, 1)]
-    starts = after(group.polled, later(state.with_starts(reseeds=True), 6), GONE).starts
-    assert (starts.begun, starts.blamed, starts.reseeds) == (4, False, False)
+    starts = after(group.polled, later(state, 6), GONE).starts
+    assert (starts.begun, starts.blamed) == (4, False)
     assert [effects(group.polled, later(state, 6).with_starts(begun=n), GONE)[0].again for n in (0, 1)] == [False, True]
-    for latest, tick in ((SAVED, 1400), (None, -1)):
-        parked = on.Polled((ALIVE._replace(parked=tick), ALIVE._replace(parked=tick + 1)))
-        assert [each.rank for each in effects(group.polled, state._replace(latest=latest), parked)] == [1]
 
 
 def test_only_a_failed_job_shows_the_traceback_of_its_culprit():
     state = ending().with_group(phase=GroupPhase.DOWN).with_ring(phase=Phase.LEFT).with_starts(blamed=True)
     for outcome, shown in ((Outcome.FAILED, (7, "its traceback")), (Outcome.STOPPED, None), (Outcome.FINISHED, None)):
-        assert effects(group.polled, state.with_end(result=Ending(outcome)), GONE) == [
-            do.Dismiss(Ending(outcome), True, shown),
-            do.EndRanks(outcome is Outcome.FINISHED),
-        ]
+        result = Ending(outcome)
+        assert effects(group.polled, state.with_end(result=result), GONE) == [do.EndRanks(result, shown)]

@@ -93,10 +93,9 @@ def test_failed_rounds_back_off_and_warn_now_and_then():
 
 def test_a_round_has_the_bytes_of_all_ranks_and_the_pause_of_the_slowest():
     state = with_round(training(), [], [0, 1], last=True)
-    for copied in (on.Copied(0, "", "loop", 0.5, 300), on.Copied(1, "", "loop", 0.25, 500, owed=True)):
+    for copied in (on.Copied(0, "", "loop", 0.5, 300), on.Copied(1, "", "loop", 0.25, 500)):
         state = rounds.copied(state, copied)
     assert (state.rounds.facts.size, state.rounds.facts.pause, state.rounds.held) == (800, 0.5, {0, 1})
-    assert state.checkpoints.owed == 1500
     states = (after(rounds.settle, state.with_ring(name=str(start))) for start in range(20))
     assert max(each.rounds.facts.saved.number for each in states).bit_length() == 52  # 13 hex digits in a file name
 
@@ -135,17 +134,6 @@ def test_a_rank_waits_for_its_slot_once_and_longer_for_the_final_savepoint():
     assert not grants(later(asking(state.with_facts(stage=Stage.MATCHED), final=True), 999))
     urgent = asking(state.with_rounds(urgent_at=1000.0))
     assert begins_after(1, urgent, lambda it: after(rounds.settle, it).rounds.facts.reason)
-
-
-def test_a_rank_waits_for_the_checkpoint_that_bounds_its_loss_only_if_that_can_come():
-    assert begins_after(7, asking(training(), bound=(1400, 7.0)), grants)
-    assert asking(training(), bound=(1399, 7.0)).rounds.waiting
-    assert not asking(training(), bound=(1401, 7.0)).rounds.waiting
-    open_round = [asking(with_round(training()), bound=(tick, 7.0)) for tick in (1499, 1500, 1501)]
-    assert [each.rounds.waiting[0].admitted for each in open_round] == [1000, None, 1000]
-    for fields in ({"reached": 1400}, {"reached": 1401}, {"failed": True}):
-        assert not asking(training().with_checkpoints(**fields), bound=(1400, 7.0)).rounds.waiting
-    assert not asking(training().with_rounds(urgent_at=999.0), bound=(1400, 7.0)).rounds.waiting
 
 
 def test_a_savepoint_waits_until_a_permanent_checkpoint_is_being_written():

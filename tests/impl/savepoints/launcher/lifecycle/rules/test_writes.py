@@ -48,8 +48,6 @@ def test_the_disk_rests_nine_times_as_long_as_a_write_has_taken():
     assert begins_after(47, ended(writing(checkpoint_interval=50.0), 3), checkpoints.is_due)
     for seconds, rest in ((0, 10), (3, 27), (1001, 600)):
         assert begins_after(rest, ended(writing(), seconds, failure="full"), checkpoints.is_due)
-    owing = [ended(writing(), 3).with_checkpoints(owed=tick) for tick in (1399, 1400, 1401)]
-    assert list(map(checkpoints.is_due, owing)) == [False, False, True]
     assert begins_after(2.5, training(checkpoints=True).with_rounds(urgent_at=1000.0), checkpoints.is_due)
 
 
