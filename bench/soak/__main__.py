@@ -28,8 +28,6 @@ from coxless_model.runs import itf
 from coxless_traces.validate.verdict import prefix, validate
 
 SCHEDULE, SMALLEST = "schedule.json", "smallest.json"
-TITLES = {"savepoints": "`coxless.track`, 3 ranks, standby", "elastic": "`@coxless.elastic`, 3 ranks, standby"}
-"""Of the parts that run a script under `coxless run`."""
 
 
 def recoveries(history: History) -> list[float]:
@@ -97,10 +95,10 @@ def _struck(history: History) -> str:
     return f"{ways.total()} ({ways['die']} by the death of the receiver)"
 
 
-def markdown(rows: dict[str, str], parts: dict[str, dict[str, str]], command: str) -> str:
+def markdown(rows: dict[str, str], savepoints: dict[str, str], command: str) -> str:
     """The text of soak.md, for `python -m bench.publish`."""
     lines = [f"{provenance(command)}."]
-    for title, table in ("`DataParallel`, 4 ranks", rows), *((TITLES[part], table) for part, table in parts.items()):
+    for title, table in ("`DataParallel`, 4 ranks", rows), ("`coxless.track`, 3 ranks, standby", savepoints):
         if table:
             lines += ["", f"| {title} | |", "|---|---|", *(f"| {name} | {value} |" for name, value in table.items())]
     return "\n".join(lines) + "\n"
@@ -119,12 +117,6 @@ def markdown(rows: dict[str, str], parts: dict[str, dict[str, str]], command: st
     type=click.FloatRange(min=0),
     default=0.0,
     help="Then run a script with `coxless.track` for so long. Its launcher is killed, too.",
-)
-@click.option(
-    "--elastic-minutes",
-    type=click.FloatRange(min=0),
-    default=0.0,
-    help="Then run that script with `@coxless.elastic` for so long.",
 )
 @click.option("--seed", type=int, default=7, show_default=True)
 @click.option(
@@ -151,7 +143,6 @@ def markdown(rows: dict[str, str], parts: dict[str, dict[str, str]], command: st
 )
 def main(
     minutes: float,
-    elastic_minutes: float,
     savepoint_minutes: float,
     seed: int,
     file: Path | None,
@@ -161,7 +152,7 @@ def main(
     shrink_minutes: float,
     out: Path | None,
 ) -> None:
-    if not (minutes or elastic_minutes or savepoint_minutes or file):
+    if not (minutes or savepoint_minutes or file):
         raise click.UsageError("no part has any minutes")
     try:
         schedule: Schedule = plan(minutes, seed) if file is None else load(file)
@@ -174,31 +165,28 @@ def main(
         raise click.ClickException(f"{folder} exists already: name a new folder")
     folder = (folder or Path(tempfile.mkdtemp(prefix="coxless-soak-")) / "run").absolute()
     command = f"python -m bench.soak {f'--schedule {file}' if file else f'--minutes {minutes:g} --seed {seed}'}"
-    command += f" --elastic-minutes {elastic_minutes:g}" if elastic_minutes else ""
     command += f" --savepoint-minutes {savepoint_minutes:g}" if savepoint_minutes else ""
     began = time.monotonic()
     rows: dict[str, str] = {}
     wrong: dict[str, list[str]] = {}
-    parts, also = {}, {}
+    savepoints: dict[str, str] = {}
+    also: dict[str, list[str]] = {}
     try:
         if minutes or file:
             history, rows, wrong = once(schedule, folder)
             rows["wall time"] = f"{history.ended - began:.0f} s"
-        for part, its_minutes in zip(TITLES, (savepoint_minutes, elastic_minutes), strict=True):
-            soak = SavepointSoak(its_minutes, seed, folder / part, decorated=part == "elastic")
-            parts[part], also[part] = soak.run() if its_minutes else ({}, {})
+        if savepoint_minutes:
+            savepoints, also = SavepointSoak(savepoint_minutes, seed, folder / "savepoints").run()
     except KeyboardInterrupt:
         click.echo(f"\n{command} was interrupted; its output is in {folder}", err=True)
         raise SystemExit(130) from None
-    found = wrong | {f"{part}: {name}": what for part in also for name, what in also[part].items()}
+    found = wrong | {f"savepoints: {name}": what for name, what in also.items()}
     if as_json:
-        told = {"command": command, "folder": str(folder), "table": rows, **parts, "violations": found}
+        told = {"command": command, "folder": str(folder), "table": rows, "savepoints": savepoints, "violations": found}
         click.echo(json.dumps(told, indent=1))
     else:
         table = Table(title=command, show_header=False)
-        for name, value in (
-            rows | {f"{part}: {name}": value for part in parts for name, value in parts[part].items()}
-        ).items():
+        for name, value in (rows | {f"savepoints: {name}": value for name, value in savepoints.items()}).items():
             table.add_row(name, value)
         Console().print(table)
         for name, what in found.items():
@@ -206,7 +194,7 @@ def main(
                 click.echo(f"{name}: {each}")
     if out is not None:
         out.mkdir(parents=True, exist_ok=True)
-        (out / "soak.md").write_text(markdown(rows, parts, command), encoding="utf-8")
+        (out / "soak.md").write_text(markdown(rows, savepoints, command), encoding="utf-8")
     if found:
         again = f", and --schedule {folder}/{SCHEDULE} repeats it" if wrong else ""
         click.echo(f"{command} failed; everything is in {folder}{again}", err=True)

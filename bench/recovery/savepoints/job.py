@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import click
+import psutil
 
 from bench.recovery.savepoints.workloads import Workload
 from bench.soak.history import Line, lines_of
@@ -63,9 +64,7 @@ class Job:
         self._listener.bind(str(folder / "orders"))
         self._listener.listen()
         self._ranks: list[Connection] = []
-        self._left_behind: list[Connection] = []
         self._tracked = tracked
-        self._decorated = tracked and workload.decorated
         self._pid, self._size = 0, workload.ranks if machines == 1 else machines
         self._machines, self._port = machines, _free_port()
         self._arguments = [*options, "-m", "bench.recovery.savepoints.script", json.dumps(workload)]
@@ -115,19 +114,8 @@ class Job:
         """Send SIGKILL to a rank, and return when."""
         killed = time.monotonic()
         os.kill(self._pid, signal.SIGKILL)
-        if self._decorated:
-            self._let_the_survivors_fail()
-        else:
-            self._await_the_end()
+        self._await_the_end()
         return killed
-
-    def _let_the_survivors_fail(self) -> None:
-        """Order a step, in whose collective they learn of the death. Each then connects anew."""
-        for rank in self._ranks:
-            with contextlib.suppress(ConnectionError):
-                rank.send(1)
-        self._left_behind += self._ranks
-        self._ranks = []
 
     def lose(self, machine: int) -> None:
         """Send SIGKILL to a launcher, and wait until the others have ended their ranks."""
@@ -148,13 +136,11 @@ class Job:
 
     def processor_time(self) -> float:
         """The seconds that all launchers have taken so far, without their ranks."""
-        stats = [Path(f"/proc/{each.pid}/stat").read_text().rpartition(")")[2] for each in self._launchers.values()]
-        return sum(int(ticks) for each in stats for ticks in each.split()[11:13]) / os.sysconf("SC_CLK_TCK")
+        return sum(sum(psutil.Process(each.pid).cpu_times()[:2]) for each in self._launchers.values())
 
     def bytes_written(self) -> int:
         """What all launchers have written so far, by the kernel's count. A mirrored byte counts at both ends."""
-        counts = [Path(f"/proc/{each.pid}/io").read_text().split() for each in self._launchers.values()]
-        return sum(int(each[each.index("wchar:") + 1]) for each in counts)
+        return sum(psutil.Process(each.pid).io_counters().write_chars for each in self._launchers.values())
 
     def events(self, name: str) -> list[Line]:
         """The first launcher's events of this name."""
@@ -190,7 +176,7 @@ class Job:
         for launcher in self._launchers.values():
             launcher.kill()  # its ranks end with it, or with their connections
             launcher.wait()
-        for rank in (*self._ranks, *self._left_behind):
+        for rank in self._ranks:
             rank.close()
 
 

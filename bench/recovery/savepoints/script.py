@@ -113,12 +113,5 @@ def train(workload: Workload, address: str, *, tracked: bool) -> None:
             step(fixed)
 
 
-def main(workload: Workload, address: str, *, tracked: bool) -> None:
-    if tracked and workload.decorated:
-        coxless.elastic(train)(workload, address, tracked=True)
-    else:
-        train(workload, address, tracked=tracked)
-
-
 if __name__ == "__main__":
-    main(Workload(*json.loads(sys.argv[1])), sys.argv[3], tracked=sys.argv[2] == "tracked")
+    train(Workload(*json.loads(sys.argv[1])), sys.argv[3], tracked=sys.argv[2] == "tracked")

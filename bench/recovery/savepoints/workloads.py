@@ -17,8 +17,6 @@ class Workload(NamedTuple):
     """FSDP2 instead of DDP."""
     loader: bool = False
     """Epochs over a DataLoader instead of one loop over steps."""
-    decorated: bool = False
-    """Whether the tracked script has `@coxless.elastic`, so that the survivor of a kill keeps its process."""
     clears: bool = False
     """Whether the gradients are dropped after the update. Else a savepoint holds a third more than `size`."""
     frozen: int = 0
@@ -47,7 +45,6 @@ SHORT_STEPS = {
     "control": Training(Workload("DDP, short steps, unmodified twice", 32, 3, 8), 60, tracked=False),
     "range": Training(Workload("DDP, short steps, `state.range`", 32, 3, 8), 60),
     "loader": Training(Workload("DDP, short steps, epochs over a DataLoader", 32, 3, 8, loader=True), 60),
-    "elastic": Training(Workload("DDP, short steps, `@coxless.elastic`", 32, 3, 8, decorated=True), 60),
     "range-alone": Training(Workload("one rank, `state.range`", 32, 3, 8, ranks=1), 60),
     "loader-alone": Training(Workload("one rank, epochs over a DataLoader", 32, 3, 8, loader=True, ranks=1), 60),
 }
@@ -62,8 +59,6 @@ STATES = {
     "ddp-1g": Workload("DDP", 2048, 21, 8),
     "fsdp-100m": Workload("FSDP2", 1024, 8, 8, sharded=True),
     "fsdp-1g": Workload("FSDP2", 2048, 21, 8, sharded=True),
-    "elastic-100m": Workload("DDP, `@coxless.elastic`", 1024, 8, 8, decorated=True),
-    "elastic-1g": Workload("DDP, `@coxless.elastic`", 2048, 21, 8, decorated=True),
     "ddp-cleared-1g": Workload("DDP, no gradients", 2048, 21, 8, clears=True),
     "fsdp-cleared-1g": Workload("FSDP2, no gradients", 2048, 21, 8, sharded=True, clears=True),
 }

@@ -1,4 +1,4 @@
-"""The soak of savepoints: a script with `coxless.track`, with or without `@coxless.elastic`, under `coxless run`.
+"""The soak of savepoints: a script with `coxless.track` under `coxless run`.
 
 script.py  the training
 job.py     launches it, follows its progress, and does one fault to it

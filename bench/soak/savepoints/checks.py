@@ -17,7 +17,7 @@ PHASE = {"launch": 1.0, "writing": 0.03, "track": 0.15, "end": 0.3}
 
 @dataclass
 class Start:
-    """One call of the training function on all ranks, in new processes or in those that have survived."""
+    """One run of the script on all ranks."""
 
     events: list[Line] = field(default_factory=list)
     """Up to the next start."""
@@ -40,12 +40,6 @@ def starts_of(lines: Sequence[Line], events: Sequence[Line]) -> list[Start]:
     for event in events:
         starts[max(bisect.bisect_right(times, event["time"]) - 1, 0)].events.append(event)
     return starts
-
-
-def survivors(starts: Sequence[Start]) -> int:
-    """How often a process has gone on from one start to the next."""
-    processes = [{line["pid"] for line in start.lines} for start in starts]
-    return sum(len(before & after) for before, after in pairwise(processes))
 
 
 def same_bits(lines: Sequence[Line], plain: Sequence[Line]) -> Iterator[str]:
@@ -131,18 +125,13 @@ def repeated(starts: Sequence[Start]) -> Iterator[str]:
             least, most, failed = (least, most, True) if event["event"] == "rank_failed" else (0, 0, False)
 
 
-def processes(starts: Sequence[Start], *, decorated: bool) -> Iterator[str]:
-    """A fault can strike any rank at any time, so with the decorator only a run without any survivor is wrong."""
-    kept = survivors(starts)
-    if kept and not decorated:
+def processes(starts: Sequence[Start]) -> Iterator[str]:
+    pids = [{line["pid"] for line in start.lines} for start in starts]
+    if kept := sum(len(before & after) for before, after in pairwise(pids)):
         yield f"{kept} processes have outlived their start"
-    if decorated and not kept and any(start.of("savepoint_resumed") for start in starts):
-        yield "no process has survived a fault"
 
 
-def violations(
-    lines: Sequence[Line], plain: Sequence[Line], events: Sequence[Line], *, decorated: bool
-) -> dict[str, list[str]]:
+def violations(lines: Sequence[Line], plain: Sequence[Line], events: Sequence[Line]) -> dict[str, list[str]]:
     """The violations by check. events: those of `coxless run --events`, with "launcher_ended" between launchers."""
     starts = starts_of(lines, events)
     finished = {line["rank"] for line in starts[-1].of("finished")}
@@ -153,7 +142,7 @@ def violations(
         "no checkpoint is lost": list(checkpoints(starts)),
         "the repeated steps are told": list(repeated(starts)),
         "no false alarm": [each["reason"] for each in events if each["event"] == "resume_differs"],
-        "only the decorator keeps processes": list(processes(starts, decorated=decorated)),
+        "each start has new processes": list(processes(starts)),
         "one start finishes": [f"rank {rank} has not, in the last" for rank in range(RANKS) if rank not in finished],
         "progress": [f"no new step for {seconds:.0f} s" for seconds in stalls(lines) if seconds > STALL],
     }

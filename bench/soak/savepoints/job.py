@@ -32,8 +32,8 @@ class StuckError(Exception):
 class Job:
     """One launcher after another, which all log into one folder."""
 
-    def __init__(self, folder: Path, *, decorated: bool, standby: bool) -> None:
-        self._folder, self._decorated, self._standby = folder, decorated, standby
+    def __init__(self, folder: Path, *, standby: bool) -> None:
+        self._folder, self._standby = folder, standby
         self._launcher: subprocess.Popen[bytes] | None = None
         self._launches = self._read = self._step = 0
         self._endings: list[Line] = []
@@ -43,7 +43,7 @@ class Job:
     def launch(self) -> None:
         self._launches += 1
         self._run(
-            "decorated" if self._decorated else "tracked",
+            "tracked",
             *("--restarts", "1000000", "--backoff", "0", "--collective-timeout", str(COLLECTIVE_TIMEOUT)),
             *("--checkpoint", str(self._folder / "checkpoints"), "--events", str(self._events(self._launches))),
             *(("--savepoint-every", str(EVERY)) if self._launches % 2 else ()),

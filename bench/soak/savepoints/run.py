@@ -37,18 +37,11 @@ class SavepointSoak:
     """One run under faults, and one of the unmodified script."""
 
     def __init__(
-        self,
-        minutes: float,
-        seed: int,
-        folder: Path,
-        first: tuple[str, ...] = (),
-        *,
-        decorated: bool = False,
-        standby: bool = True,
+        self, minutes: float, seed: int, folder: Path, first: tuple[str, ...] = (), *, standby: bool = True
     ) -> None:
         """first: faults that come before the random ones, however short the run is."""
-        self._minutes, self._folder, self._first, self._decorated = minutes, folder, first, decorated
-        self._job = Job(folder, decorated=decorated, standby=standby)
+        self._minutes, self._folder, self._first = minutes, folder, first
+        self._job = Job(folder, standby=standby)
         self._random = random.Random(f"elastic {seed}")
         self._killed: set[int | None] = set()
 
@@ -116,7 +109,7 @@ class SavepointSoak:
 
     def _report(self) -> tuple[dict[str, str], dict[str, list[str]]]:
         lines, events, done = lines_of(self._folder / "steps.jsonl"), self._job.all_events(), self._job.done
-        wrong = checks.violations(lines, lines_of(self._folder / "plain.jsonl"), events, decorated=self._decorated)
+        wrong = checks.violations(lines, lines_of(self._folder / "plain.jsonl"), events)
         if died := re.findall("Exception in thread.*", (self._folder / "output.txt").read_text(errors="replace")):
             wrong["no thread dies"] = died
         seen, last = Counter(each["event"] for each in (*events, *lines)), {each["pid"]: each for each in lines}
@@ -132,7 +125,6 @@ class SavepointSoak:
             "SIGKILL of the launcher": str(done["kill job"]),
             "SIGTERM of the launcher": str(done["term job"]),
             "SIGKILL of the standby": str(done["kill standby"]),
-            "processes that survived a fault": str(checks.survivors(checks.starts_of(lines, events))),
             "rank restarts": f"{len(restarts)} ({sum(restarts)} warm)",
             "resumes found exact": f"{sum(each.get('result') == 'exact' for each in events)} of "
             f"{seen['resume_checked'] + seen['resume_differs']}, and {seen['resume_differs']} alarms",

@@ -1,7 +1,7 @@
 """A DDP script with dropout, batch norm, Adam, a schedule, a shuffling loader, and a second loop after the first.
 
 It logs a digest before each step, and the phase that it enters. Its arguments are a folder, and "plain" (without
-coxless), "tracked" or "decorated".
+coxless) or "tracked".
 """
 
 import hashlib
@@ -113,7 +113,4 @@ if __name__ == "__main__":
     after("void", lambda: log("writing"))
     after("view", lambda: time.sleep(PHASE["writing"] / 20))  # for each of about 20 tensors, so that a kill can tear it
     after("seal", lambda: log("written"))
-    if sys.argv[2] == "decorated":
-        coxless.elastic(train)()
-    else:
-        train()
+    train()

@@ -45,8 +45,8 @@ def history(*, began=(5,) * RANKS, committed=5, repeated=2, ended_by=None, saved
     return lines, events
 
 
-def broken(lines, events, *, decorated=False):
-    return list(violations(lines, history()[0], events, decorated=decorated))
+def broken(lines, events):
+    return list(violations(lines, history()[0], events))
 
 
 @pytest.mark.parametrize(
@@ -69,18 +69,13 @@ def test_a_good_history_has_no_violation(job):
         ({"repeated": 0}, ["the repeated steps are told"]),
         ({"repeated": 3}, ["the repeated steps are told"]),
         ({"repeated": None}, ["the repeated steps are told"]),
-        ({"kept": 1}, ["only the decorator keeps processes"]),
+        ({"kept": 1}, ["each start has new processes"]),
         ({"late": 1}, ["one start finishes"]),
         ({"pause": STALL}, ["progress"]),
     ],
 )
 def test_each_check_can_fail(job, checks):
     assert broken(*history(**job)) == checks
-
-
-def test_with_the_decorator_the_survivors_have_to_keep_their_processes():
-    assert broken(*history(kept=RANKS - 1), decorated=True) == []
-    assert broken(*history(), decorated=True) == ["only the decorator keeps processes"]
 
 
 def test_another_bit_after_a_resume_is_a_violation():
@@ -110,10 +105,8 @@ def test_an_order_is_obeyed_once(tmp_path):
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
-@pytest.mark.parametrize("decorated", [False, True], ids=["track", "elastic"])
-def test_kills_in_a_write_in_a_resume_and_at_the_end_break_no_promise(tmp_path, monkeypatch, decorated):
+def test_kills_in_a_write_in_a_resume_and_at_the_end_break_no_promise(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONFAULTHANDLER", "1")  # the soak sets it, and a fork cannot have other PYTHON variables
-    faults = ("kill@track",) if decorated else ("kill@writing", "kill@track")
-    rows, wrong = SavepointSoak(0, 7, tmp_path, faults, decorated=decorated, standby=False).run()
+    rows, wrong = SavepointSoak(0, 7, tmp_path, ("kill@writing", "kill@track"), standby=False).run()
     assert wrong == {}
     assert int(rows["SIGKILL of a rank"].split()[0]) >= 3
