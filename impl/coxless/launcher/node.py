@@ -21,7 +21,8 @@ from coxless.launcher.contacts import check_token
 from coxless.launcher.dead_marks import present_run
 from coxless.launcher.events import Event, Kind
 from coxless.launcher.extension import USES_SAVEPOINTS
-from coxless.launcher.failover.permit_issuer import Seat
+from coxless.launcher.failover.access import STORE_ERRORS
+from coxless.launcher.failover.machine.messages import Announced, News, Seated, Told
 from coxless.launcher.failover.service import Failover, Options
 from coxless.launcher.failover.terms import StoreMovedError
 from coxless.launcher.machines import Machines
@@ -58,7 +59,6 @@ _FOR_AN_ADDRESS = 10.0
 """Seconds for which node 0 waits for an IP address to become its own. For a name it waits as for a store."""
 _SPARE_WATCHERS, _BEATS_PER_LOOK = 2, 3
 """How many launchers check the spares' coxless versions, and the number of heartbeats between two checks."""
-_STORE_ERRORS = (CoxlessError, ConnectionBroken, RuntimeError)
 _OTHER_MACHINE = "To join a job that has lost that machine, name any other of its machines instead"
 _STOPPED = (*STOPPING.values(), supervisor.KILLED)
 _LAST_WORDS = timedelta(seconds=10)
@@ -117,9 +117,8 @@ class Node:
         if rendezvous.endpoint is not None and self._line and sys.platform.startswith("linux"):
             timeout = max(silence.total_seconds() if silence else _SILENCE_WITH_SAVEPOINTS, _SHORTEST_FAILOVER)
             address = address_for_peers(rendezvous.endpoint, rendezvous.listen)
-            job = settings.checkpoint(), self._prefix, self._line, self._auth_token
+            job = settings.checkpoint(), self._prefix, self._line, auth_token, rendezvous.nodes, placement.ranks
             self.failover = Failover(Options(self._me.token, rendezvous.endpoint, address, timeout, *job), say)
-            self.failover.fencing.seat = Seat(rendezvous.nodes, placement.ranks)
         lost_after = self._silence if silence else _SILENCE_WITH_SAVEPOINTS
         self.machines = Machines(rendezvous.nodes, placement.ranks, lost_after, self.failover)
 
@@ -131,6 +130,10 @@ class Node:
     @property
     def _is_host(self) -> bool:
         return self._server is not None if self.failover is None else self.failover.is_host
+
+    def _tell(self, event: Told) -> None:
+        if self.failover is not None:
+            self.failover.tell(event)
 
     # --- Before the ranks
 
@@ -145,8 +148,7 @@ class Node:
                 self._connected_to = self.store
                 connection = self._connect(timedelta(seconds=2) if self._rendezvous.endpoint else CONNECT_TIMEOUT)
                 check_token(connection, self._auth_token)
-                if self.failover is not None:
-                    self.failover.has_arrived = True
+                self._tell(News.ARRIVED)
                 node = self._take(connection)
                 self._check_store()
                 break
@@ -178,8 +180,7 @@ class Node:
         first = node * self._me.ranks
         ranks = f"rank {first}" if self._me.ranks == 1 else f"the ranks {first} to {first + self._me.ranks - 1}"
         self._say(f"this is node {node} of {self._me.nodes}, with {ranks}")
-        if self.failover is not None:
-            self.failover.fencing.seat = Seat(self._me.nodes, self._me.ranks, node)
+        self._tell(Seated(node))
         self._left.clear()
         start_in_torch(lambda: self._beat(connection, node), "coxless-node")
         return node
@@ -305,18 +306,17 @@ class Node:
             if (node := self._take_one(connection, sight, free)) is not None:
                 return node
             raise ValueError(f"the job has all its {size} machines already: count this one in --nnodes")
-        with contextlib.suppress(*_STORE_ERRORS):  # at once, or a job that ends now would not keep its store for it
+        with contextlib.suppress(*STORE_ERRORS):  # at once, or a job that ends now would not keep its store for it
             nodes.write_spare(connection, size, self._me)
         self._say(
             f"this launcher is a spare: it takes over when one of the {size} machines is lost, or has not come "
             f"within {self._join_timeout:g} s"
         )
-        if self.failover is not None:
-            self.failover.is_spare = True
+        self._tell(News.IS_SPARE)
         try:
             return self._wait_as_a_spare(connection, watch, sight)
         finally:
-            with contextlib.suppress(*_STORE_ERRORS, StoreMovedError):
+            with contextlib.suppress(*STORE_ERRORS, StoreMovedError):
                 self._check_store()
                 connection.mend(nodes.BEAT)  # a signal may have broken it
                 nodes.write_spare(connection, size, nodes.Left(self._me.token, 0))
@@ -342,9 +342,8 @@ class Node:
             self._announced = connection.read(present_run(connection) + keys.published(IDENTITY))
             if self._line and self._announced:
                 announced = decoded(Announcement, self._announced).of_the_lines
-                why = identity.refusal(announced, self._line)
-                if self.failover is not None and not why:
-                    self.failover.identity = announced
+                if not (why := identity.refusal(announced, self._line)):
+                    self._tell(Announced(announced))
         if why and before and self._announced != before:
             raise ValueError(f"this launcher cannot join the job: {why}")
         return bool(why)
@@ -382,7 +381,7 @@ class Node:
                     nodes.write_spare(connection, self._me.nodes, self._me._replace(beat=beat))
             except NotAdmittedError:
                 raise
-            except _STORE_ERRORS as error:
+            except STORE_ERRORS as error:
                 if time.monotonic() - read_at > self._longest_outage:
                     logger.error("this spare ends after %g s without the store: %s", self._longest_outage, error)
                     raise JobEnded(supervisor.SOME_RANK_FAILED) from None
@@ -423,7 +422,7 @@ class Node:
                 stopping = any(each._stop_code is not None for each in self._supervisors)
                 self._me = self._me._replace(beat=self._me.beat + 1).flagged(nodes.STOPPING, stopping)
                 # The ranks tell what is wrong with the store. The next beat tries again.
-                with contextlib.suppress(*_STORE_ERRORS):
+                with contextlib.suppress(*STORE_ERRORS):
                     if (store := self.store) != self._connected_to:
                         connection, self._connected_to = self._connect(timedelta(seconds=2)), store
                         own_key = nodes.NodeKey(connection, node)
@@ -522,7 +521,7 @@ class Node:
         connection = self._connect(timedelta(seconds=2))
         watch = nodes.Watch(connection, self._me.nodes, self._silence)
         # After a failure the others are started again. Those belong to the next job, which may need this machine.
-        members = self.failover.last_members if self.failover is not None and self._code else None
+        members = self.failover.state.last_members if self.failover is not None and self._code else None
         began = needed = time.monotonic()
         while waits():
             watch.read()

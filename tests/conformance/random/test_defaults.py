@@ -33,14 +33,14 @@ SAFETY_MUTANTS = [
 # The replay does not run the thread that asks whether a term needs a successor. A forced ballot seldom adopts a value.
 UNREACHED = ("Term.needs_successor", "Proposal.value", "_may_begin_elsewhere")  # the model's job has always trained
 # Nor does it run the drivers around the voters, whose faults the simulation of whole launchers finds.
-AROUND_VOTERS = ("launcher.failover.service", "launcher.failover.access", "launcher.failover.slowness")
+AROUND_VOTERS = ("launcher.failover.machine", "launcher.failover.access", "launcher.failover.slowness")
 # The model `failover` has no fence. ../protocol/test_moves.py replays its decisions, but not their driver.
 OF_THE_FENCE = ("launcher.failover.fence_rules", "launcher.failover.permit_issuer")
 OF_VOTERS = [
     each
     for each in FAULTS
     if ".failover." in each.place
-    and each.module not in (*AROUND_VOTERS, *OF_THE_FENCE)
+    and not each.module.startswith((*AROUND_VOTERS, *OF_THE_FENCE))
     and not each.place.endswith(UNREACHED)
 ]
 

@@ -197,9 +197,8 @@ def test_a_spare_beats_and_takes_over_a_silent_node_rank(clock, job):
     clock.after(9.5, job.beating.remove, 2)
     beats = clock.spawn(lambda: [clock.sleep(each) or job.entry(4).beat for each in (0.5, 7)])
     assert job.run(1, 4, heartbeat=7, command=["train.py"]) == 6 and clock.now == about(1017)
-    assert (
-        beats == [[0, 7]] and job.entry(4).code == 0 and "within 300 s" in job.said[0] and job.failover.is_spare is True
-    )
+    assert beats == [[0, 7]] and job.entry(4).code == 0 and "within 300 s" in job.said[0]
+    job.failover.tell.assert_any_call(launcher_node.News.IS_SPARE)
 
 
 def test_a_spare_does_not_wait_again_for_a_machine_that_has_not_moved_with_the_store(clock, job):

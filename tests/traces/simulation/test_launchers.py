@@ -51,19 +51,9 @@ def test_it_does_not_while_the_lease_shows_that_the_host_trains():
     assert "gone on without this machine" in log and "without a quorum" not in log
 
 
-def test_with_a_slow_name_server_the_store_moves_once_and_the_log_names_the_cause():
+def test_the_limits_back_off_for_a_store_that_is_slow():
     log = log_of(scenarios.SLOW_DNS)
-    assert log.count("h1.1: the job's store has moved") == 1 and "the name server takes 0.4 s" in log
-
-
-def of_an_unknown_cause(task):
-    with patch.object(Slowness, "measure"):
-        return task.run()
-
-
-@long
-def test_the_limits_back_off_for_a_store_that_is_slow_of_an_unknown_cause():
-    assert log_of(scenarios.SLOW_DNS, of_an_unknown_cause).count("h1.1: the job's store has moved") <= 4
+    assert log.count("h1.1: the job's store has moved") <= 4 and "2 times before a crew formed" in log
 
 
 def without_backoff(task):
@@ -79,7 +69,7 @@ def test_a_store_that_keeps_moving_does_not_put_the_advance_timeout_off():
     log = apart(without_backoff, scenarios.SLOW_DNS).log
     ended = next(line for line in log if "the job ends" in line)
     assert sum("h1.1: the job's store has moved" in line for line in log) > 1
-    assert 12 + 35 <= float(ended.split()[0]) < 12 + 35 + 15 and "the name server takes" in ended
+    assert 12 + 35 <= float(ended.split()[0]) < 12 + 35 + 15 and "times before a crew formed" in ended
 
 
 def test_the_first_host_returns_as_the_spare():

@@ -17,12 +17,13 @@ election.py     when a launcher proposes a term, or why it has to wait
 voter.py        a launcher's acceptor, and its calls to the others
 witness.py      the checkpoint folder as a further acceptor, and as a fence for writes
 board.py        the keys in the store: the host's heartbeat, the term, and the crew that asks for one
-access.py       checks that a store is the job's own, and slowness.py how long it may take
+access.py       connects to the job's own store only, and slowness.py says how long that may take
 admissions.py   the voters that the host reads from those keys
 fence_rules.py  on the protocol: when the ranks get a permit, and permit_issuer.py how the host grants it
 finder.py       how a newcomer finds a store that has moved, and discovery.py how any member tells where it is
-candidate.py    the thread that surveys the acceptors, and proposes
-service.py      the threads on the store, and what the rest of the launcher calls
+candidate.py    surveys the acceptors, and proposes
+machine/        when a launcher does each of these, as a state machine
+service.py      its driver, and what the rest of the launcher calls
 
-The first three and fence_rules.py do no I/O. `coxless check failover` searches the model of the first three.
+The first three, fence_rules.py and machine/ do no I/O. `coxless check failover` searches the model of the first three.
 """

@@ -3,8 +3,9 @@
 import time
 
 from coxless.launcher.failover import board
-from coxless.launcher.failover.board import Application, Board, Offer
-from coxless.launcher.failover.terms import Peer, Roster, Term, with_spare
+from coxless.launcher.failover.access import Board
+from coxless.launcher.failover.board import Application, Offer
+from coxless.launcher.failover.terms import Peer, Successor, Term, with_spare
 
 
 class Admissions:
@@ -16,8 +17,8 @@ class Admissions:
         self._offer: Offer | None = None
         self._offered_at = 0.0
 
-    def due(self, store: Board, term: Term) -> tuple[Term, Roster, tuple[Peer, ...]] | None:
-        """This term with the crew and the voters of its successor; None if it needs none. Raises as `Board` does."""
+    def due(self, store: Board, term: Term) -> Successor | None:
+        """The successor that this term needs, if any. Raises as `Board` does."""
         asked, roster, old_spare = store.get(Application, board.CREW), term.roster, term.spare
         voters = {each.member: each for each in term.voters if each != old_spare}
         if asked is not None and asked.job == term.job and term.needs_successor(asked.roster, asked.nonces):
@@ -31,7 +32,8 @@ class Admissions:
         spare = None if roster.owner else self._spare(store)
         # Only the spare that votes renews its offer, so that of another one is from before this term.
         wanted = with_spare(tuple(voters.values()), spare and (old_spare or spare))
-        return (term, roster, wanted) if roster.digest and (roster, wanted) != (term.roster, term.voters) else None
+        is_new = roster.digest and (roster, wanted) != (term.roster, term.voters)
+        return Successor(term, roster, wanted) if is_new else None
 
     def _spare(self, store: Board) -> Peer | None:
         if (offer := store.get(Offer, board.SPARE)) != self._offer:

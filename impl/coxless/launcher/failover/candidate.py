@@ -7,10 +7,10 @@ from typing import Any
 
 from coxless.errors import CoxlessError
 from coxless.launcher.failover import election
-from coxless.launcher.failover.election import GiveUp, Propose, Role, Survey, Wait
+from coxless.launcher.failover.election import CALL_TIMEOUT, GiveUp, Propose, Role, Survey, Wait
 from coxless.launcher.failover.paxos import Request
 from coxless.launcher.failover.terms import Replacement, Term
-from coxless.launcher.failover.voter import CALL_TIMEOUT, Reply, Voter
+from coxless.launcher.failover.voter import Reply, Voter
 from coxless.launcher.failover.witness import LeaseWatch
 from coxless.stores.address import TcpAddress
 from coxless.stores.listening import bind, listen

@@ -22,6 +22,8 @@ from coxless.launcher.failover.terms import (
     is_quorum,
 )
 
+CALL_TIMEOUT = 3.0
+"""Seconds for a launcher's answer."""
 _TURN = 0.25
 """A candidate leaves so much time to each one before it."""
 _HALF_WAITS, _MINORITY_WAITS, _FORCE_WAITS = 0.5, 1.0, 1.5

@@ -6,14 +6,13 @@ The voters are the launchers that hold a node rank. The host turns each applicat
 
 import json
 from collections.abc import Mapping
-from typing import NamedTuple
 
 from coxless.launcher.dead_marks import mark_dead
 from coxless.launcher.failover import board
+from coxless.launcher.failover.access import Board
 from coxless.launcher.failover.admissions import Admissions
-from coxless.launcher.failover.board import Board
 from coxless.launcher.failover.fence_rules import Fence, Names, granted, settled
-from coxless.launcher.failover.terms import Peer, Roster, Term, with_spare
+from coxless.launcher.failover.terms import Peer, Roster, Successor, Term, with_spare
 from coxless.protocol import keys
 from coxless.protocol.values import DEAD, LEFT, parse_members, parse_record
 from coxless.runtime.permit_gate import APPLICATION, PERMIT, Application, Permit, barrier_of, digest_of, names_in
@@ -28,22 +27,13 @@ _UNANCHORED = (
 )
 
 
-class Seat(NamedTuple):
-    """A launcher's place in the job."""
-
-    nodes: int = 1
-    ranks: int = 1
-    node: int | None = None
-    """None while it has no node rank."""
-
-
 class PermitIssuer(Admissions):
     """The thread on the job's store calls its methods, which raise as `Board` does. Any thread may set the fields."""
 
-    def __init__(self, timeout: float) -> None:
+    def __init__(self, timeout: float, world_size: int) -> None:
         """timeout: the seconds of silence after which a spare loses its vote."""
         super().__init__(timeout)
-        self.seat = Seat()
+        self._world_size = world_size
         self.holders: Mapping[int, str] = {}
         """The token of the launcher that holds each node rank; "" if it has ended or is silent. Others are unknown."""
         self.dead: Mapping[int, tuple[str, ...]] = {}
@@ -54,19 +44,14 @@ class PermitIssuer(Admissions):
         self._leavers: set[str] = set()
         self._introduced: tuple[tuple[str, int], Peer] | None = None
 
-    def seated(self, me: Peer) -> Peer:
-        """Return this launcher as a voter with its ranks."""
-        _, ranks, node = self.seat
-        return me if node is None else me._replace(first_rank=node * ranks, ranks=ranks, nonce=me.member)
-
-    def is_wanted(self, store: Board, term: Term, me: Peer) -> bool:
-        """Whether the ranks have turned out to run the protocol. Also leaves this launcher's address for the host."""
-        if self.seat.node is not None and self._introduced != (introduction := (term.server, self.seated(me))):
-            store.connection.set(board.PEER.format(me.member), json.dumps(introduction[1]))
-            self._introduced = introduction
-        if term.host == me.member:  # the ranks need its permits even if it is a spare
+    def is_wanted(self, store: Board, term: Term, token: str, seated: Peer | None) -> bool:
+        """Whether the ranks have turned out to run the protocol. Also leaves `State.seated` for the host."""
+        if seated is not None and self._introduced != (term.server, seated):
+            store.connection.set(board.PEER.format(token), json.dumps(seated))
+            self._introduced = term.server, seated
+        if term.host == token:  # the ranks need its permits even if it is a spare
             return term.roster.fence is not None or store.get(Application, APPLICATION) is not None
-        return term.roster.fence is not None and self.seat.node is not None
+        return term.roster.fence is not None and seated is not None
 
     def mark_the_dead(self, store: Board, term: Term) -> None:
         """Tell a store that has had no permit yet which members of the fence have ended on this machine."""
@@ -75,7 +60,7 @@ class PermitIssuer(Admissions):
             ended = [token for each in list(self.dead.values()) for token in each if without_run(token) in wanted]
             mark_dead(store.connection, ended)
 
-    def due(self, store: Board, term: Term) -> tuple[Term, Roster, tuple[Peer, ...]] | None:
+    def due(self, store: Board, term: Term) -> Successor | None:
         """On the host: publish the permit of this term, and return what `Admissions.due` does."""
         fence = term.roster.fence or Fence()
         permit = Permit(fence.at, tuple(map(digest_of, fence.lists))) if fence.server == term.server else Permit()
@@ -86,9 +71,9 @@ class PermitIssuer(Admissions):
             self._application = asked if asked.at else self._application
         fence = self._next_fence(store.connection, fence, term.server)
         # No side is taken to be too small to train: the ranks have the whole state, and their own `min_ranks`.
-        roster = Roster(_CREW, least=self.seat.nodes * self.seat.ranks, fence=fence)
+        roster = Roster(_CREW, least=self._world_size, fence=fence)
         voters = self._voters(store, term)
-        return (term, roster, voters) if (roster, voters) != (term.roster, term.voters) else None
+        return Successor(term, roster, voters) if (roster, voters) != (term.roster, term.voters) else None
 
     def _next_fence(self, connection: Connection, fence: Fence, server: tuple[str, int]) -> Fence:
         asked, obstacle = self._application, ""

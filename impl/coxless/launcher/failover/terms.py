@@ -137,6 +137,14 @@ class Term(NamedTuple):
         return self.voters[self.members.index(member)]
 
 
+class Successor(NamedTuple):
+    """The crew and the voters that the host has to propose after a term."""
+
+    of: Term
+    roster: Roster
+    voters: tuple[Peer, ...]
+
+
 def with_spare(voters: tuple[Peer, ...], spare: Peer | None) -> tuple[Peer, ...]:
     """Let a spare vote if that makes the number odd. So two machines and a spare survive the loss of any one."""
     if spare is None or len(voters) % 2 or any(each.member == spare.member for each in voters):

@@ -15,7 +15,7 @@ from coxless._internal.codec import Json, typed
 from coxless._internal.processes import ProcessId
 from coxless.errors import CheckpointError, CoxlessError
 from coxless.launcher.failover import paxos
-from coxless.launcher.failover.election import Propose, Role
+from coxless.launcher.failover.election import CALL_TIMEOUT, Propose, Role
 from coxless.launcher.failover.paxos import Acceptor, Ballot, Phase, Proposal, Request
 from coxless.launcher.failover.terms import WITNESS, Peer, Replacement, Term
 from coxless.launcher.failover.witness import Witness
@@ -27,8 +27,6 @@ from coxless.storage.files import Place
 
 logger = logging.getLogger(__name__)
 
-CALL_TIMEOUT = 3.0
-"""Seconds for a launcher's answer."""
 _PHASE_TIMEOUT = 30.0
 """Seconds for one phase of a proposal, since the folder may be slow."""
 _STILL_RUNNING = (

@@ -16,10 +16,10 @@ from coxless.launcher.failover import (
     discovery,
     finder,
     service,
-    slowness,
     voter,
     witness,
 )
+from coxless.launcher.failover.machine.messages import News
 from coxless.launcher.failover.terms import Peer, Roster, Term
 from coxless.stores.address import TcpAddress
 
@@ -47,7 +47,7 @@ class Site:
         self.down = {}
         """By IP address, or by that of a store: the error of a connection to it."""
         self._answers, self._ports = {}, itertools.count(5000)
-        clock.drive(access, admissions, candidate, service, slowness, voter, witness, peers)
+        clock.drive(access, admissions, candidate, service, voter, witness, peers)
         for name, stand_in in {"Wire": self.wire, "Board": self.board, "greet": self.greet}.items():
             monkeypatch.setattr(service, name, stand_in)
         monkeypatch.setattr(
@@ -75,7 +75,9 @@ class Site:
                 raise self.down[address]
             return board.parsed(kind, json.dumps(self.stores[address].get(key)))
 
-        return SimpleNamespace(address=address, founder=None, get=get, put=self.stores[address].__setitem__, close=bool)
+        made = access.Board(address, connect)
+        made.get, made.put = get, self.stores[address].__setitem__
+        return made
 
     def voter(self, n, term, role=voter.Role.CANDIDATE, folder=None, run=""):
         """A launcher that only answers."""
@@ -90,7 +92,8 @@ class Site:
 
     def member(self, n, term, **options):
         made = self.newcomer(n, **options)
-        made.voter.me, made.has_arrived, made.has_trained = PEERS[n], True, True
+        made.voter.me, made.has_trained = PEERS[n], True
+        made.tell(News.ARRIVED)
         made.voter.adopt(copied(term))
         made.job_view = service.JobView(term.roster, (), term.server, has_state=True)
         return made

@@ -12,6 +12,7 @@ from torch.distributed import HashStore
 import coxless
 from coxless._internal.codec import parsed
 from coxless.launcher.failover import board, permit_issuer
+from coxless.launcher.failover.access import Board
 from coxless.launcher.failover.fence_rules import Fence, granted, settled
 from coxless.launcher.failover.terms import Peer, Roster, Term
 from coxless.launcher.machines import Machines
@@ -69,8 +70,7 @@ class Site:
     """Stores, the launcher that runs the present one, and the file of the ranks that follow it."""
 
     def __init__(self, opened, folder, monkeypatch):
-        self.has_quorum, self.host = True, permit_issuer.PermitIssuer(timeout=10)
-        self.host.seat = permit_issuer.Seat(3, 1, 0)
+        self.has_quorum, self.host = True, permit_issuer.PermitIssuer(timeout=10, world_size=3)
         self._opened, self._folder, self._monkeypatch, self._servers = opened, folder, monkeypatch, []
         self._closed, self._lock, self._addresses = threading.Event(), threading.Lock(), ()
         self.term = Term("job", "", "", "m0", PEERS, generation=-1)
@@ -90,7 +90,7 @@ class Site:
             self._addresses += (address := f"127.0.0.1:{server.port}",)
             server.set(board.BEAT, json.dumps(board.Beat(host, "job", (0, 0), False, "", 0)))
             self.term = self.term._replace(store=address, host=host, generation=self.term.generation + 1)
-            self.board = board.Board(address, lambda where, limit: coxless.connect(where))
+            self.board = Board(address, lambda where, limit: coxless.connect(where))
             self._opened.callback(self.board.close)
             write_whereabouts(self._folder, moving.Whereabouts(self._addresses, (host, "job"), lost))
 
@@ -98,7 +98,7 @@ class Site:
         with self._lock:
             self.host.mark_the_dead(self.board, self.term)
             if (due := self.host.due(self.board, self.term)) and self.has_quorum:
-                self.term = self.term._replace(roster=due[1], voters=due[2])
+                self.term = self.term._replace(roster=due.roster, voters=due.voters)
 
     def _run(self):
         while not self._closed.wait(0.002):

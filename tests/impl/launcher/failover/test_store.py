@@ -29,34 +29,25 @@ def test_a_connection_waits_for_the_right_heartbeat_and_longer_only_in_an_empty_
     monkeypatch.setattr(
         access.tcp_store, "connect_guarded", lambda address, timeout, guard, only_reads: (guard, only_reads)
     )
-    term = Mock(return_value=TERM)
-    own = access.Access(term, SimpleNamespace(for_host=3.0, for_calls=4.0))
+    slow = SimpleNamespace(for_host=3.0, for_calls=4.0)
+    state = SimpleNamespace(term=TERM, slowness=slow, is_displaced=False)
+    own = access.Access(lambda: state, Mock())
     guard, only_reads = own.connect("")
     assert not only_reads and own.look_into("", None)[1]
     guard.check(Mock(compare_set=lambda *_: json.dumps(BEAT)))
     for beat, barred, seconds in ((BEAT._replace(job="other"), False, 0.91), (None, False, 3.91), (BEAT, True, 0.91)):
-        own.is_barred, began = barred, clock.now
+        state.is_displaced, began = barred, clock.now
         with pytest.raises(StoreUnreachableError, match="not that of this job"):
             guard.check(Mock(compare_set=Mock(return_value=json.dumps(beat))))
         assert clock.now - began == pytest.approx(seconds)
-    term.side_effect = [term_of(host=f"m{n}") for n in range(3)]
-    assert [guard.slack() for _ in range(3)] == [0, 4, 0]
+    assert [setattr(state, "term", term_of(host=f"m{n}")) or guard.slack() for n in range(3)] == [0, 4, 0]
 
 
-def test_the_limits_double_with_each_timeout_and_each_move_without_a_crew(caplog):
+def test_the_limits_double_with_each_timeout_and_each_move_without_a_crew():
     slow = slowness.Slowness(10.0)
-    assert [slow.timed_out() or slow.for_calls for _ in range(5)] == [1, 2, 4, 8, 8] and slow.for_host == 0
-    for _ in range(2):
-        assert [slow.moved() or slow.for_calls for _ in range(6)] == [0, 10, 30, 70, 120, 120]
-        slow.crew_formed()
-    assert len(caplog.messages) == 10
-
-
-def test_a_name_server_counts_as_slow_after_two_slow_answers(site, clock, monkeypatch, caplog):
-    times, slow = iter([2.0, 0.0625, 2.0, 0.25, 0.5, 0.0625]), slowness.Slowness(10.0)
-    monkeypatch.setattr(slowness, "socket", Mock(getnameinfo=lambda *_: clock.sleep(next(times))))
-    assert [slow.measure("192.0.2.1", 3) or slow.for_host for _ in range(4)] == [0, 18, 36, 0]
-    assert len(caplog.messages) == 1 and slow.cause == ""
+    assert [(slow := slow.timed_out()).for_calls for _ in range(5)] == [1, 2, 4, 8, 8] and slow.for_host == 0
+    assert not slow.moved().cause
+    assert [(slow := slow.moved()).for_calls for _ in range(6)] == [0, 10, 30, 70, 120, 120] and "6 times" in slow.cause
 
 
 def test_the_host_admits_the_introduced_members_of_its_own_job(site):

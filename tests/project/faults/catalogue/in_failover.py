@@ -9,16 +9,17 @@ OWNERSHIP = "impl/savepoints/checkpoints/test_ownership.py::"
 MODEL = "conformance/failover/test_failover.py::"
 FORCED = "conformance/failover/test_forced_terms.py::"
 SIMULATED = "traces/simulation/test_launchers.py::"
+MACHINE = "impl/launcher/failover/test_machine.py::test_"
 FENCES = "impl/launcher/failover/test_fences.py::test_"
 
 # fmt: off
 FAULTS: tuple[Fault, ...] = (
-    Fault("launcher.failover.service:Failover._apply",
+    Fault("launcher.failover.machine.steps:_serve",
         "not term.lists([me.nonce])", "False",
         "a machine that returns to a restarted store gets no vote",
         (f"{SIMULATED}test_of_two_halves_without_a_folder_one_goes_on_and_the_other_votes_again_when_it_returns",)),
     Fault("launcher.failover.access:Access._check",
-        "is_store_of(self._term(), beat)", "True",
+        "is_store_of(state.term, beat)", "True",
         "an old launcher joins the next job at its endpoint",
         (f"{SIMULATED}test_a_launcher_that_finds_another_job_at_its_endpoint_stays_out_and_keeps_its_state",)),
     Fault("launcher.failover.election:decide",
@@ -32,13 +33,13 @@ FAULTS: tuple[Fault, ...] = (
     Fault("launcher.failover.slowness:Slowness.for_host",
         "_LONGEST", "0.0",
         "a slow store is moved again and again",
-        (f"{SIMULATED}test_with_a_slow_name_server_the_store_moves_once_and_the_log_names_the_cause",)),
+        (f"{SIMULATED}test_the_limits_back_off_for_a_store_that_is_slow",)),
     Fault("savepoints.launcher.drivers.cluster.membership:Membership._join",
         "self._answered_at + self._timeout", "math.inf",
         "each move of the store restarts --advance-timeout",
         (f"{SIMULATED}test_a_store_that_keeps_moving_does_not_put_the_advance_timeout_off",)),
-    Fault("launcher.failover.service:Failover._adopt",
-        "self.access.is_barred = True", "pass",
+    Fault("launcher.failover.machine.steps:_adopt",
+        "state = state._replace(is_displaced=True)", "pass",
         "the first host returns, and ousts the spare",
         (f"{SIMULATED}test_the_first_host_returns_as_the_spare",)),
     Fault("launcher.node:Node._await_address",
@@ -105,8 +106,8 @@ FAULTS: tuple[Fault, ...] = (
         "latest == draft.past.completed", "False",
         "an upload that fails is tried for ever",
         (f"{PLANNING}test_a_checkpoint_with_the_lost_parts_is_completed_from_memory_in_one_attempt",)),
-    Fault("launcher.failover.service:Failover._may_find_a_job",
-        "not self._searched.is_set()", "False",
+    Fault("launcher.failover.machine.state:State.may_find_a_job",
+        "not self.has_searched", "False",
         "a requeued job is refused by its own survivor",
         (f"{SIMULATED}test_a_requeued_job_joins_a_survivor_although_calls_to_the_dead_machines_delay_its_search",)),
     Fault("launcher.failover.election:_may_begin_elsewhere",
@@ -147,11 +148,10 @@ FAULTS: tuple[Fault, ...] = (
         "has_no_known_host()", "False",
         "a job on the user's own server waits for a permit for ever",
         (f"{FENCES}a_server_that_no_launcher_runs_asks_for_no_permit",)),
-    Fault("launcher.failover.service:Failover._elect",
-        "self._become_member(term)", "pass",
+    Fault("launcher.failover.machine.steps:_elect",
+        "state = _stand_in(state, term)", "pass",
         "a healthy machine counts as lost, since the store died before its launcher had looked again",
-        ("impl/launcher/failover/test_service.py::"
-            "test_voters_that_learn_of_their_ranks_only_from_the_term_move_the_store_together",)),
+        (f"{MACHINE}a_voter_that_learns_of_its_ranks_only_from_the_term_is_a_member_at_once",)),
     Fault("launcher.failover.fence_rules:granted",
         "any((arrived.isdisjoint(each) for each in fence.lists))",
         "fence.lists and arrived.isdisjoint(sum(fence.lists, ()))",
