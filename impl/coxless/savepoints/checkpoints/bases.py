@@ -159,17 +159,10 @@ class StoredBases:
 
     def _pieces(self, key: str, expected: Checksum) -> Iterator[tuple[int, memoryview]]:
         """The bytes of a base's file, with their offsets. The checksum is compared after the last."""
-        path, found, size = self.root / data_of(key), xxhash.xxh3_64(), 0
+        path = self.root / data_of(key)
         expect(expected.size)
-        for piece in _read(path) if isinstance(path, Path) else path.pieces(0, expected.size):
-            found.update(piece)
-            count(len(piece))
-            yield size, memoryview(piece)
-            size += len(piece)
-        if size < expected.size:  # it was listed with that size
-            raise OSError(f"reading {path} has ended after {size} of {expected.size} bytes")
-        if found.hexdigest() != expected.xxh3_64:
-            raise ValueError(f"{data_of(key)} does not match its checksum")
+        content = _read(path) if isinstance(path, Path) else path.pieces(0, expected.size)
+        yield from stored_slots.verified(content, expected, path, data_of(key))
         self._trust(key)
 
     def _trust(self, key: str) -> None:

@@ -66,10 +66,8 @@ def unreadable(path: Place, error: OSError) -> str:
 class Folder:
     """The checkpoints of one job, as one machine sees them. Its methods block for as long as the storage does."""
 
-    def __init__(self, place: Place, run_id: str, *, keep: int = KEEP, keep_every: int | None = None) -> None:
-        """Nothing is read or written yet. For `keep` and `keep_every` see `Retention`."""
-        if keep < 1:
-            raise ValueError(f"keep is {keep}: at least 1 checkpoint has to stay")
+    def __init__(self, place: Place, run_id: str) -> None:
+        """Nothing is read or written yet."""
         self.path = place
         self.job = os.urandom(8).hex()
         """Set it to the same on all machines. The run id does not do: a job that is submitted again has the same."""
@@ -84,7 +82,9 @@ class Folder:
         self.entropy: Entropy = ()
         """The job's, which each checkpoint records, as it does `faults`."""
         self.faults = FaultHistory()
-        self.keep, self.keep_every = keep, keep_every
+        self.keep = KEEP
+        """See `Retention`, also for `keep_every`."""
+        self.keep_every: int | None = None
         self.drifted_at: int | None = None
         """The step from which the replicas differ. The last checkpoint before it is not pruned."""
         self.released = False
@@ -353,10 +353,6 @@ class Folder:
                 if (named := catalogue.FINGERPRINTS.fullmatch(file)) and int(named[1]) in ranks:
                     found.append(files.read_metadata(self.path / name / file))
         return found
-
-    def committed(self, saved: Saved) -> str | None:
-        """The location of this savepoint, if it is whole. It is committed if need be. Raises as `write_parts` does."""
-        return self.write_parts(saved, {}, progress=lambda: None, released=lambda: None)
 
     def _written(self, found: Found) -> set[range]:
         return set(map(ranks_of, found.step.records(found.parts)))

@@ -1,7 +1,7 @@
 """Reads the slots of a checkpoint in pieces, so that a read needs no memory for their size."""
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from functools import partial
 
@@ -9,6 +9,7 @@ import torch
 import xxhash
 
 from coxless.savepoints._internal.pytorch.streamed_save import Streamed
+from coxless.savepoints.frozen import write_at
 from coxless.savepoints.progress import count
 from coxless.savepoints.slots import Reader
 from coxless.storage import files
@@ -64,6 +65,20 @@ def streamed(slot: Reader, name: str) -> Streamed:
     return Streamed(getattr(torch, stored.dtype), stored.shape, stored.stride, content)
 
 
+def verified(content: Iterable[bytes], expected: Checksum, path: Place, name: str) -> Iterator[tuple[int, memoryview]]:
+    """Yield a file's pieces with their offsets. Then raise OSError if it was short, or ValueError for other bytes."""
+    found, size = xxhash.xxh3_64(), 0
+    for piece in content:
+        found.update(piece)
+        count(len(piece))
+        yield size, memoryview(piece)
+        size += len(piece)
+    if size < expected.size:  # it was listed with that size
+        raise OSError(f"reading {path} has ended after {size} of {expected.size} bytes")
+    if found.hexdigest() != expected.xxh3_64:
+        raise ValueError(f"{name} does not match its checksum")
+
+
 def open_verified(path: Place, expected: Checksum, allocate: Callable[[int], int], progress: Callable[[], None]) -> int:
     """Return a descriptor with the bytes of a file. Raises OSError, or ValueError if its checksum differs."""
     with ExitStack() as stack:
@@ -74,19 +89,10 @@ def open_verified(path: Place, expected: Checksum, allocate: Callable[[int], int
                 descriptor = os.dup(file.fileno())
             content = iter(partial(os.read, descriptor, files.PIECE_BYTES), b"")
         stack.callback(os.close, descriptor)
-        found, size = xxhash.xxh3_64(), 0
-        for piece in content:
+        for offset, piece in verified(content, expected, path, path.name):
             progress()
-            found.update(piece)
-            size += len(piece)
-            count(len(piece))
-            rest = piece if isinstance(path, Url) else b""
-            while rest:
-                rest = rest[os.pwrite(descriptor, rest, size - len(rest)) :]
-        if size < expected.size:  # it was listed with that size
-            raise OSError(f"reading {path} has ended after {size} of {expected.size} bytes")
-        if found.hexdigest() != expected.xxh3_64:
-            raise ValueError(f"{path.name} does not match its checksum")
+            if isinstance(path, Url):
+                write_at(descriptor, piece, offset)
         os.lseek(descriptor, 0, os.SEEK_SET)
         stack.pop_all()
     return descriptor

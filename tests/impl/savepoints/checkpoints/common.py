@@ -38,8 +38,18 @@ def newest(folder):
     return None
 
 
+def folder_with(path, run, **options):
+    vars(folder := Folder(path, run)).update(options)
+    return folder
+
+
+def committed(folder, saved):
+    """The location of this savepoint, if its parts are whole."""
+    return folder.write_parts(saved, {}, progress=nothing, released=nothing)
+
+
 def opened(path, run="run", **options):
-    folder = Folder(path, run, **options)
+    folder = folder_with(path, run, **options)
     for descriptor in (newest(folder) or (None, []))[1]:
         os.close(descriptor)
     return folder
@@ -47,9 +57,7 @@ def opened(path, run="run", **options):
 
 def peer(folder, path=None, **options):
     """The folder on another machine of the job."""
-    other = Folder(path or folder.path, "run", **options)
-    other.job = folder.job
-    return other
+    return folder_with(path or folder.path, "run", job=folder.job, **options)
 
 
 def slot_file(path, rank):

@@ -17,6 +17,7 @@ from tests.impl.savepoints.checkpoints.common import (
     allocate,
     assert_same,
     flip,
+    folder_with,
     loaded_by_dcp,
     nothing,
     opened,
@@ -78,7 +79,7 @@ def test_a_base_is_written_once_for_all_machines_steps_and_jobs_and_torch_reads_
     assert (write(peer(folder), 1, parts=[SECOND]), created) == (None, [])
     write(folder, 1, parts=[FIRST])
     write(folder, 2)
-    assert_same(resume(later := Folder(place, "next", keep=1)), weights(2))
+    assert_same(resume(later := folder_with(place, "next", keep=1)), weights(2))
     write(later, 3)
     assert len(created) == 1
     size = sum(each.stat().st_size for each in copy().rglob("*") if each.is_file())
@@ -107,7 +108,7 @@ def test_a_base_stays_while_another_machine_writes_its_first_checkpoint(folder):
 def test_the_bases_of_checkpoints_that_a_rollback_keeps_stay(folder):
     for step in (1, 2):
         write(folder, step, seed=step)
-    assert_same(resume(later := Folder(folder.path, "next", keep=1), "1"), weights(1, 1))
+    assert_same(resume(later := folder_with(folder.path, "next", keep=1), "1"), weights(1, 1))
     write(later, 3, seed=3)
     assert_same(resume(Folder(folder.path, "last"), "2"), weights(2, 2))
 

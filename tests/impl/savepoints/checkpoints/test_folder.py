@@ -19,6 +19,7 @@ from tests.impl.savepoints.checkpoints.common import (
     BOTH,
     CancelledError,
     assert_same,
+    committed,
     edit,
     export,
     flip,
@@ -248,7 +249,7 @@ def test_a_full_disk_is_an_os_error_and_leaves_the_earlier_checkpoint(folder, sa
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     if full_in == "the weights":  # the part is whole, so no step is lost once there is room
         assert not [*folder.path.rglob(".partial*")]
-        shutil.rmtree(folder.committed(Saved(1, 2, 2, 2)))
+        shutil.rmtree(committed(folder, Saved(1, 2, 2, 2)))
     assert names(folder.path) == named(1)
     assert resumed(folder.path) == (1, 1)
 
@@ -330,7 +331,7 @@ def test_a_constant_infinity_is_no_divergence(tmp_path, save):
     assert names(tmp_path) == named(1, 2)
 
 
-@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64])
+@pytest.mark.parametrize("dtype", [torch.half, torch.bfloat16, torch.float, torch.double, torch.cfloat, torch.cdouble])
 def test_the_manifest_counts_nans_and_infinities(folder, slot, dtype):
     largest = torch.finfo(dtype).max
     weight = torch.tensor([0, largest, -largest, math.inf, -math.inf, math.nan, -math.nan, math.nan], dtype=dtype)

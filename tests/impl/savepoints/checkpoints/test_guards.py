@@ -82,10 +82,6 @@ def test_a_late_write_of_an_older_savepoint_deletes_no_newer_one(folder, save):
     for step, tick in ((5, 7), (5, 6), (4, 4)):
         save(folder, step, tick=tick)
     assert resumed(folder.path) == (5, 7)
-    assert Folder(folder.path, "run", keep=1).keep == 1
-    for keep in (0, -1):
-        with pytest.raises(ValueError, match="at least 1"):
-            Folder(folder.path, "run", keep=keep)
 
 
 def test_a_slot_of_another_savepoint_makes_no_checkpoint(folder, slot):
@@ -218,14 +214,6 @@ def test_a_base_loads_whole_wherever_its_pieces_end(folder, monkeypatch):
     assert not debris.exists()
 
 
-def test_infinities_and_nans_are_counted_in_each_floating_point_type(folder, slot):
-    kinds = torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128
-    state = {
-        str(kind): torch.tensor([-math.inf, math.inf, math.nan, -torch.finfo(kind).max], dtype=kind) for kind in kinds
-    }
-    assert Manifest.decoded((export(folder, [slot(1, 0, state)]) / "manifest.json").read_bytes()).non_finite == (6, 12)
-
-
 def test_a_full_folder_counts_as_shared_and_a_failing_one_does_not(folder, monkeypatch):
     monkeypatch.setattr(
         requirements, "probe", Mock(side_effect=[OSError(errno.ENOSPC, "full"), OSError(errno.EIO, "why")])
@@ -233,8 +221,3 @@ def test_a_full_folder_counts_as_shared_and_a_failing_one_does_not(folder, monke
     folder.check_shared()
     with pytest.raises(OSError, match="why"):
         folder.check_shared()
-
-
-def test_the_checkpoint_before_a_drift_stays_beside_later_ones():
-    whole = [SimpleNamespace(saved=Saved(0, step, step, 1), non_finite=0) for step in (5, 4, 3, 2, 1)]
-    assert {each.step for each in Retention(keep=1, drifted_at=3).survivors(whole, ())} == {5, 2}

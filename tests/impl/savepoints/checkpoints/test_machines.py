@@ -30,6 +30,7 @@ from tests.impl.savepoints.checkpoints.common import (
     SECOND,
     allocate,
     assert_same,
+    committed,
     export,
     flip,
     loaded_by_dcp,
@@ -88,10 +89,10 @@ def test_the_last_machine_commits_and_a_second_write_changes_nothing(place, copy
     one = opened(place)
     other, saved, location = peer(one), Saved(6, 5, 5, 2), f"{place}/savepoint-000000005"
     other.check_shared()
-    assert [save(other, 5, [SECOND]), save(one, 5, [SECOND]), one.committed(saved)] == [None] * 3
+    assert [save(other, 5, [SECOND]), save(one, 5, [SECOND]), committed(one, saved)] == [None] * 3
     with pytest.raises(CheckpointError, match="it has only 1 of 2 ranks"):
         one.take()
-    assert str(save(one, 5, [FIRST])) == other.committed(saved) == location
+    assert str(save(one, 5, [FIRST])) == committed(other, saved) == location
     before = contents(copy())
     assert str(save(other, 5, [FIRST, SECOND])) == location
     assert contents(copy()) == before
@@ -152,7 +153,7 @@ def test_damage_that_one_machine_has_found_counts_for_all_and_a_second_write_men
     save(damage(2), 3)
     assert names(copy()) == named(1, 3)
     other = damage(3)
-    assert other.committed(Saved(4, 3, 3, 2)) is None
+    assert committed(other, Saved(4, 3, 3, 2)) is None
     save(other, 3)
     assert resumed(place) == (3, 3)
 

@@ -19,7 +19,7 @@ from coxless.savepoints.checkpoints import Folder, Saved, stored_slots
 from coxless.savepoints.images import Image, MappedImage
 from coxless.savepoints.messages import memory_file
 from coxless.storage import files
-from tests.impl.savepoints.checkpoints.common import allocate, assert_same, export, newest, nothing, peer
+from tests.impl.savepoints.checkpoints.common import allocate, assert_same, committed, export, newest, nothing, peer
 from tests.impl.savepoints.with_base import slot_with_base
 
 
@@ -94,7 +94,7 @@ def test_a_failed_read_of_the_folder_fails_the_write_and_a_later_one_commits(slo
     with pytest.raises(OSError, match="Input/output"):
         export(folder, [slot(1, 0, weights)])
     monkeypatch.setattr(stored_slots, "read_range", read_range)
-    location = peer(folder).committed(Saved(1, 1, 1, 1))
+    location = committed(peer(folder), Saved(1, 1, 1, 1))
     assert_same(torch.load(Path(location, "model.pt"), weights_only=True), weights)
 
 

@@ -11,7 +11,7 @@ from coxless.errors import CheckpointError
 from coxless.runtime.config import Settings
 from coxless.savepoints.checkpoints import Folder
 from coxless.storage.objects import locate
-from tests.impl.savepoints.checkpoints.common import flip, opened, peer, resumed, slot_file
+from tests.impl.savepoints.checkpoints.common import flip, folder_with, opened, peer, resumed, slot_file
 
 
 @pytest.fixture
@@ -22,7 +22,7 @@ def path(folder, save):
 
 
 def launch(path, request, **options):
-    folder = Folder(path, "next", **options)
+    folder = folder_with(path, "next", **options)
     return folder, folder.take(resume_from=request).saved.step
 
 

@@ -8,7 +8,6 @@ node.py         the thread for the state machine's blocking tasks. Start here
 messenger.py    the thread for messages to and from other launchers
 membership.py   the launcher's place in the crew, and alone.py in a crew of one
 mandate.py      lets the crew commit only in its current Paxos term, if the store can fail over
-tenancy.py      keeps the launcher out of another job that comes to a fixed `--store`
 transfer.py     copying slots from another machine
 news.py         the log and the events, and bulletin.py what `coxless status` reads
 

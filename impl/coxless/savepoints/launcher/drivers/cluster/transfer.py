@@ -15,6 +15,7 @@ from coxless._internal.codec import Decoder, Json, encode, message
 from coxless.errors import CorruptStateError
 from coxless.launcher.records import Machine
 from coxless.launcher.wire import Answer, Check, Sink, Wire
+from coxless.savepoints.frozen import write_at
 from coxless.savepoints.images import Bases, Extent, File, Held, Image
 from coxless.savepoints.launcher.drivers.cluster import striping
 from coxless.savepoints.progress import count, expect
@@ -198,9 +199,8 @@ class _Appender:
 
     def __call__(self, piece: memoryview) -> None:
         count(len(piece))
-        while piece:
-            written = os.pwrite(self._file.descriptor, piece, self._position)
-            self._position, piece = self._position + written, piece[written:]
+        write_at(self._file.descriptor, piece, self._position)
+        self._position += len(piece)
 
 
 def _is_unique(stored: Stored, world_size: int) -> bool:
