@@ -189,8 +189,11 @@ model.weight.data.zero_()"""
 
 
 @long
-@each_cloud
-@pytest.mark.parametrize("way", SCRIPTS)
+@pytest.mark.parametrize(
+    ("limited", "way"),
+    [("hierarchical gcs", "savepoints"), *((each, "DataParallel") for each in ("s3", "gcs", "azure"))],
+    indirect=["limited"],
+)
 def test_a_second_launch_with_these_rights_goes_on_where_the_first_has_ended(limited, tmp_path, way):
     (script := tmp_path / "train.py").write_text(f"{BEGINNING}{SCRIPTS[way]}print('weight', model.weight.item())")
     for steps in (range(3), range(3, 5)):

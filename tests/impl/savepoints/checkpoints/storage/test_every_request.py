@@ -78,6 +78,8 @@ def sweep(request, tmp_path, monkeypatch, caplog):
 def applies(storage, operation, fault):
     if storage is Mountpoint and issubclass(operation, DataParallel):  # it refuses a folder without rename
         return False
+    if fault in ("too many requests", "an error within a 200"):  # for good, they end as throttling does
+        return False
     return fault != "a short object" or operation in (Write, DataParallel)
 
 

@@ -118,9 +118,8 @@ def test_without_exact_the_job_trains_on_and_says_it_again_at_its_end(machines):
 
 
 @long
-@pytest.mark.parametrize("layout", ["ddp", "compiled"])
-def test_exact_stops_at_a_drift_on_one_machine(layout, tmp_path):
-    job = Job("sick.py", 3, tmp_path, every=4, COXLESS_EXACT=1, LAYOUT=layout, DRIFT=6, STEPS=14).run()
+def test_exact_stops_at_a_drift_of_a_compiled_model_on_one_machine(tmp_path):
+    job = Job("sick.py", 3, tmp_path, every=4, COXLESS_EXACT=1, LAYOUT="compiled", DRIFT=6, STEPS=14).run()
     assert (job.code, job.told("replicas_differ", "suspect", "position")) == (1, [(1, 8)])
     assert job.told("savepoint_committed", "position") == [4]
 

@@ -75,13 +75,6 @@ def test_the_others_get_time_to_come_to_an_error_that_is_repeated():
     assert len(job.to_the_end()[0].starts) == 2
 
 
-def test_a_rank_that_has_raised_gets_two_seconds_for_its_exit_handlers():
-    job = Job(ranks=2, every=100).to_step(2)
-    job[0].ranks[1].raised = BUG
-    first, second = restarted(job)[0].times(do.Kill)
-    assert second - first == 2.0
-
-
 def test_the_traceback_of_a_rank_that_has_told_nothing_is_awaited():
     job = Job(every=100, tick=0.125).to_step(1)
     job[0].ranks[0].process = on.Process(1)

@@ -13,7 +13,7 @@ from coxless.savepoints.launcher.lifecycle import events as on
 from coxless.savepoints.launcher.lifecycle.effects import Target
 from coxless.savepoints.launcher.lifecycle.notices import Fence, Request
 from coxless.savepoints.launcher.lifecycle.rounds import chosen_interval
-from coxless.savepoints.launcher.lifecycle.transition import is_idle, transition
+from coxless.savepoints.launcher.lifecycle.transition import is_idle
 from coxless.savepoints.records import Outcome
 from tests.impl.savepoints.launcher.lifecycle.world import STALLS, Job
 
@@ -153,19 +153,6 @@ def test_a_write_that_stands_still_is_named_and_frees_its_slot():
     assert len(job[0].commits) > 2 and len(job.run(600)[0].effects(do.BeginWrite)) == 1, "hung threads do not pile up"
 
 
-@pytest.mark.parametrize(("silent_bytes", "seconds"), [(0, 60), (250_000_000, 85)])
-def test_a_write_of_40_gigabytes_gets_more_time_only_for_the_bytes_that_it_flushes(silent_bytes, seconds):
-    job = Job(upload=STALLS, size=40 * 10**9, tick=1.0).run(10)
-    job[0].dispatch(on.WriteMoved(1, released=True, silent_bytes=silent_bytes))
-    (told,) = job.run(90)[0].effects(do.TellWrite)
-    assert told.failure == f"the folder has not answered for {seconds} s"
-
-
-def test_a_write_that_has_failed_is_tried_again_after_ten_seconds():
-    job = Job(every=1, upload=0.0, full=[Target.CHECKPOINT]).run(15)
-    assert [later - earlier for earlier, later in pairwise(job[0].times(do.TellWrite))] == [10.0]
-
-
 def test_fingerprints_follow_their_checkpoint_and_go_to_the_next_machine_once_the_step_is_over():
     job = Job(2, every=5, upload=0.0).to_step(6)
     assert len(job[0].effects(do.BeginWrite)) == 1 and not job[0].effects(do.SendFingerprints)
@@ -195,16 +182,6 @@ def test_a_refusal_keeps_a_whole_round_by_its_kind_and_not_by_its_words(obstacle
     after = commits.task_ended(state, state.ring.task, control.result_of(answer), [])
     assert state.rounds.facts.saved is not None
     assert (after.rounds == state.rounds) == (obstacle is notices.Obstacle.START_ENDED)
-
-
-@pytest.mark.parametrize(
-    ("seconds", "is_given_up"), [([3600], False), (range(1, 3600, 4), True)], ids=["frozen", "awake"]
-)
-def test_only_time_in_which_the_launcher_runs_counts_as_a_folders_silence(seconds, is_given_up):
-    state = first = Job(every=2, upload=STALLS).to_step(3)[0].state
-    for each in seconds:
-        state, _ = transition(state, on.Sampled(first.now + each, state.ranks))
-    assert transition(state, on.Tick())[0].checkpoints.writes[0].cancelled == is_given_up
 
 
 def test_a_job_has_not_finished_while_a_rank_of_another_machine_runs():

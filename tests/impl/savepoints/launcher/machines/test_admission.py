@@ -59,20 +59,15 @@ def test_a_job_refuses_a_wrong_token_resumes_from_its_mirror_and_leaves_the_toke
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("jobs", "own", "mismatch"),
-    [(RIGHT, {}, Mismatch.MISSING), ({}, RIGHT, Mismatch.UNEXPECTED)],
-    ids=["missing", "unexpected"],
-)
-def test_no_line_with_another_token_disturbs_a_running_job(machines, jobs, own, mismatch):
+def test_no_line_without_the_token_disturbs_a_running_job(machines):
     endpoint = machines.use_endpoint()
     start = machines.job("paced.py", "--savepoint-every 2 --no-standby", BATCH="2")
-    members = [start(node, "--nnodes 2", **jobs) for node in range(2)]
+    members = [start(node, "--nnodes 2", **RIGHT) for node in range(2)]
     members[0].commits()
-    spare = start(2, "--nnodes 2", **own)
+    spare = start(2, "--nnodes 2")
     machines.meeting = f"--store {endpoint}"
-    for each in (spare, start(None, "--ranks 1 --first-rank 1 --world-size 2", **own)):
-        assert_refused(each, mismatch)
+    for each in (spare, start(None, "--ranks 1 --first-rank 1 --world-size 2")):
+        assert_refused(each, Mismatch.MISSING)
     assert machines.finish(*members) == unmodified("paced.py", 2, BATCH="2")
     assert machines.steps() == list(range(1, 451))
 

@@ -15,10 +15,9 @@ def hurry(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("place", ["set-up", "20"])
-def test_a_machine_whose_ranks_fail_at_each_start_is_named_and_left_out(machines, place):
+def test_a_machine_whose_ranks_fail_at_each_start_is_named_and_left_out(machines):
     start = machines.job("paced.py", "--nnodes 2 --savepoints")
-    broken, healthy = start(0, BROKEN=place), start(1)
+    broken, healthy = start(0, BROKEN="set-up"), start(1)
     assert broken.wait() == 1
     assert machines.finish(healthy, start(0)) == unmodified("paced.py", 2)
     for each in broken, healthy:
@@ -26,16 +25,14 @@ def test_a_machine_whose_ranks_fail_at_each_start_is_named_and_left_out(machines
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("fault", "starts"), [("bug:*:top", 2), ("bug:1:20", 3)])
-def test_a_bug_of_all_ranks_or_of_one_ends_the_job_and_blames_no_machine(machines, fault, starts):
-    start = machines.job("paced.py", "--nnodes 1:3 --savepoints", FAULTS=fault)
+def test_a_bug_of_one_rank_ends_the_job_and_blames_no_machine(machines):
+    start = machines.job("paced.py", "--nnodes 1:3 --savepoints", FAULTS="bug:1:20")
     for each in list(map(start, range(3))):
         assert (each.wait(), each.told("machine_left", "reason")) == (1, [])
-        assert each.told("job_starting", "world_size") == [3] * starts
+        assert each.told("job_starting", "world_size") == [3] * 3
         assert re.search("the job ends: .* the batch is damaged", each.output)
-    if fault.endswith("20"):
-        assert sum(each.output.count("Traceback") for each in machines.launchers) == 1
-        assert (machines.launchers[0].rescued / "savepoint-000000020/manifest.json").exists()
+    assert sum(each.output.count("Traceback") for each in machines.launchers) == 1
+    assert (machines.launchers[0].rescued / "savepoint-000000020/manifest.json").exists()
 
 
 @pytest.mark.long

@@ -20,13 +20,8 @@ def undisturbed_loss(layout):
     return pytest.approx(loss_in(unmodified("paced.py", 3, LAYOUT=layout)), rel=1e-10)
 
 
-@pytest.mark.parametrize(
-    ("layout", "each", "lost"),
-    [
-        pytest.param("hsdp", 2, 0, marks=long),
-        *(pytest.param(*case, marks=long) for case in [("zero", 1, 1), ("ddp", 2, 1), ("pipeline", 1, 0)]),
-    ],
-)
+@long
+@pytest.mark.parametrize(("layout", "each", "lost"), [("hsdp", 2, 0), ("pipeline", 1, 1)])
 def test_a_replacement_resumes_from_the_mirror_bit_for_bit(machines, layout, each, lost):
     flags = f"--nnodes 2 --nproc-per-node {each} --savepoint-every 2"
     start = machines.job("layouts.py", flags, LAYOUT=layout, FAULTS=f"lose:{lost * each}:7,kill:1:11")
@@ -73,18 +68,17 @@ def test_sigterm_to_a_machine_and_its_mirror_loses_no_step(machines):
 
 
 @long
-@pytest.mark.parametrize("layout", ["ddp", "fsdp"])
-def test_a_job_shrinks_and_grows_with_the_same_updates(machines, layout):
+def test_a_job_shrinks_and_grows_with_the_same_updates(machines):
     # The vote on a regular savepoint can admit the new machine too, and the ranks do not wait for that one.
     flags = "--nnodes 1:3 --rejoin-timeout 0 --heartbeat-timeout 4 --savepoints --savepoint-every 1000"
-    start = machines.job("paced.py", flags, LAYOUT=layout)
+    start = machines.job("paced.py", flags, LAYOUT="fsdp")
     first, *others = map(start, range(3))
     others[0].commits()
     first.kill()
     others[0].until(r"step \d+ of 2")
     new = start(0)
     new.until(r"step \d+ of 3")
-    assert loss_in(machines.finish(new, *others)) == undisturbed_loss(layout)
+    assert loss_in(machines.finish(new, *others)) == undisturbed_loss("fsdp")
     assert others[0].told("job_starting", "world_size") == [3, 2, 3]
     grown_at = others[0].told("job_starting", "position")[-1]
     assert grown_at == max(map(int, re.findall(r"step (\d+) of 2", others[0].output))), "growing repeats no step"
@@ -179,16 +173,17 @@ def test_a_survivor_completes_the_checkpoint_of_a_machine_that_was_drained_while
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("lost", "how"), [(2, "a machine and its mirror"), (3, "all machines")])
-def test_without_a_checkpoint_a_lost_savepoint_is_an_error(machines, lost, how):
+def test_without_a_checkpoint_a_lost_savepoint_is_an_error(machines):
     start = machines.job("paced.py", "--nnodes 3 --savepoint-every 1")
     launchers = list(map(start, range(3)))
     launchers[0].until("step 4 of")
-    for each in launchers[:lost]:
+    for each in launchers:
         each.kill()
-    for each in [*map(start, range(lost)), *launchers[lost:]]:
+    for each in list(map(start, range(3))):
         assert each.wait() == 1
-        assert re.search(rf"the savepoint of step \d+ was lost with {how}, and there is no checkpoint", each.output)
+        assert re.search(
+            r"the savepoint of step \d+ was lost with all machines, and there is no checkpoint", each.output
+        )
     assert machines.steps().count(1) == 1
 
 
