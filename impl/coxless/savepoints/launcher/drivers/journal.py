@@ -6,7 +6,8 @@ Format:
     Each line has a `what`. A `saved` is `[number, tick, step, ranks]`, and a `part` is `[first rank, last rank + 1]`. A
     `rank` counts from 0 on each machine.
 
-    - `launcher`: the first line, with `format` (1) and the flags `alone`, `checkpoints` and `start_over`.
+    - `launcher`: the first line, with `format` (1) and the flags `alone`, `checkpoints` and `start_over`. Only an
+      elastic function of an earlier release has set the last.
     - `start`, `resume`, `ended`: the ranks of a `part` start from `saved`; a `rank` gets `saved`; all have ended.
     - `grant`, `copied`: a `rank` may write savepoint `number` at a `tick` into a `slot`; its copy is `whole` or not, at
       a `place` of the script.
