@@ -41,16 +41,22 @@ def lines_of(*files):
     return [json.loads(line) for file in files for line in file.read_text(encoding="utf-8").splitlines()]
 
 
+def admitted_and_reported(recording, tmp_path):
+    """Check that each line is explained and fits the schema. Return the verdict, and the result of `report`."""
+    verdict = validate(recording)
+    assert verdict.holds and verdict.explained == verdict.lines > 0
+    for line in {frozenset(line): line for line in lines_of(*recording.rglob("*.jsonl"))}.values():  # one of each shape
+        check("recording", line)
+    done = CliRunner().invoke(main, ["report", str(recording), "-o", str(tmp_path / "report.html")])
+    assert done.exit_code == 0, done.output
+    return verdict, done
+
+
 @pytest.mark.slow
 @each_stored("recording")
 def test_a_recording_with_a_kill_is_admitted_line_by_line_and_gets_its_report(stored, tmp_path):
-    verdict = validate(stored)
-    assert verdict.holds
-    assert verdict.explained == verdict.lines > 50
-    for line in {frozenset(line): line for line in lines_of(*stored.iterdir())}.values():  # one of each shape
-        check("recording", line)
-    done = CliRunner().invoke(main, ["report", str(stored), "-o", str(tmp_path / "report.html")])
-    assert done.exit_code == 0, done.output
+    verdict, done = admitted_and_reported(stored, tmp_path)
+    assert verdict.lines > 50
     assert done.output.startswith("Rank 1 was gone")
     assert done.stderr == f"Wrote {tmp_path / 'report.html'}.\n"
 
@@ -68,13 +74,7 @@ def test_the_recording_of_an_elastic_function_is_admitted_and_gets_its_report(st
 @pytest.mark.slow
 @each_stored("savepoints_*_recording")
 def test_the_recording_of_a_job_with_savepoints_is_admitted_and_its_report_has_the_fault(stored, tmp_path):
-    verdict = validate(stored)
-    assert verdict.holds
-    assert verdict.explained == verdict.lines > 0
-    for line in {frozenset(line): line for line in lines_of(*stored.rglob("*.jsonl"))}.values():
-        check("recording", line)
-    done = CliRunner().invoke(main, ["report", str(stored), "-o", str(tmp_path / "report.html")])
-    assert done.exit_code == 0, done.output
+    _, done = admitted_and_reported(stored, tmp_path)
     assert "rank 0 was killed by --drill" in done.output and "The resume was exact" in done.output
 
 
@@ -234,19 +234,12 @@ def test_a_new_job_waits_out_the_leases_of_killed_ranks_and_trains_on(stored, tm
 
 
 @pytest.mark.slow
-@each_stored("events.jsonl")
+@each_stored("*events.jsonl")
 def test_stored_events_have_todays_names_and_fields(stored):
     events = lines_of(stored)
-    assert {"epoch_began", "rank_restarted", "recovered"} <= {event["event"] for event in events} <= EVENTS.keys()
-    for event in events:
-        check("events", event)
-
-
-@pytest.mark.slow
-@each_stored("savepoints_*_events.jsonl")
-def test_stored_events_of_savepoints_have_todays_names_and_fields(stored):
-    events = lines_of(stored)
-    assert {"savepoint_committed", "savepoint_resumed"} <= {event["event"] for event in events} <= EVENTS.keys()
+    usual = {"epoch_began", "rank_restarted", "recovered"}
+    expected = {"savepoint_committed", "savepoint_resumed"} if stored.name.startswith("savepoints") else usual
+    assert expected <= {event["event"] for event in events} <= EVENTS.keys()
     for event in events:
         check("events", event)
 

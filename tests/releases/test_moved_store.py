@@ -3,39 +3,29 @@
 import json
 
 import pytest
-from click.testing import CliRunner
 
-from coxless.cli import main
 from coxless.launcher.failover import board
 from coxless.launcher.failover.access import is_store_of
 from coxless.launcher.failover.terms import Term
 from coxless_traces.recordings.files import read_folder
 from coxless_traces.recordings.ranks import FOREVER, recordings_of
 from coxless_traces.validate.moves import untangled
-from coxless_traces.validate.verdict import validate
-from tests.project.docs.test_formats import check
 from tests.releases import unpack
 from tests.releases.job import UPDATES
-from tests.releases.test_files import each_stored, lines_of
+from tests.releases.test_files import admitted_and_reported, each_stored
 
 
 @pytest.mark.slow
 @each_stored("moved_recording.tar.xz")
 def test_the_recording_is_admitted_line_by_line_with_one_move_that_both_survivors_follow(stored, tmp_path):
     unpack(stored, tmp_path)
-    verdict = validate(folder := tmp_path / "recording")
-    assert verdict.holds and not verdict.void
-    assert (verdict.explained, verdict.updates) == (verdict.lines, UPDATES)
-    for line in {frozenset(line): line for line in lines_of(*folder.iterdir())}.values():  # one of each shape
-        check("recording", line)
+    verdict, done = admitted_and_reported(folder := tmp_path / "recording", tmp_path)
+    assert not verdict.void and verdict.updates == UPDATES and "Rank 0" in done.output
     recordings, flaws = recordings_of([each for each in read_folder(folder)[0] if each.name.startswith("rank")])
     stores = {one.rank: list(dict.fromkeys(name for _, name, _ in one.stores)) for one in recordings}
     old, new = stores[1]
     assert (stores, flaws) == ({0: [old], 1: [old, new], 2: [old, new]}, [])
     assert len(untangled(recordings, [FOREVER] * 3).moves) == 1
-    done = CliRunner().invoke(main, ["report", str(folder), "-o", str(tmp_path / "report.html")])
-    assert done.exit_code == 0, done.output
-    assert "Rank 0" in done.output
 
 
 @each_stored("moved_store.json")

@@ -79,14 +79,6 @@ def test_a_counterexample_is_saved_and_each_command_leads_to_the_others(words, b
     assert f"{broken} is violated" in Path(following[0][-1]).read_text(encoding="utf-8")
 
 
-@pytest.mark.long
-def test_a_lasso_is_saved_with_its_loop():
-    assert coxless("check", "suspicion", "--property", "L1", "-o", "lasso.json").exit_code == 1
-    saved, named = open_trace("lasso.json").file, open_trace("without_suspicion").file
-    assert (saved.loop, saved.actions) == (named.loop, named.actions)
-    assert saved.loop is not None
-
-
 def test_each_violated_property_gets_a_file_and_json_names_them():
     told = json.loads(coxless("check", "compare_set", "--json", "-o", "a/first.json").stdout)["traces"]
     assert told == {"S1": "a/first.json", "S2": "a/first-S2.itf.json", "S3": "a/first-S3.itf.json"}

@@ -9,6 +9,7 @@ from click.testing import CliRunner, Result
 
 from coxless_model.cli.commands import check, mutants, trace
 from coxless_model.runs import itf
+from coxless_model.runs.opening import open_trace
 from coxless_model.runs.random_faults import KINDS
 
 
@@ -29,12 +30,31 @@ def run_mutants(*arguments: str) -> Result:
     return CliRunner().invoke(mutants, arguments, prog_name="mutants", catch_exceptions=False)
 
 
-@pytest.mark.slow
-def test_what_holds_exits_with_0() -> None:
-    result = run_check("two-phase-commit", "--ranks", "5")
-    assert result.exit_code == 0
-    assert "two-phase-commit: holds" in result.output
-    assert "314 states" in result.output
+LIMITED = "check two-phase-commit --ranks 6 --no-symmetry --max-states 50"
+OUTCOMES = {
+    "check two-phase-commit --ranks 5": (0, "two-phase-commit: holds", "314 states"),
+    "check two-phase-commit --ranks 5 --no-symmetry": (0, "8832 states"),
+    "check two-phase-commit --liveness": (0, "every fair run: holds"),
+    "check two-phase-commit --simulate 20 --seed 7": (3, "20 random walks prove nothing"),
+    LIMITED: (3, "undetermined (came to the limit of 50 states)", f"To reproduce: coxless {LIMITED}"),
+    "check compare_set": (1, "S2 is violated after 12 steps: iteration 1 was decided again"),
+    "mutants compare_set votes": (0, "2 of 2 mutants killed (100 %)"),
+    "mutants nonce --max-seconds 0": (3, "To reproduce: coxless check nonce"),
+    "trace": (2,),
+    "trace --corpus x --kind crash": (2,),
+    "trace --kind flood": (2,),
+    "trace --kind restart --ranks 1 --iterations 1 --length 1 --count 5": (1, "found 0 of 5 scenarios with restart"),
+}
+"""A command line -> its exit code, and what it prints."""
+
+
+@pytest.mark.parametrize(
+    "line", [pytest.param(each, marks=[pytest.mark.long] * ("--count" in each)) for each in OUTCOMES]
+)
+def test_a_command_prints_its_outcome_and_exits_with_its_code(line: str) -> None:
+    (name, *arguments), (code, *told) = line.split(), OUTCOMES[line]
+    result = {"check": run_check, "mutants": run_mutants, "trace": run_trace}[name](*arguments)
+    assert (result.exit_code, [each for each in told if each not in result.output]) == (code, []), result.output
 
 
 def verdicts(output: str) -> dict[str, str]:
@@ -69,10 +89,6 @@ def test_only_what_a_whole_search_has_checked_is_said_to_hold(arguments: str, ex
     assert verdicts(run_check(*arguments.split()).output) == expected
 
 
-def test_the_full_search_is_asked_for() -> None:
-    assert "8832 states" in run_check("two-phase-commit", "--ranks", "5", "--no-symmetry").output
-
-
 @pytest.mark.slow
 def test_the_naive_protocol_breaks_each_of_its_promises() -> None:
     result = run_check("naive")
@@ -98,25 +114,6 @@ def test_a_store_that_answers_with_the_past_is_a_budget_as_others_are() -> None:
     assert "S8 is violated after 20 steps" in broken.output or "S7 is violated after 20 steps" in broken.output
     assert re.search(r"read\(signatures .* \(this answer is old\)", broken.output)
     assert run_check(*bounds, "--monotonic-stale-reads", "1").exit_code == 0
-
-
-def test_a_limit_exits_with_3() -> None:
-    result = run_check("two-phase-commit", "--ranks", "6", "--max-states", "50", "--no-symmetry")
-    assert result.exit_code == 3
-    assert "undetermined (came to the limit of 50 states)" in result.output
-    assert "To reproduce: coxless check two-phase-commit --ranks 6 --no-symmetry --max-states 50" in result.output
-
-
-def test_random_walks_prove_nothing() -> None:
-    result = run_check("two-phase-commit", "--simulate", "20", "--seed", "7")
-    assert result.exit_code == 3
-    assert "20 random walks prove nothing" in result.output
-
-
-def test_every_fair_run() -> None:
-    result = run_check("two-phase-commit", "--liveness")
-    assert result.exit_code == 0
-    assert "every fair run: holds" in result.output
 
 
 @pytest.mark.parametrize(
@@ -168,36 +165,21 @@ def test_nobody_has_to_found_the_job_with_fewer_than_may_go_on() -> None:
     assert (result.exit_code, "never reached" in result.output) == (0, False)
 
 
-def test_a_mutant_is_checked_within_its_own_bounds() -> None:
-    result = run_check("compare_set")
-    assert result.exit_code == 1
-    assert "S2 is violated after 12 steps: iteration 1 was decided again" in result.output
-
-
 @pytest.mark.long
 def test_a_mutant_that_never_goes_on_is_shown_as_a_lasso() -> None:
-    result = run_check("suspicion", "--property", "L1")
+    result = run_check("suspicion", "--property", "L1", "-o", "lasso.json")
     assert result.exit_code == 1
     assert "L1 is violated: it goes round for ever" in result.output
     assert "From here on, the steps repeat for ever:" in result.output
-
-
-def test_some_mutants_are_killed() -> None:
-    result = run_mutants("compare_set", "votes")
-    assert result.exit_code == 0
-    assert "2 of 2 mutants killed (100 %)" in result.output
+    saved, named = open_trace("lasso.json").file, open_trace("without_suspicion").file
+    assert (saved.loop, saved.actions) == (named.loop, named.actions)
+    assert saved.states[saved.loop] == saved.states[-1] and itf.deviation(saved.system, saved) is None
 
 
 def test_mutants_as_json() -> None:
     result = run_mutants("compare_set", "--json")
     (found,) = json.loads(result.stdout)["mutants"]
     assert (found["killed_by"], found["length"]) == ("S2", 12)
-
-
-def test_a_limit_leaves_a_mutant_undetermined() -> None:
-    result = run_mutants("nonce", "--max-seconds", "0")
-    assert result.exit_code == 3
-    assert "To reproduce: coxless check nonce" in result.output
 
 
 @pytest.mark.slow
@@ -259,30 +241,3 @@ def test_scenarios_may_have_several_faults(tmp_path: Path) -> None:
     notes = [(action["name"], action["note"]) for action in itf.read(path).actions]
     assert any(name == "crash" for name, _ in notes)
     assert any("the step failed" in note for _, note in notes)
-
-
-@pytest.mark.long
-@pytest.mark.slow
-def test_too_few_scenarios_are_an_error_that_says_so(tmp_path: Path) -> None:
-    result = run_trace(
-        "--kind",
-        "restart",
-        "--ranks",
-        "1",
-        "--iterations",
-        "1",
-        "--length",
-        "1",
-        "--count",
-        "5",
-        "--output",
-        str(tmp_path),
-    )
-    assert result.exit_code == 1
-    assert "found 0 of 5 scenarios with restart" in result.output
-
-
-def test_the_trace_command_wants_one_thing() -> None:
-    assert run_trace().exit_code == 2
-    assert run_trace("--corpus", "x", "--kind", "crash").exit_code == 2
-    assert run_trace("--kind", "flood").exit_code == 2

@@ -49,15 +49,6 @@ def test_a_trace_of_a_mutant_tells_its_story() -> None:
     assert ("S2", trace.wrong) in violations(trace.system, last)
 
 
-@pytest.mark.long
-@pytest.mark.slow
-def test_a_trace_that_goes_round_says_where() -> None:
-    trace = as_file(check_mutant(by_name("suspicion")))
-    assert trace.loop is not None
-    assert trace.states[trace.loop] == trace.states[-1]
-    assert itf.deviation(trace.system, trace) is None
-
-
 @pytest.mark.parametrize("part", clause.PARTS, ids=lambda part: part.name)
 def test_a_trace_beyond_the_store_loss_clause_names_the_part_that_it_lacks(part: clause.Part) -> None:
     trace = corpus.beyond(part)
