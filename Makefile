@@ -114,7 +114,7 @@ verify: $(STAMP)
 	$(BIN)/coxless cover --ranks 3 --iterations 1 --crashes 1 --restarts 1 --suspicions 1 --symmetry --target tcp
 
 soak: $(STAMP)
-	$(BIN)/python -m bench.soak --minutes $(MINUTES) --elastic-minutes $(MINUTES) --savepoint-minutes $(MINUTES) --seed $(SEED) --out out/bench
+	$(BIN)/python -m bench.soak --minutes $(MINUTES) --savepoint-minutes $(MINUTES) --seed $(SEED) --out out/bench
 
 bench: $(STAMP)
 	$(BIN)/python -m bench.advance
