@@ -56,8 +56,8 @@ class Part(NamedTuple):
 _SEARCH = f"--seed {{seed}} -o {FAILURES} --seconds"
 _SEEDS = (
     *(
-        f"{{python}} -m coxless hypothesis {model} {_SEARCH} 15 {target}"
-        for model in ("hardened", "savepoints", "mirrors", "failover")
+        f"{{python}} -m coxless hypothesis {model} {_SEARCH} {seconds} {target}"
+        for model, seconds in {"hardened": 40, "savepoints": 15, "mirrors": 15, "failover": 15}.items()
         for target in ("", "--target tcp")
     ),
     *(f"{{python}} -m coxless hypothesis training {_SEARCH} 30 --target {each}" for each in ("tcp", "etcd")),

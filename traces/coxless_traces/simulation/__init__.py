@@ -10,6 +10,6 @@ This folder may import the library, the model, and `validate`.
 An observer checks the guarantees from outside, along with deadlines and leaked threads. Tests compare the simulated
 TCPStore, etcd and Gloo with the real ones.
 
-Not simulated are `track`, elastic functions, object storage, GPUs, loader workers, the sockets between ranks, and a
+Not simulated are `track`, object storage, GPUs, loader workers, the sockets between ranks, and a
 crash inside a file write. A signal strikes only where a thread waits or reads the clock.
 """

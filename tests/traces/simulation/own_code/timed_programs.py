@@ -130,18 +130,6 @@ def deadlocks_after_a_timeout(store, rank, size):
         time.sleep(1)
 
 
-def waits_until_a_deadline(store, rank, size):
-    for number in count():
-        store.set(f"{number}/{rank}", "1")
-        deadline = time.monotonic() + 1
-        for key in keys(number, size) * 2:
-            try:
-                store.wait([key], timedelta(seconds=deadline - time.monotonic()))
-            except DistStoreError:
-                time.sleep(0.01)
-        yield number
-
-
 def resumes_by_comparing_bytes(store, rank, size):
     number = int(max((each.partition("/")[0] for each in store.list_keys() if each.endswith(f"/{rank}")), default=0))
     while True:
