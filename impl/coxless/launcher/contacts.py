@@ -10,7 +10,7 @@ import threading
 from contextlib import suppress
 from typing import NamedTuple
 
-from coxless._internal.codec import typed
+from coxless._internal.codec import parsed
 from coxless.errors import CoxlessError
 from coxless.launcher import peers
 from coxless.launcher.auth_token import AuthToken, NotAdmittedError, TokenMismatchError
@@ -81,10 +81,7 @@ class Listing:
 
 
 def _parsed(text: str | None) -> tuple[Contact, ...]:
-    with suppress(ValueError, RecursionError):
-        contacts: tuple[Contact, ...] = typed(tuple[Contact, ...], json.loads(text or ""))
-        return contacts[:_LISTED]
-    return ()
+    return (parsed(tuple[Contact, ...], text) or ())[:_LISTED]
 
 
 def _agrees(contacts: tuple[Contact, ...], token: AuthToken | None) -> bool:

@@ -57,8 +57,6 @@ _SETTLE = 3 * nodes.BEAT
 """For so long (s) a newcomer only reads: in a store that was restarted, the keys of live launchers are missing."""
 _FOR_AN_ADDRESS = 10.0
 """Seconds for which node 0 waits for an IP address to become its own. For a name it waits as for a store."""
-_SPARE_WATCHERS, _BEATS_PER_LOOK = 2, 3
-"""How many launchers check the spares' coxless versions, and the number of heartbeats between two checks."""
 _OTHER_MACHINE = "To join a job that has lost that machine, name any other of its machines instead"
 _STOPPED = (*STOPPING.values(), supervisor.KILLED)
 _LAST_WORDS = timedelta(seconds=10)
@@ -413,7 +411,6 @@ class Node:
     def _beat(self, connection: Connection, node: int) -> None:
         own_key, next_key = nodes.NodeKey(connection, node), nodes.key_of((node + 1) % self._me.nodes)
         of_the_next: set[str | None] = set()
-        strangers: dict[str, set[int]] = {}
         ended = False
         try:
             while True:
@@ -435,27 +432,12 @@ class Node:
                     admits = bool(self._supervisors) and not self._supervisors[-1]._has_trained_with_savepoints
                     own_key.write(self._farewell() if ended else self._me.flagged(nodes.ADMITS, admits))
                     self.machines.look(connection)
-                    if node < _SPARE_WATCHERS and not ended and self._me.beat % _BEATS_PER_LOOK == 0:
-                        self._name_useless_spares(connection, strangers)
                 if ended:
                     return
                 self.machines.warn_without_a_quorum()
                 ended = self._ranks_ended.wait(nodes.BEAT)
         finally:
             self._left.set()
-
-    def _name_useless_spares(self, connection: Connection, beats: dict[str, set[int]]) -> None:
-        """Warn once of each live spare with an incompatible coxless version, since an old spare cannot detect that.
-
-        `beats` collects the heartbeat counts seen of each spare. Two different ones show that the spare is alive.
-        """
-        for spare in map(nodes.Launcher.parse, nodes.spare_keys(connection.read, self._me.nodes).values()):
-            if spare is None or spare.oldest_peer == self._me.oldest_peer:
-                continue
-            if len(seen := beats.setdefault(spare.token, set())) < 2:
-                seen.add(spare.beat)
-                if len(seen) == 2:
-                    logger.warning("a spare can never take over: the one %s", spares.other_release(spare))
 
     def _farewell(self) -> nodes.Left:
         if self._code is None:

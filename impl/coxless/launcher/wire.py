@@ -49,9 +49,6 @@ _NONCE, _PROOF = "auth nonce", "auth proof"
 _REFUSED, _OPEN = "auth refused", "auth none"
 """In the answer to a caller without the token, and in that of a callee without any. Both hold the callee's run."""
 _NO_CHALLENGE = "it is no launcher that answers"
-_WITHOUT_TOKEN = "it has no token, or a release of coxless before 0.6.0, which knows of none"
-_MOST_NAMED = 64
-"""The most refused callers that are logged."""
 _LONGEST_GREETING = 512
 """Bytes of a message before the challenge is passed."""
 _LENGTHS = struct.Struct("<IQ")
@@ -117,7 +114,6 @@ class Wire:
         self._address, self._token, self._run = address, token, run
         self._idle: dict[str, list[socket.socket]] = {}
         self._served: set[socket.socket] = set()
-        self._named: set[tuple[str, str]] = set()
         self._lock, self._received = threading.Lock(), 0
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         self._listener = socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN)
@@ -233,18 +229,8 @@ class Wire:
             if self._token.accepts(_greeting(connection, None).get(_PROOF), "caller", *challenge):
                 _send(connection, {_PROOF: self._token.proof("callee", *challenge)}, ())
                 return True
-        self._name_refused(connection, "it has another token" if isinstance(theirs, str) else _WITHOUT_TOKEN)
         _send(connection, {_REFUSED: self._run, "error": "that job needs its token"}, ())
         return False
-
-    def _name_refused(self, connection: socket.socket, why: str) -> None:
-        """Log a refused caller, once per host and reason. A caller with an older coxless cannot tell why it waits."""
-        refusal = connection.getpeername()[0], why
-        with self._lock:
-            if refusal in self._named or len(self._named) >= _MOST_NAMED:
-                return
-            self._named.add(refusal)
-        logger.warning("a launcher at %s is refused: %s. Give all launchers of a job the same token", *refusal)
 
     def _answered(self, message: Message) -> Answer:
         if _NONCE in message:  # this wire has no token
@@ -265,7 +251,7 @@ def greet(peer: Callee, token: AuthToken | None, check: Check) -> None:
                 _send(connection, {_NONCE: None}, ())
                 _check_refusal(answer := _greeting(connection, check), peer)
                 if _OPEN not in answer:
-                    raise _no_challenge(answer, peer)
+                    raise ConnectionError(_NO_CHALLENGE)
     except UnicodeError, OverflowError:  # anyone can write a record to the store
         raise ConnectionError("that is not the address of a launcher") from None
 
@@ -282,20 +268,12 @@ def _introduce(connection: socket.socket, peer: Callee, token: AuthToken | None,
     if _OPEN in answer:
         raise TokenMismatchError(peer.address, Mismatch.UNEXPECTED, str(answer[_OPEN]))
     if not isinstance(theirs := answer.get(_NONCE), str):
-        raise _no_challenge(answer, peer)
+        raise ConnectionError(_NO_CHALLENGE)
     challenge = peer.address, peer.port, ours, theirs
     _send(connection, {_PROOF: token.proof("caller", *challenge)}, ())
     answer = _greeting(connection, check)
     if not token.accepts(answer.get(_PROOF), "callee", *challenge):
         raise TokenMismatchError(peer.address, Mismatch.WRONG, str(answer.get(_REFUSED, "")))
-
-
-def _no_challenge(answer: Message, peer: Callee) -> ConnectionError:
-    """Return the error for a peer whose answer to the greeting is not an authentication challenge.
-
-    A launcher before 0.6.0 takes the greeting for a call and answers with an error: that is OtherReleaseError.
-    """
-    return OtherReleaseError(peer.address) if "error" in answer else ConnectionError(_NO_CHALLENGE)
 
 
 def _check_refusal(answer: Message, peer: Callee) -> None:
@@ -318,7 +296,7 @@ def _parsed(text: bytearray) -> Message:
     try:
         return dict(json.loads(text))
     except ValueError, TypeError, RecursionError:
-        raise ConnectionError("it is no launcher that answers") from None
+        raise ConnectionError(_NO_CHALLENGE) from None
 
 
 def _send(connection: socket.socket, message: Message, extents: Sequence[Extent]) -> None:

@@ -1,6 +1,5 @@
 """A launcher's acceptor, and its calls to the other acceptors."""
 
-import logging
 import math
 import queue
 import socket
@@ -24,8 +23,6 @@ from coxless.launcher.peers import within
 from coxless.launcher.wire import Answer, OtherReleaseError, Wire
 from coxless.protocol.text import printable
 from coxless.storage.files import Place
-
-logger = logging.getLogger(__name__)
 
 _PHASE_TIMEOUT = 30.0
 """Seconds for one phase of a proposal, since the folder may be slow."""
@@ -73,7 +70,6 @@ class Voter:
         self.offered_at = -math.inf
         """When a launcher without a place has last offered to join."""
         self._standing, self._round = standing, 0
-        self._has_named_old_caller = False
         self._wire = listen(address, self._answer, CALL_TIMEOUT)
         host = printable(socket.gethostname())
         self.me = Peer(token, host, address, self._wire.port, self._wire.secret, ProcessId.own())
@@ -109,13 +105,10 @@ class Voter:
             return self.acceptor
 
     def _answer(self, call: Json) -> Answer:
-        if "joins" not in call and not self._has_named_old_caller:  # it cannot read the reply, and would wait silently
-            self._has_named_old_caller = True
-            logger.warning("a launcher with a release of coxless before 0.6.0 tries to join: upgrade it")
         acceptor = self.apply(typed(Request | None, call["request"]))
         if (replaces := Replacement(call["replaces"])) is not Replacement.NONE:
             self.replacement = replaces, time.monotonic()
-        if call.get("joins") == acceptor.term.job:
+        if call["joins"] == acceptor.term.job:
             self.offered_at = time.monotonic()
         return {"reply": Reply(acceptor, self._standing())}, ()
 

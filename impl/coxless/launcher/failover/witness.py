@@ -9,7 +9,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from coxless._internal.codec import typed
+from coxless._internal.codec import parsed
 from coxless.launcher.failover import paxos
 from coxless.launcher.failover.paxos import Acceptor, Request
 from coxless.launcher.failover.terms import Peer, Term
@@ -93,8 +93,9 @@ class Witness:
 
     def waiting(self) -> tuple[Peer, ...]:
         """The last member that has called `note_waiting`, if any."""
-        with suppress(FileNotFoundError, ValueError, RecursionError):
-            return (typed(Peer, json.loads(files.read_metadata(self._folder / _WAITING))),)
+        with suppress(FileNotFoundError, ValueError):
+            if member := parsed(Peer, files.read_metadata(self._folder / _WAITING)):
+                return (member,)
         return ()
 
     def leases(self, term: Term) -> list[Lease]:
@@ -118,11 +119,8 @@ class Witness:
         return {each[0]: (each[1], (int(each[2]), int(each[3]))) for each in found if each}
 
     def _requests(self, names: list[str]) -> list[Request]:
-        requests = []
-        for name in names:
-            with suppress(ValueError, RecursionError):  # half a file: its writer has not begun to read
-                requests.append(typed(Request, json.loads((self._folder / name).read_bytes())))
-        return requests
+        requests = (parsed(Request, (self._folder / name).read_bytes()) for name in names)
+        return [each for each in requests if each]  # of half a file, the writer has not begun to read
 
     def _prune(self, term: Term, stored: dict[str, tuple[str, tuple[int, int]]]) -> None:
         """Keep the term before this one too, since a listing that runs now may miss the new file."""

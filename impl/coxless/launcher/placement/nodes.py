@@ -43,9 +43,9 @@ class Launcher(NamedTuple):
     beat: int
     host: str
     flags: frozenset[str] = frozenset()
-    """They are written as a part of the token, which earlier releases do not look into."""
+    """They are written as a part of the token."""
     oldest_peer: str = OLDEST_PEER
-    """The oldest coxless version that this launcher works with; "" up to 0.6.0. It must be equal across a job."""
+    """The oldest coxless version that this launcher works with; "" if it names none. It must be equal across a job."""
 
     @classmethod
     def here(cls, nodes: int, ranks: int) -> Self:

@@ -61,16 +61,11 @@ def check_release(me: Launcher, sight: Sight) -> None:
     The check passes if any launcher of the job is compatible, or if none is known to be alive.
     """
     if sight.live and all(each.oldest_peer != me.oldest_peer for each in sight.held.values()):
-        raise ValueError(f"this spare ends: the job {other_release(next(iter(sight.live.values())))}")
-
-
-def other_release(other: Launcher) -> str:
-    """Describe a launcher's incompatible coxless version, as the end of a sentence: "on HOST has release ..."."""
-    release = f"{other.oldest_peer} or a later one" if other.oldest_peer else "0.6.0 or an earlier one"
-    return (
-        f"on {other.host} has release {release}, which cannot work with coxless {__version__} here: install one "
-        "release on all machines"
-    )
+        other = next(iter(sight.live.values()))
+        raise ValueError(
+            f"this spare ends: the job on {other.host} has release {other.oldest_peer or 0} or a later one, which "
+            f"cannot work with coxless {__version__} here: install one release on all machines"
+        )
 
 
 def candidates(sight: Sight, wanted: int | None, *, fixed: bool) -> list[int] | None:

@@ -19,10 +19,7 @@ from coxless.runtime.crew.internals import watch_deaths
 from coxless.runtime.launchers import JOB_STORE, Ending, cause_of, meet_launcher, tell_ending
 from coxless.runtime.moving import follow, present_address
 from coxless.runtime.peers.links import own_host
-from coxless.runtime.run_identity import (
-    Wanted,
-    wanted_run,
-)
+from coxless.runtime.run_identity import Wanted, wanted_run
 from coxless.stores.connect import address_from_env, connect, refuse_unfit, store_from_env
 from coxless.stores.torch_stores import CONNECT_TIMEOUT, close_store, runs_server
 
@@ -88,7 +85,7 @@ def join(
     if store is None and variable(JOB_STORE, os.environ):
         raise ValueError(
             "under 'coxless run --sharded' the ranks of this machine would be a crew of their own: leave out "
-            "--sharded, or use @coxless.elastic or coxless.hosts.join_from_env()"
+            "--sharded, or use coxless.hosts.join_from_env()"
         )
     settings = Settings()
     settings.check()
