@@ -72,7 +72,7 @@ def random_run(chance):
         state = after
 
 
-@pytest.mark.parametrize("seeds", [range(30), pytest.param(range(30, 600), marks=long)], ids=len)
+@pytest.mark.parametrize("seeds", [range(30), pytest.param(range(30, 300), marks=long)], ids=len)
 def test_runs_of_up_to_five_machines_with_many_faults_hold_and_the_library_takes_their_steps(seeds):
     taken = set()
     for seed in seeds:

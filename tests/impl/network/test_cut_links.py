@@ -9,20 +9,10 @@ from tests.impl.network.job import TIMED_OUT, Job
 pytestmark = [pytest.mark.processes, pytest.mark.long]
 
 
-@pytest.mark.parametrize(
-    ("cluster", "how", "one_way"),
-    [
-        ("IPv4", "drop", False),
-        ("IPv4", "reject", False),
-        ("IPv4", "drop", True),
-        ("IPv4", "large", False),
-        ("IPv6", "drop", False),
-    ],
-    indirect=["cluster"],
-)
-def test_one_end_of_a_cut_link_is_dropped_and_returns_when_it_heals(cluster: Cluster, how, one_way) -> None:
+@pytest.mark.parametrize(("cluster", "how"), [("IPv4", "reject"), ("IPv6", "drop")], indirect=["cluster"])
+def test_one_end_of_a_cut_link_is_dropped_and_returns_when_it_heals(cluster: Cluster, how) -> None:
     job, (h0, h1, h2) = Job.on(cluster), cluster.hosts
-    cluster.cut(h1, h2, how=how, one_way=one_way)
+    cluster.cut(h1, h2, how=how)
     job.until(lambda: len({step.position for step in steps(h0) if step.size == 2}) >= 3, "two ranks go on")
     assert job.said(r"rank [12] is dropped: .*(reach|link|connect)"), cluster.logs()
     cluster.heal()

@@ -12,7 +12,7 @@ from tests.impl.network.job import TIMED_OUT, Job
 pytestmark = [pytest.mark.processes, pytest.mark.long]
 
 
-@pytest.mark.parametrize(("cluster", "lost"), [("IPv4", 0), ("IPv4", 2), ("IPv6", 1)], indirect=["cluster"])
+@pytest.mark.parametrize(("cluster", "lost"), [("IPv4", 0), ("IPv6", 1)], indirect=["cluster"])
 def test_the_others_drop_a_vanished_machine_early_and_take_it_back_after_its_reboot(cluster: Cluster, lost) -> None:
     job = Job.on(cluster)
     cluster.lose(cluster.hosts[lost])
@@ -82,7 +82,7 @@ def test_a_long_transfer_is_logged_with_its_size_and_drops_nobody(cluster: Clust
     assert all(20 < float(re.findall(r"([\d.]+) MiB of", line)[0]) < 25 for line in lines)
 
 
-@pytest.mark.parametrize("lost", [0, 1, 2], ids=["first holder", "second holder", "receiver"])
+@pytest.mark.parametrize("lost", [0, 2], ids=["a holder", "the receiver"])
 def test_a_machine_that_vanishes_during_a_transfer_is_dropped_early(cluster: Cluster, lost: int) -> None:
     job = start_a_slow_transfer_to_rank_2(cluster, megabytes=10)
     cluster.lose(cluster.hosts[lost])

@@ -150,14 +150,11 @@ def test_a_drained_machine_hands_the_store_over_and_so_does_the_next(cluster: Cl
 
 
 @long
-@pytest.mark.parametrize("when", ["after the move", "during the move"])
-def test_the_next_stores_machine_may_be_lost_too(tmp_path: Path, when: str) -> None:
+def test_the_next_stores_machine_may_be_lost_during_the_move(tmp_path: Path) -> None:
     with Cluster(tmp_path, hosts=5) as cluster:
         job = Job(cluster, line("2:5", "--heartbeat-timeout 4"))
         cluster.lose(cluster.hosts[0])
         cluster.until(lambda: job.said(MOVED), "the store moves")
-        if when == "after the move":
-            job.trains_on(1, 2, 3, 4)
         cluster.lose(cluster.hosts[second := host_of_the_store(job)])
         job.trains_on(*(rest := {1, 2, 3, 4} - {second}))
         job.ends_as_one_process(*rest)

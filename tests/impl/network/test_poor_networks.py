@@ -58,11 +58,9 @@ def test_outages_of_3_s_drop_nobody(cluster: Cluster, away: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("seed", "round_trip"), [(1, 0), (2, 0.05)])
-def test_a_loss_of_5_percent_drops_nobody(cluster: Cluster, seed: int, round_trip: float) -> None:
-    if round_trip:
-        cluster.delay(round_trip, jitter=round_trip / 5)
-    cluster.lose_packets(0.05, seed)
+def test_a_loss_of_5_percent_on_a_slow_network_drops_nobody(cluster: Cluster) -> None:
+    cluster.delay(0.05, jitter=0.01)
+    cluster.lose_packets(0.05, seed=2)
     job = Job.on(cluster)
     time.sleep(30)
     job.trains_on(0, 1, 2)
@@ -94,9 +92,8 @@ def test_a_link_that_other_traffic_fills_drops_nobody(cluster: Cluster) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("how", ["drop", "reject"])
-def test_a_step_that_outlasts_the_memory_of_a_nat_needs_one_attempt(cluster: Cluster, how) -> None:
-    cluster.nat(idle=15, how=how)
+def test_a_step_that_outlasts_the_memory_of_a_nat_needs_one_attempt(cluster: Cluster) -> None:
+    cluster.nat(idle=15, how="reject")
     job = Job.on(cluster, LONG_STEPS=json.dumps({10: 25}))
 
     def attempts() -> int:

@@ -99,18 +99,18 @@ def test_each_fault_cuts_its_links_only_and_heals(either: Cluster) -> None:
     assert echo.code == -9
 
 
-def test_a_delay_holds_between_any_two_hosts_and_after_a_reboot_and_leaves_no_process(either: Cluster) -> None:
-    h0, h1, h2 = either.hosts
-    either.delay(0.1, jitter=0.02)
-    either.lose(h1)
-    pairs = [(h0, either.replace(h1)), (h2, either.store)]
-    assert min(either.round_trip(*pair, count=3) for pair in pairs) > 0.075
-    networks = {Path(f"/proc/{host.pid}/ns/net").readlink() for host in either._made if host.is_up}
-    either.close()
+def test_a_delay_holds_between_any_two_hosts_and_after_a_reboot_and_leaves_no_process(cluster: Cluster) -> None:
+    h0, h1, h2 = cluster.hosts
+    cluster.delay(0.1, jitter=0.02)
+    cluster.lose(h1)
+    pairs = [(h0, cluster.replace(h1)), (h2, cluster.store)]
+    assert min(cluster.round_trip(*pair, count=3) for pair in pairs) > 0.075
+    networks = {Path(f"/proc/{host.pid}/ns/net").readlink() for host in cluster._made if host.is_up}
+    cluster.close()
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # it has ended
             # The kernel reuses the number of a namespace, so the folder has to match too.
-            assert (process / "ns/net").readlink() not in networks or (process / "cwd").readlink() != either.folder
+            assert (process / "ns/net").readlink() not in networks or (process / "cwd").readlink() != cluster.folder
 
 
 def test_a_limited_cable_takes_its_time_in_both_directions(cluster: Cluster) -> None:

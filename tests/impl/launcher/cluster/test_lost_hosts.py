@@ -6,13 +6,11 @@ import signal
 from pathlib import Path
 
 import pytest
-import torch
 
 from tests.impl.launcher.cluster.hosts import Cluster, Host, Process
 from tests.impl.launcher.cluster.slurm import start_slurm
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]
-needs_fsdp2 = pytest.mark.skipif(torch.__version__ < "2.8", reason="FSDP2 does not run on a CPU")
 
 UNMODIFIED = """
 import hashlib, os, socket, sys, time
@@ -96,7 +94,6 @@ class Job:
         assert self.results("train") == self.results("unmodified")
 
 
-@needs_fsdp2
 def test_spares_replace_a_host_that_vanishes_with_its_etcd_member_and_one_that_is_cut_off(tmp_path: Path) -> None:
     with Cluster(tmp_path, hosts=6) as cluster:
         h0, h1, h2, h3, h4, h5 = cluster.hosts

@@ -6,17 +6,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from coxless.errors import (
-    CheckpointError,
-    CoxlessError,
-)
+from coxless.errors import CheckpointError, CoxlessError
 from coxless.launcher.auth_token import Mismatch, TokenMismatchError
 from coxless.launcher.failover import candidate
 from coxless.launcher.failover.election import GiveUp, Propose, Role, Survey, Wait
 from coxless.launcher.failover.finder import Finder
-from coxless.launcher.failover.paxos import Ballot, Request
+from coxless.launcher.failover.paxos import Ballot, Request, changes_sides
 from coxless.launcher.failover.terms import WITNESS, Replacement
-from coxless.storage.ownership import FolderTakenError, Owner, write_owner
+from coxless.storage.ownership import FolderTakenError, JobEndedError, Owner, write_owner
 from tests.impl.launcher.failover.site import ENDPOINT, FIRST_STORE, PEERS, copied, term_of
 
 TERM, WANTED = term_of(), term_of(number=6, host="m1")
@@ -198,17 +195,23 @@ def test_a_voter_of_a_forced_term_does_not_return_to_the_part_that_it_has_replac
     ):
         me = site.voter(1, term := term_of(3, owner, forced=1000))
         me.apply(Request(term, Ballot(1), term._replace(forced=voted, number=6)))
+        theirs = term._replace(job=job, forced=forced, number=number)
+        assert changes_sides(me.acceptor, Request(term, Ballot(9, "m0"), theirs)) == refuses
         with pytest.raises(ConnectionError) if refuses else nullcontext():
-            me.apply(Request(term._replace(job=job, forced=forced, number=number)))
+            me.apply(Request(theirs))
         assert bool(me.dismissal) == refuses
 
 
-def test_a_dismissal_by_the_folder_holds_only_for_its_own_job(site, folder):
+@pytest.mark.parametrize(
+    ("owner", "error"), [(Owner("other"), FolderTakenError), (Owner("lost", ended=True), JobEndedError)]
+)
+def test_a_dismissal_by_the_folder_holds_only_for_its_own_job(site, folder, owner, error):
+    write_owner(folder, owner)
     me = site.voter(1, term_of(2, "lost"), folder=folder)
     for n in (4, 6, 5):
         assert me.dismissal is None
         with pytest.raises(ConnectionError):
             me.call(WITNESS, Request(term_of(2, "lost", job=f"job{n}")))
-    assert me.dismissal
+    assert isinstance(me.dismissal, error)
     me.adopt(term_of(job="next"))
     assert me.dismissal is None

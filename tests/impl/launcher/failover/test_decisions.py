@@ -1,7 +1,7 @@
 """Terms, ballots and elections, case by case."""
 
 from coxless.launcher.failover import paxos, terms
-from coxless.launcher.failover.election import GiveUp, Propose, Role, Survey, decide, may_force
+from coxless.launcher.failover.election import GiveUp, Propose, Role, Survey, Wait, decide, may_force
 from coxless.launcher.failover.paxos import Acceptor, Ballot, Proposal, Request
 from coxless.launcher.failover.terms import WITNESS, Peer, Replacement, Roster
 from tests.impl.launcher.failover.site import FIRST_STORE, PEERS, copied, term_of
@@ -27,6 +27,7 @@ def test_a_term_admits_only_its_own_crew_and_is_succeeded_only_for_a_later_one()
         assert [TERM.needs_successor(Roster(digest, f"g{n}", 0)) for n in (4, 5, 6)] == [True, False, True]
     assert TERM.needs_successor(TERM.roster, ["n3"]) and not TERM.needs_successor(copied(TERM.roster), ["n2"])
     assert TERM.needs_successor(TERM.roster._replace(owner="owner"))
+    assert not TERM.needs_successor(TERM.roster._replace(iteration=9))
 
 
 def test_a_spare_votes_only_to_make_the_number_odd():
@@ -85,9 +86,10 @@ def test_the_host_of_a_new_store_waits_for_the_voters_on_their_way():
     assert delay_of(due._replace(crew=(TERM.roster, PEERS[:4]))) == delay_of(due._replace(term=TERM)) == 0
 
 
-def test_a_cut_link_to_the_store_is_named_once_slowness_cannot_explain_it():
+def test_the_store_stays_while_some_machine_hears_its_host_and_a_cut_link_is_named_in_time():
     due = survey(TERM, answers={"m1": Role.CANDIDATE, "m2": Role.FOLLOWER}, slack=2.0)
     assert [bool(decide(due._replace(overdue=each)).obstacle) for each in (2.4, 2.5, 2.6)] == [False, True, True]
+    assert delay_of(due) is None and "the store on h0, although others can" in decide(due).obstacle
 
 
 def test_a_forced_term_needs_a_newcomer_and_the_folder_and_comes_last():
@@ -102,6 +104,7 @@ def test_without_a_folder_only_a_half_is_forced_and_only_if_the_other_cannot_tra
 
     assert forced(2, 3) and forced(4, 5, "m2") and forced(2, 2, replacement=Replacement.SAME_HOST)
     assert not (forced(2, 2) or forced(3, 6) or forced(4, 2, "m2", replacement=Replacement.SAME_HOST))
+    assert decide(survey(term_of(2, least=3), replacement=Replacement.SAME_ADDRESS)).value.position == (7, 6)
     assert not forced(2, 4, replacement=Replacement.NONE, has_offer=True)
     assert forced(3, 2, has_state=False) and not forced(3, 2, has_state=False, replacement=Replacement.NONE)
 
@@ -144,7 +147,8 @@ def test_a_side_without_a_quorum_says_what_would_help():
         (survey(TERM, refusing=frozenset({"m0"}), has_thawed=True), "connections are refused"),
     ):
         assert advice in decide(due).obstacle
-    assert isinstance(decide(survey(TERM, refusing=frozenset({"m0", "m2"}), has_thawed=True)), GiveUp)
+    refused = [survey(TERM, refusing=frozenset({"m0", "m2"}), has_thawed=each) for each in (True, False)]
+    assert [type(decide(each)) for each in refused] == [GiveUp, Wait]
 
 
 def test_an_adopted_value_keeps_its_position_only_if_it_was_forced():

@@ -185,13 +185,15 @@ def test_a_thread_that_has_failed_begins_again(site, clock, caplog):
     caplog.clear()
 
 
-def test_only_a_member_that_was_left_out_watches_the_leases(site, clock, folder, surveys):
+def test_only_a_member_that_was_left_out_watches_the_leases_and_a_newcomer_finds_it(site, clock, folder, surveys):
     for n in (1, 7):
         site.member(n, term_of(2, "owner"), folder=folder, timeout=9.0)
     assert clock.seconds_until(lambda: surveys and surveys[-1].leases_expired) == pytest.approx(
         5.625 + 10.125, abs=0.03
     )
     assert surveys[-1].me == "m7" and Witness(folder).waiting() == (PEERS[7],)
+    site.down[PEERS[1].address] = TimeoutError
+    assert site.newcomer(5, folder=folder).finds_job()
 
 
 def test_only_a_member_gives_directions_and_with_a_token_none_to_its_secret(site, clock):

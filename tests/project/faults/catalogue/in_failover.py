@@ -9,6 +9,7 @@ OWNERSHIP = "impl/savepoints/checkpoints/test_ownership.py::"
 MODEL = "conformance/failover/test_failover.py::"
 FORCED = "conformance/failover/test_forced_terms.py::"
 SIMULATED = "traces/simulation/test_launchers.py::"
+DECISIONS = "impl/launcher/failover/test_decisions.py::test_"
 MACHINE = "impl/launcher/failover/test_machine.py::test_"
 FENCES = "impl/launcher/failover/test_fences.py::test_"
 
@@ -57,15 +58,15 @@ FAULTS: tuple[Fault, ...] = (
     Fault("launcher.failover.terms:Term.needs_successor",
         "roster.iteration >= own.iteration", "True",
         "a frozen member makes an old crew the voters",
-        (f"{ELECTIONS}test_an_application_of_an_earlier_crew_changes_no_term",)),
+        (f"{DECISIONS}a_term_admits_only_its_own_crew_and_is_succeeded_only_for_a_later_one",)),
     Fault("launcher.failover.election:decide",
         "Role.FOLLOWER in answers.values()", "False",
         "one cut link moves the store",
-        (f"{ELECTIONS}test_the_store_stays_while_some_machine_hears_its_host",)),
+        (f"{DECISIONS}the_store_stays_while_some_machine_hears_its_host_and_a_cut_link_is_named_in_time",)),
     Fault("launcher.failover.election:may_force",
         "not can_train(term, others)", "True",
         "a replacement and the old host both train",
-        (f"{ELECTIONS}test_a_replacement_counts_only_if_the_old_host_cannot_be_training",)),
+        (f"{DECISIONS}without_a_folder_only_a_half_is_forced_and_only_if_the_other_cannot_train",)),
     Fault("launcher.failover.paxos:answer",
         "request.ballot < acceptor.promised", "False",
         "an acceptor breaks its promise",

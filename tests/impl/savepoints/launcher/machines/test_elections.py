@@ -4,7 +4,7 @@ from itertools import chain, combinations, product
 
 import pytest
 
-from coxless.launcher.failover.election import GiveUp, Propose, Role, Survey, Wait, decide
+from coxless.launcher.failover.election import Role, Survey, Wait, decide
 from coxless.launcher.failover.terms import WITNESS, Peer, Replacement, Roster, Term, is_quorum
 
 
@@ -47,41 +47,12 @@ def test_the_first_of_the_others_takes_the_store_at_once_and_the_second_gives_it
     assert decide(survey(old, "cb", overdue=0.5)).value.host == "c"
 
 
-def test_the_store_stays_while_some_machine_hears_its_host():
-    seen = Survey(term(), "b", {"b": Role.CANDIDATE, "c": Role.FOLLOWER}, 0.0)
-    assert decide(seen) == Wait()
-    assert "the store on host-a, although others can" in decide(seen._replace(overdue=9.0)).obstacle
-
-
 @pytest.mark.parametrize(("names", "side"), [("abc", "a"), ("abc", "c"), ("ab", "b")])
 def test_a_minority_with_the_folder_lets_the_others_go_first_for_at_most_one_timeout(names, side):
     old = term(names, folder=True)
     seen = survey(old, side, folder=True, crew=crew(old, side) if side == "a" else None)
     assert decide(seen._replace(overdue=0.4)) == Wait()
     assert decide(seen._replace(overdue=1.0)).value.members == (side,)
-
-
-def test_a_new_host_waits_one_timeout_for_a_voter_that_has_not_reached_its_store():
-    moved = decide(survey(term("abcd"), "bcd")).value
-    seen = survey(moved, "bcd", overdue=0.0, crew=crew(moved, "bc"))
-    assert decide(seen) == Wait()
-    assert decide(seen._replace(overdue=1.0)).value.members == ("b", "c")
-    assert decide(seen._replace(crew=crew(moved, "bcd"))).value.members == ("b", "c", "d")
-
-
-@pytest.mark.parametrize(
-    ("least", "replacement", "has_state", "goes_on"),
-    [
-        (2, Replacement.NONE, True, False),
-        (2, Replacement.SAME_ADDRESS, True, True),
-        (1, Replacement.SAME_ADDRESS, True, False),
-        (1, Replacement.SAME_HOST, True, True),
-        (1, Replacement.SAME_ADDRESS, False, True),
-    ],
-)
-def test_a_replacement_counts_only_if_the_old_host_cannot_be_training(least, replacement, has_state, goes_on):
-    step = decide(survey(term("ab", least), "b", replacement=replacement, has_state=has_state))
-    assert (isinstance(step, Propose) and step.value.position == (1, 1)) == goes_on
 
 
 def test_a_term_is_forced_only_after_a_majority_has_had_the_time_to_record_its_own():
@@ -91,26 +62,6 @@ def test_a_term_is_forced_only_after_a_majority_has_had_the_time_to_record_its_o
     assert decide(seen).forced_by == {"a", WITNESS}
 
 
-@pytest.mark.parametrize(
-    ("seen", "advice"),
-    [
-        (survey(term("ab", 2), "b"), "start their replacements, one of them at host-a:29400"),
-        (survey(term("ab", 1), "b"), "stop the job and resume it from the saved state"),
-        (survey(term(), "c"), "they hold a part of its state"),
-        (survey(term(folder=True), "bc"), "The checkpoint folder would decide, but it does not answer"),
-    ],
-)
-def test_a_side_that_cannot_decide_names_the_missing_machine_and_the_way_out(seen, advice):
-    assert "(host-a" in decide(seen).obstacle and advice in decide(seen).obstacle
-
-
-def test_an_application_of_an_earlier_crew_changes_no_term():
-    now = term()
-    later, earlier = (Roster("other", "g", each) for each in (6, 4))
-    asks = later, earlier, now.roster._replace(iteration=9), now.roster._replace(owner="job")
-    assert list(map(now.needs_successor, asks)) == [True, False, False, True]
-
-
 def test_the_machine_at_the_endpoint_breaks_a_tie_even_after_the_store_has_left_it():
     host, there = peers("ab")
     moved = term("ab", 2)._replace(voters=(host, there._replace(replaces=Replacement.SAME_ADDRESS)))
@@ -118,12 +69,6 @@ def test_the_machine_at_the_endpoint_breaks_a_tie_even_after_the_store_has_left_
     roster, (_, new) = crew(moved, "ax")
     assert "one of them at host-a:29400" in decide(survey(moved, "a", crew=(roster, (host, new)))).obstacle
     assert decide(survey(moved, "a", crew=(roster, (host, new._replace(replaces=Replacement.SAME_ADDRESS))))).forced_by
-
-
-def test_a_machine_that_thaws_gives_up_if_too_many_launchers_have_ended_but_a_firewall_ends_none():
-    seen = survey(term(), "c", refusing=frozenset("ab"), has_thawed=True)
-    steps = map(decide, (seen, seen._replace(has_thawed=False), seen._replace(refusing=frozenset("a"))))
-    assert list(map(type, steps)) == [GiveUp, Wait, Wait]
 
 
 def test_a_new_host_admits_no_crew_of_newcomers_before_it_has_had_the_time_to_join():
