@@ -89,17 +89,22 @@ Exit code:
     default=0.5,
     show_default=True,
     help="Seconds before the first restart in a window; doubles with each further one, up to 30. Unless it is "
-    "given, a rank with savepoints or --standby that has run for 5 seconds is restarted at once.",
+    "given, a rank that has run for 5 seconds is restarted at once.",
 )
 @click.option(
     "--standby",
     is_flag=True,
-    help="Restart ranks faster by forking them from a standby, a process that has done their imports. The flag gives "
-    "any job one from its start, and also preloads imports that follow other code.  "
-    "[default: only with savepoints, and only for imports that are safe to preload]",
+    help="Start the standby with the ranks. It is a process that has imported torch and coxless, and restarted ranks "
+    "are forked from it.  [default: once the job has trained for 5 s, or for 60 s if no core is idle, and if 1 GiB of "
+    "memory is free]",
 )
 @click.option("--no-standby", is_flag=True, help="Restart each rank in a new Python process, never from a standby.")
-@click.option("--standby-import", metavar="MODULE", multiple=True, help="Also preload this module in the standby.")
+@click.option(
+    "--standby-import",
+    metavar="MODULE",
+    multiple=True,
+    help="Also preload this module in the standby. It is then imported before the first line of a restarted script.",
+)
 @click.option(
     "--standby-exclude", metavar="MODULE", multiple=True, help="Do not preload this module or package in the standby."
 )
@@ -279,12 +284,9 @@ def run(
         _refuse_bad_syntax(Path(script))
     if no_standby and (standby or standby_import or standby_exclude):
         raise click.UsageError("--no-standby contradicts the other --standby flags: leave out one or the other")
-    if standby_import and not standby:
-        raise click.UsageError("--standby-import has no effect without --standby: add it")
-    if standby and no_python:
+    if (standby or standby_import) and no_python:
         raise click.UsageError("--standby needs a Python script or module: leave out --no-python, or --standby")
-    saves = savepoints or (not no_python and has_savepoints(script, module=module, folders=_path()))
-    as_host = sharded and not saves
+    as_host = sharded and not (savepoints or (not no_python and has_savepoints(script, module=module, folders=_path())))
     if as_host:
         _refuse_no_replica(placement)
     if events is not None:
@@ -307,8 +309,8 @@ def run(
     defaults = {name: text for name, text in placement.defaults.items() if name not in inherited}
     restarts = restarts if placement.restarts is None else placement.restarts
     own_backoff = click.get_current_context().get_parameter_source("backoff") is not click.core.ParameterSource.DEFAULT
-    stable = _STABLE if (standby or saves) and not own_backoff else None
-    is_warm = standby or not (no_standby or as_host or restarts == 0)
+    stable = None if own_backoff else _STABLE
+    is_warm = standby or not (no_standby or restarts == 0)
     try:
         with contextlib.ExitStack() as served:
             served.enter_context(replaced(logging, "lastResort", log))  # warnings go among the lines of the ranks

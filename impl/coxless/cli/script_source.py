@@ -1,7 +1,7 @@
 """Tells from a script's source whether the launcher can plan for its savepoints before the first start.
 
-An elastic function sends its options only at its first call, and a script that joins a crew has no savepoints. After a
-wrong "no" the launcher only learns it later, so any doubt is a "no". Nothing is executed.
+A script that joins a crew has no savepoints. After a wrong "no" the launcher only learns it later, so any doubt is a
+"no". Nothing is executed.
 """
 
 import ast
@@ -27,10 +27,9 @@ def keeps_savepoints(script: str, *, module: bool, folders: Sequence[Path] = ())
 
 
 def has_savepoints(script: str, *, module: bool, folders: Sequence[Path] = ()) -> bool:
-    """As `keeps_savepoints`, also with an elastic function."""
+    """As `keeps_savepoints`, but only `coxless.hosts` speaks against it."""
     names = _names(script, module, folders)
-    saves = any(_SAVING.match(name) or name == "coxless.elastic" for name in names)
-    return saves and not any(name.startswith("coxless.hosts") for name in names)
+    return any(map(_SAVING.match, names)) and not any(name.startswith("coxless.hosts") for name in names)
 
 
 def uses_coxless(script: str, *, module: bool, folders: Sequence[Path] = ()) -> bool:

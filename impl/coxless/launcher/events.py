@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import StrEnum
+from typing import Protocol
 
 from coxless.protocol.text import printable
 
@@ -76,6 +77,22 @@ class Event:
         return f"{subject} {_TEXTS[self.kind]}{how}" + (f": {printable(self.detail)}" if self.detail else "")
 
 
+class Report(Protocol):
+    """Reports an event to the supervisor."""
+
+    def __call__(
+        self,
+        kind: Kind,
+        rank: int | None = None,
+        *,
+        pid: int | None = None,
+        code: int | None = None,
+        signal: int | None = None,
+        detail: str = "",
+    ) -> None:
+        """The arguments are fields of `Event`."""
+
+
 _HELPERS = ("store", "standby")
 _TEXTS = {
     Kind.STARTED: "started",
@@ -129,10 +146,6 @@ class RestartPolicy:
     """At most so many restarts of each rank. The ranks read it in TORCHELASTIC_MAX_RESTARTS."""
     delay: Callable[[Exited], timedelta | None]
     """The time until the restart; None: the rank is not restarted."""
-
-    def __call__(self, exited: Exited) -> timedelta | None:
-        """Return `delay(exited)`, so that one policy can be the `delay` of another."""
-        return self.delay(exited)
 
 
 def backoff(

@@ -79,6 +79,8 @@ class Extension:
 
     is_listening = False
     """Whether the ranks can take savepoints."""
+    modules: Sequence[str] = ()
+    """Those of its own that the standby may preload for a rank."""
 
     @property
     def status(self) -> Status:
@@ -89,9 +91,9 @@ class Extension:
         """Return what to add to the environment of a rank's process."""
         return {}
 
-    def seed(self, rank: int) -> str | None:
-        """Return the seed of a rank's global generators, if the job has one."""
-        return None
+    def seeding(self, rank: int) -> dict[str, str]:
+        """Return the `seed_variable` for a rank's global generators, if the job has a seed."""
+        return {}
 
     def take_over(self, *, is_known: bool) -> bool:
         """Take over the restarts if the script keeps savepoints, and return whether this call has done so.

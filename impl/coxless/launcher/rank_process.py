@@ -190,10 +190,9 @@ class RankProcess:
         full = whole_environment({**environment, MEMBER_FILE: name})
         try:
             with forwarder.connect(rank, full) as streams:
-                fork = standby.fork(full, streams.descriptors) if standby else ""
-                how = ", ".join(filter(None, (COLD, fork))) if isinstance(fork, str) else WARM
-                self.origin = how if standby else ""
-                """Whether it came from the standby, where there is one."""
+                fork = standby.fork(full, streams.descriptors) if standby else "the job has no standby"
+                self.origin = ", ".join(filter(None, (COLD, fork))) if isinstance(fork, str) else WARM
+                """Whether it came from the standby, or why not."""
                 with binding_children(full):
                     self._process: Child = (None if isinstance(fork, str) else fork) or subprocess.Popen(
                         with_parent_death_signal(command),

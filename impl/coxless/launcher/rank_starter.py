@@ -6,15 +6,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from coxless.errors import CoxlessError
-from coxless.launcher.events import COLD
 from coxless.launcher.extension import Extension
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.rank import Rank
 from coxless.launcher.rank_process import RankProcess, whole_environment
 from coxless.launcher.run_folder import RESCUE_FOLDER
 from coxless.launcher.source_snapshot.keeper import LedgerKeeper
-from coxless.launcher.standby.keeper import Keeper, Standby, is_own_python
-from coxless.launcher.standby.seeding import SEED
+from coxless.launcher.standby.keeper import Keeper, is_own_python
 from coxless.launcher.torch_environment import SAVEPOINTS
 from coxless.protocol.variables import variable
 from coxless.runtime.config import RESCUE
@@ -25,8 +23,6 @@ _PER_PLAN = ("MASTER_ADDR", *(f"{of}{name}" for of in ("", "ROLE_", "GROUP_") fo
 _PER_STORE = ("COXLESS_STORE", "MASTER_ADDR", "MASTER_PORT")
 _ANY_LATER_STORE = "127.0.0.1:1"
 """Stands for `Status.store` where only the variables that differ between starts matter."""
-_NO_STANDBY = f"{COLD}, the job has no standby"
-_NO_DEFAULT_STANDBY = f"{COLD}, a job without savepoints has a standby only with --standby"
 
 
 @dataclass
@@ -48,19 +44,12 @@ class RankStarter:
     forwarder: OutputForwarder
     sources: LedgerKeeper | None
     extension: Extension
-    standby: Standby | None
     store_moves: bool = False
     keeper: Keeper | None = None
     """Of the standby."""
 
-    @property
-    def restarts_warm(self) -> bool:
-        """Whether the standby serves this job. An automatic one waits until the script turns out to keep savepoints."""
-        return self.standby is not None and (self.extension.status.in_charge or not self.standby.automatic)
-
     def start(self, rank: int) -> None:
         """Start a rank's process. Raises OSError, or CoxlessError if a job with savepoints must not restart."""
-        keeper = self.keeper if self.restarts_warm or not self.ranks[rank].restarts.count else None
         status = self.extension.status
         if self.sources is not None and status.in_charge and (refusal := self.sources.check_programs()):
             raise CoxlessError(refusal)
@@ -68,10 +57,8 @@ class RankStarter:
         def start(end_file: Path) -> RankProcess:
             environment = {END_FILE: str(end_file), **self._environment_of(rank, status.store or self.store())}
             environment |= self._seed_of(rank) | self._snapshot_variables(rank)
-            process = RankProcess(self.number_of(rank), self.command, environment, self.forwarder, self.folder, keeper)
-            if keeper is None:
-                process.origin = _NO_STANDBY if self.standby is None else _NO_DEFAULT_STANDBY
-            return process
+            number = self.number_of(rank)
+            return RankProcess(number, self.command, environment, self.forwarder, self.folder, self.keeper)
 
         self.ranks[rank].launch(self.folder, start)
 
@@ -104,8 +91,7 @@ class RankStarter:
     def _seed_of(self, rank: int) -> dict[str, str]:
         """Return the variable with the seed. Any first start gets it, since the script may turn out to need it."""
         is_first = not self.ranks[rank].restarts.count and is_own_python(self.command)
-        seed = self.extension.seed(self.number_of(rank)) if self.extension.status.in_charge or is_first else None
-        return {SEED: seed} if seed else {}
+        return self.extension.seeding(self.number_of(rank)) if self.extension.status.in_charge or is_first else {}
 
     def _snapshot_variables(self, rank: int) -> dict[str, str]:
         """Return the variable for the source snapshot. Behind another program, a rank gets it only with savepoints."""

@@ -36,8 +36,7 @@ from coxless.launcher.run_folder import LEDGER_FILE, RESCUE_FOLDER, STANDBY_FOLD
 from coxless.launcher.shutdown import Shutdown
 from coxless.launcher.signals import STOPPING, handling, suspend
 from coxless.launcher.source_snapshot.keeper import LedgerKeeper
-from coxless.launcher.standby.keeper import Keeper, check_command
-from coxless.launcher.standby.keeper import Standby as Standby  # public, but `import *` binds what it always has
+from coxless.launcher.standby.keeper import Keeper, Standby, check_command
 from coxless.launcher.tenancy import Tenancy
 from coxless.launcher.terminal.console import Console
 from coxless.launcher.watch.store_server import SupervisedServer
@@ -53,7 +52,7 @@ from coxless.stores.server import StoreServer
 if TYPE_CHECKING:  # a job on one machine does not load it
     from coxless.launcher.failover.service import Failover
 
-__all__ = ["INTERRUPTED", "Event", "Exited", "Kind", "RestartPolicy", "Supervisor", "backoff", "mark_dead"]
+__all__ = ["INTERRUPTED", "Event", "Exited", "Kind", "RestartPolicy", "Standby", "Supervisor", "backoff", "mark_dead"]
 
 logger = logging.getLogger(__name__)
 
@@ -76,7 +75,7 @@ class Supervisor:
     True, then `stop()`. A `with` block starts and stops.
 
     `start`, `poll` and `run` must be called by the same thread. On Linux the ranks die when that thread ends. Ranks
-    forked from a standby (a process that has done their imports in advance) die when the main thread ends. `pid`,
+    forked from a standby (a process that has imported torch in advance) die when the main thread ends. `pid`,
     `kill` and `request_stop` may be called from any thread, and from the `on_event` callback.
     """
 
@@ -118,7 +117,7 @@ class Supervisor:
             grace: the time between SIGTERM and SIGKILL when the run is stopped.
             run_id: the name that tells this job from others in the store. None: the name from the environment. If there
                 is none, a random name is used if all ranks run here; otherwise the ranks agree on one.
-            standby: restart ranks from a process that has done their imports. It needs Linux, and a command that begins
+            standby: restart ranks from a process that has imported torch. It needs Linux, and a command that begins
                 with sys.executable. None: each restart is a new Python.
 
         Raises:
@@ -264,11 +263,9 @@ class Supervisor:
             return True
         if self._is_displaced:
             self._stop_code = self._stop_code or TERMINATED
-        starter = self._starter
-        keeper = starter.keeper if starter else None
-        if starter and keeper and starter.restarts_warm and not self._closed:
-            pids = [state.process.pid for state in self._ranks.values() if state.process is not None]
-            keeper.check(pids, trains=self._extension.status.is_calm)
+        keeper = self._starter.keeper if self._starter else None
+        if keeper and not self._closed:
+            keeper.check([each.process.pid for each in self._ranks.values() if each.process], trains=self._trains)
         if self._snapshot is not None and not self._closed and (refusal := self._snapshot.poll()):
             self._extension.fail(refusal)
         held = keeper is not None and keeper.worth_waiting
@@ -525,6 +522,13 @@ class Supervisor:
         return self._failover is not None and self._failover.is_displaced
 
     @property
+    def _trains(self) -> bool:
+        """Whether the ranks here are in their tracked loops, or, without savepoints, all in a crew."""
+        if (status := self._extension.status).in_charge:
+            return status.is_calm
+        return all(state.token for state in self._ranks.values() if state.ended is None)
+
+    @property
     def _vacates(self) -> bool:
         """Whether the job goes on without this launcher."""
         return self._extension.status.vacates
@@ -603,13 +607,12 @@ class Supervisor:
             forwarder=self._forwarder,
             sources=self._snapshot,
             extension=self._extension,
-            standby=self._standby,
             store_moves=self._failover is not None,
         )
         if self._standby is not None:
             folder, on_terminal = self._folder / STANDBY_FOLDER, self._console.on_terminal if self._console else ()
-            samples = starter.sample_environments
-            starter.keeper = Keeper(self._standby, self.command, folder, samples, self._report, on_terminal)
+            modules, samples = self._extension.modules, starter.sample_environments
+            starter.keeper = Keeper(self._standby, self.command, modules, folder, samples, self._report, on_terminal)
         return starter
 
     def _start_rank(self, rank: int) -> None:

@@ -6,9 +6,9 @@ Variables:
     - `TORCH_CPP_LOG_LEVEL=ERROR`, by `import coxless` if that comes before torch: torch would log every wait that times
       out. At this level `coxless run`, `status` and `doctor` also hide their own C++ errors.
     - `GRPC_VERBOSITY=ERROR`, by `import coxless`: gRPC, which etcd needs, would print a line at each fork.
-    - `NCCL_RUNTIME_CONNECT=0`, `NCCL_NVLS_ENABLE=0` and `TORCH_NCCL_NONBLOCKING_TIMEOUT=30`, by `DataParallel`, the
-      decorator, `device_mesh` and `coxless run --sharded`: a communicator has to be abortable. They are read once in
-      a process, so set them yourself if the script uses NCCL before that.
+    - `NCCL_RUNTIME_CONNECT=0`, `NCCL_NVLS_ENABLE=0` and `TORCH_NCCL_NONBLOCKING_TIMEOUT=30`, by `DataParallel`,
+      `device_mesh` and `coxless run --sharded`: a communicator has to be abortable. They are read once in a process,
+      so set them yourself if the script uses NCCL before that.
     - `TORCH_NCCL_USE_COMM_NONBLOCKING=1` and, whatever you have set, `TORCH_NCCL_BLOCKING_WAIT=1` and
       `TORCH_NCCL_ASYNC_ERROR_HANDLING=0`, only while coxless makes a backend. Your own groups keep torch's watchdog.
     - `RES_OPTIONS`, only in a process that serves the store: a silent name server would stall it.

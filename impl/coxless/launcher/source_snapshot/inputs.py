@@ -126,8 +126,8 @@ class Inputs:
         """installed: folders that are not the user's."""
         self._launch, self._ledger, self._installed, self._stage = launch, ledger, installed, stage
         self._pid, self._project = os.getpid(), os.path.join(os.getcwd(), "")
-        journals = os.path.join(os.path.dirname(ledger.file), STANDBY_FOLDER, "")  # one is opened for each import
-        self._ignored = (*_NO_FILES, *installed, ledger.file, journals)
+        notes = os.path.join(os.path.dirname(ledger.file), STANDBY_FOLDER, "")
+        self._ignored = (*_NO_FILES, *installed, ledger.file, notes)
         self._alike = defaultdict[tuple[str, int], set[str]](set)
         self._checked: dict[str, str] = {}
         """The stamps of the inputs that have passed. A dataset may open one file for each sample."""

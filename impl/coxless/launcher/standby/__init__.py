@@ -1,26 +1,18 @@
-"""The standby: a fork server that has done the imports of a rank, so that a restart need not.
+"""The standby: a fork server that has imported torch and coxless, so that a restart need not.
 
 The standby is started with the very command line of a rank, and is held just before Python turns to the script.
 A fork returns from there. So Python itself runs the script, and arguments, flags, `__main__`, tracebacks and
 exit codes are those of any other start.
 
-`keeper` is the supervisor's side; start there. `startup` is where a process begins: a rank that starts cold writes a
-`journal` of its imports, the standby repeats them (`preload`) and forks (`server`), and a fork checks that the script
-imports under the same variables (`gate`). `hook` leads a process to `startup`.
+It preloads a fixed list of modules and those that the user names, as far as the ranks have imported them, and under the
+environment variables that the ranks had then. If an import fails, or leaves what a fork cannot inherit, the job has no
+standby, and the log says why.
 
-A job with savepoints has an *automatic* standby by default. That one is `cautious`: it imports only the script's
-`preamble`, each library after a `trial`, and is not used once its `files` have changed. `decisions` says when it
-starts, which depends on the ranks' `load`, and why a restart is cold.
-
-The automatic standby starts after 5 s of training, if 1 GiB of memory is free. If the ranks leave no core idle, it
-waits for 60 s of training or the first restart. It takes the installed modules that the script imports before its first
-side effect; setting `os.environ` or `sys.path`, `print` and `load_dotenv` do not count. A library is left to the ranks,
-with all later imports, if it reads a variable such as `RANK`, writes a file, connects, starts a thread, uses a device,
-or keeps a process ID, a time or a random value in a global. With `--state explicit` no source is read, so it takes only
-torch, numpy and coxless, and only if torch is the first library.
-
-`--standby` gives any job a standby from its start, with fewer checks. It preloads all installed imports, except those
-that leave a thread, an open file or an initialized device, read a rank's variables, or use a global RNG.
+keeper.py      the supervisor's side, and process.py its handle of the process. Start here
+decisions.py   when it starts, which depends on the ranks' load.py, and why a restart is cold
+startup.py     where each process begins, led there by hook.py. It takes its seed (seeding.py)
+imports.py     the list, and the notes of a cold rank on it
+server.py      the standby's loop. It imports (preload.py, resources.py) and forks
 """
 
 ROLE = "COXLESS_STANDBY"

@@ -1,8 +1,11 @@
 """When a standby is started, and whether a restart is warm. These functions do no I/O, and read no clock."""
 
 import math
+from collections.abc import Iterable
 from enum import Enum, auto
 from typing import NamedTuple
+
+from coxless.launcher.standby.imports import Import
 
 START_AFTER = 5.0
 """Seconds of training before an automatic standby starts, so that it slows neither the set-up nor a short job."""
@@ -31,7 +34,7 @@ class Facts(NamedTuple):
     dropped: str = ""
     """Why the run has none any more."""
     trained: float = 0.0
-    """Seconds for which all ranks here have been in their loops."""
+    """Seconds for which all ranks here have been in their tracked loops, or in a crew."""
     has_room: bool = True
     stale: str = ""
     """Why its imports are not those that a new process would make."""
@@ -48,7 +51,7 @@ def why_not_started(facts: Facts) -> str:
     if facts.dropped or not facts.automatic:
         return facts.dropped
     if facts.trained < START_AFTER:
-        return f"the standby starts after {START_AFTER:g} s of training"
+        return f"the standby starts after {START_AFTER:g} s of training" + " with coxless" * (not facts.trained)
     if facts.trained < BUSY_START_AFTER and facts.idle_cores < _IDLE_CORE and not facts.has_restarted:
         return "the ranks have left no core idle for the standby's imports"
     return "" if facts.has_room else f"a standby needs {LEAST_ROOM >> 30} GiB of free memory"
@@ -59,6 +62,19 @@ def why_cold(facts: Facts) -> str:
     if facts.phase is Phase.READY:
         return facts.stale
     if facts.phase is Phase.IMPORTING:
-        twice = ": it imports each library twice, the first time as a trial" * facts.automatic
-        return f"the standby is still importing, {facts.age:.0f} s after its start{twice}"
-    return why_not_started(facts) or "the standby starts once the ranks have done their imports"
+        return f"the standby is still importing, {facts.age:.0f} s after its start"
+    return why_not_started(facts) or "the standby starts once a rank has imported torch"
+
+
+def why_unfit(imports: Iterable[Import]) -> str:
+    """Why no standby can serve ranks that have made these imports; "" if one may.
+
+    The standby sees which variables Python code reads, but not what the native code of torch and numpy does.
+    """
+    for each in imports:
+        if each.name in ("torch", "numpy") and each.disputed:
+            return (
+                f"the script sets {each.disputed[0]} before it imports {each.name}, and not to the same value in each "
+                "process. Set it after the import, if that works"
+            )
+    return ""

@@ -16,7 +16,7 @@ _HOOK = f"try:\n    from {__package__}.startup import begin\nexcept ImportError:
 
 
 def hooked(environment: Mapping[str, str], folder: Path, role: Mapping[str, object]) -> dict[str, str]:
-    """The environment in which Python calls `begin`. `role` has `journal`, a path, or the arguments of `serve`."""
+    """The environment in which Python calls `begin`. `role` has the arguments of `Recorder` or `serve`."""
     hook = folder / "startup" / "sitecustomize.py"
     if not hook.exists():
         hook.parent.mkdir(parents=True, exist_ok=True)

@@ -1,67 +1,57 @@
-"""Keeps a standby for the supervisor: starts it, has it follow the imports of the ranks, and replaces or drops it."""
+"""Keeps a standby for the supervisor: starts it, has it repeat the imports of the ranks, and replaces or drops it."""
 
 import contextlib
-import json
 import math
-import os
 import re
 import shutil
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import accumulate
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any
 
-from coxless.launcher.events import Kind
+from coxless.launcher.events import Kind, Report
 from coxless.launcher.host_memory import room
-from coxless.launcher.standby.decisions import LEAST_ROOM, LOAD_WINDOW, Facts, Phase, why_cold, why_not_started
+from coxless.launcher.standby import decisions
+from coxless.launcher.standby.decisions import Facts, Phase
 from coxless.launcher.standby.files import first_changed
 from coxless.launcher.standby.hook import hooked
+from coxless.launcher.standby.imports import MODULES, Import, is_within, merged, parsed
 from coxless.launcher.standby.load import RankLoad
 from coxless.launcher.standby.process import Fork, StandbyProcess
-from coxless.launcher.standby.server import COMPLAINT, JOURNALS, STAMPS
-from coxless.protocol.variables import variable
-from coxless.runtime.config import STATE
 from coxless.stores.blocking_calls import Attempt
 
 _LOOK_EVERY = 0.1
-"""Seconds between two looks at the journals; ten times as many once the standby is ready."""
+"""Seconds between two looks at the ranks' notes; ten times as many once the standby is ready."""
 _CHECK_WITHIN = 5.0
 """Seconds for the look at the standby's files before a restart."""
 _SETTLED = 0.5
-"""Seconds without a new import in any rank, after which the ranks count as started."""
-_KEEP_UP_EVERY = 1.0
-"""Seconds."""
+"""Seconds without a new note, after which the ranks count as started."""
 _WORTH_WAITING = 2.0
 """Seconds for which a restart waits while a standby that has done some imports adds more."""
-_MOST_STARTS = 8
-"""Of standby processes in one run."""
 _MOST_DEATHS = 3
-_OBSERVED_FORKS = 8
-"""So many forks write a journal too: a rank that returns may import what no other has."""
 _NO_HOOK = re.compile(r"-[bBdiOPqRsuvx]*[EIS]")
 """The options with which Python does not import `sitecustomize` from PYTHONPATH."""
 
 
 @dataclass(frozen=True)
 class Standby:
-    """Restart ranks as forks of a process that has imported the installed modules which the ranks have imported.
+    """Restart ranks as forks of a process that has imported torch and coxless.
 
     Raises:
         ValueError: a name is not that of a module, or is both imported and excluded.
     """
 
     imports: Sequence[str] = ()
-    """Modules to import as well. They may be the user's own."""
+    """Modules to import as well, once a rank has. They may be the user's own."""
     exclude: Sequence[str] = ()
-    """Modules and packages not to import. Those that import them are left out too."""
+    """Modules and packages not to import. If another one imports them, restarts are cold."""
     automatic: bool = False
-    """Behave as `coxless run` does by default: serve only a job with savepoints, once it has trained a while, and
-    leave to the ranks each import that could turn out otherwise than in a new Python. Nothing raises if a standby
-    cannot run the command: restarts are cold then."""
+    """Behave as `coxless run` does by default: start it only once the job has trained a while, and if the machine has
+    memory to spare. Nothing raises if a standby cannot run the command: restarts are cold then."""
 
     def __post_init__(self) -> None:
         for names in (self.imports, self.exclude):
@@ -71,7 +61,7 @@ class Standby:
                 if not all(part.isidentifier() for part in name.split(".")):
                     raise ValueError(f"{name!r} is not the name of a module: give one such as torch._dynamo")
         for name in self.imports:
-            if any(f"{name}.".startswith(f"{excluded}.") for excluded in self.exclude):
+            if is_within(name, self.exclude):
                 raise ValueError(f"the standby is to import {name!r} and to exclude it: give only one of the two")
 
 
@@ -105,18 +95,6 @@ def is_own_python(command: Sequence[str]) -> bool:
     return True
 
 
-class _Progress(NamedTuple):
-    """Of the ranks' imports."""
-
-    written: int
-    """Bytes in the journals."""
-    settled: bool
-
-
-class _Report(Protocol):
-    def __call__(self, kind: Kind, *, pid: int | None = None, detail: str = "") -> None: ...
-
-
 class Keeper:
     """Its methods must be called by the supervisor's thread. None of them raises for a fault of the standby."""
 
@@ -124,63 +102,72 @@ class Keeper:
         self,
         wanted: Standby,
         command: Sequence[str],
+        modules: Sequence[str],
         folder: Path,
         environments: Callable[[], Sequence[Mapping[str, str]]],
-        report: _Report,
+        report: Report,
         on_terminal: Sequence[str] = (),
     ) -> None:
-        """environments: gives variables with which ranks start. The standby gets those that are the same in all."""
-        self._wanted, self._command, self._folder = wanted, command, folder
+        """Start no process yet.
+
+        Args:
+            wanted: the user's choices.
+            command: that of a rank.
+            modules: further ones of coxless to preload.
+            folder: for its files.
+            environments: gives variables with which ranks start. The standby gets those that are the same in all.
+            report: called with each event of the standby.
+            on_terminal: the ranks' output streams that are terminals.
+        """
+        self._wanted, self._command, self._folder, self._notes = wanted, command, folder, folder / "imports"
+        named = [each for name in wanted.imports for each in accumulate(name.split("."), "{}.{}".format)]  # and parents
+        self._modules = [each for each in (*MODULES, *modules, *named) if not is_within(each, wanted.exclude)]
         self._environments, self._report, self._on_terminal = environments, report, on_terminal
         self._process: StandbyProcess | None = None
-        self._unfit: dict[str, str] = {}
-        self._starts = self._deaths = self._forks = 0
-        self._dropped = ""
+        self._deaths = 0
+        self._dropped = "" if is_own_python(command) else "a standby needs a script that the launcher's Python runs"
         self._trained, self._checked_at, self._has_room = 0.0, time.monotonic(), True
         self._load, self._has_restarted = RankLoad(), False
-        self._stamps: dict[tuple[str, str], None] = {}
         self._cold: str | None = None
         """The decision for the ranks that start before the next `check`."""
-        self._written = 0
-        self._learned: _Progress | None = None
-        """When the standby was last told to read the journals."""
-        self._looked_at = self._grew_at = self._last_asked_at = -math.inf
+        self._text = b""
+        """Of the notes."""
+        self._imports: list[Import] = []
+        self._asked: list[Import] = []
+        """Those that the standby was told to make."""
+        self._looked_at = self._grew_at = -math.inf
         self._asked_at: float | None = None
         """While the standby imports."""
         self._answer: dict[str, Any] | None = None
         self._announced = False
-        try:
-            check_command(command)
-        except ValueError:
-            self._dropped = "a standby needs a script or module that the launcher's Python runs"
 
     def check(self, pids: Sequence[int], *, trains: bool) -> None:
-        """Do what is due. Does not block. pids: of the ranks. trains: all are in their tracked loops."""
+        """Do what is due. Does not block. pids: of the ranks. trains: all are in their tracked loops, or in a crew."""
         now, self._cold = time.monotonic(), None
         self._trained, self._checked_at = self._trained + (now - self._checked_at) * trains, now
         if self._dropped:
             return
-        if trains and self._process is None:
-            self._load.sample(pids, now, LOAD_WINDOW)
-        if self._process is None and why_not_started(self._facts._replace(has_room=True)):  # `_learn` measures that
-            return
+        if self._process is None and self._wanted.automatic:
+            if not trains:  # the ranks need the cores
+                return
+            self._load.sample(pids, now, decisions.LOAD_WINDOW)
+            if decisions.why_not_started(self._facts._replace(has_room=True)):  # `_ask` measures that
+                return
         try:
             if self._process is not None and (answer := self._process.answer()) is not None:
                 self._take(answer)
-            if now - self._looked_at >= _LOOK_EVERY * (10 if self._announced else 1):
+            if now - self._looked_at >= _LOOK_EVERY * (10 if self._announced or not self._has_room else 1):
                 self._looked_at = now
-                self._follow_ranks(now, trains=trains)
+                self._read_notes(now)
+                self._follow_ranks(now)
         except OSError as error:
             self._lose(error)
 
     def _take(self, answer: dict[str, Any]) -> None:
-        self._asked_at, self._answer, self._unfit = None, answer, answer["unfit"]
-        if why := answer.get("skipped", {}).get("torch"):
-            self._drop(f"torch is not imported ahead, since {why}. If that does no harm, add --standby")
-        elif answer["spoiled"]:
-            self.close()
-        elif self._wanted.automatic:
-            self._stamps = dict.fromkeys(map(tuple, json.loads((self._folder / STAMPS).read_bytes())))
+        self._asked_at, self._answer = None, answer
+        if name := answer.get("unfit"):
+            remedy = "Leave out its --standby-import" if name in self._wanted.imports else "Try --standby-exclude"
+            self._drop(f"the import of {name} {answer['why']}. {remedy}")
 
     @property
     def _facts(self) -> Facts:
@@ -190,57 +177,50 @@ class Keeper:
         age = 0.0 if self._process is None else time.monotonic() - self._process.started
         return facts._replace(idle_cores=self._load.idle_cores, has_restarted=self._has_restarted, age=age)
 
-    def _follow_ranks(self, now: float, *, trains: bool) -> None:
-        with contextlib.suppress(FileNotFoundError):
-            if complaint := (self._folder / COMPLAINT).read_text(encoding="utf-8", errors="replace"):
-                self._drop(complaint)
+    def _read_notes(self, now: float) -> None:
+        """Take in what the ranks have imported since, and end a standby that has imported it otherwise."""
+        try:
+            if self._dropped or (text := self._notes.read_bytes()) == self._text:
                 return
-        if (written := sum(file.stat().st_size for file in self._folder.glob(JOURNALS))) != self._written:
-            self._written, self._grew_at = written, now
-        if self._asked_at is not None or not written:
+            self._text, self._imports, self._grew_at = text, merged(parsed(text)), now
+        except FileNotFoundError:  # there are none yet, or something has cleaned up the temporary folder
             return
-        if self._wanted.automatic and not trains:  # the preambles may be incomplete, and the ranks need the cores
+        except OSError, ValueError:
+            self._drop("the ranks' notes on their imports are damaged")
             return
-        progress = _Progress(written, settled=now - self._grew_at >= _SETTLED)
-        if progress != self._learned:
-            # Beside ranks that are starting, it keeps up. Beside ranks that train, it takes their news in one go.
-            keeps_up = not (self._announced or self._wanted.automatic)
-            if progress.settled or (keeps_up and now - self._last_asked_at >= _KEEP_UP_EVERY):
-                self._learn(progress, now)
-        elif progress.settled and self._process is not None and self._answer is not None and not self._announced:
-            self._announced = True
-            detail = f"{self._answer['modules']} modules{_left_out(self._answer.get('skipped', {}) | self._unfit)}"
-            self._report(Kind.STANDBY_READY, pid=self._process.pid, detail=detail)
+        if why := decisions.why_unfit(self._imports):
+            self._drop(why)
+        elif self._imports[: len(self._asked)] != self._asked:
+            self.close()
 
-    def _learn(self, progress: _Progress, now: float) -> None:
-        if self._process is None and self._wanted.automatic:
-            self._has_room = room() >= LEAST_ROOM
-            if why_not_started(self._facts):
-                self._looked_at += 10 * _LOOK_EVERY * (not self._has_room)
-                return
-        if self._process is None and self._starts >= _MOST_STARTS:
-            self._drop(f"it had to be started {self._starts} times{_left_out(self._unfit)}")
+    def _follow_ranks(self, now: float) -> None:
+        if self._dropped or self._asked_at is not None:
             return
-        self._process = self._process or self._start()
-        self._process.learn(named=progress.settled)  # not before the script has set its variables
-        self._learned, self._asked_at, self._last_asked_at = progress, now, now
+        if self._imports != self._asked:
+            self._ask(now)
+        elif self._process and self._answer and not self._announced and now - self._grew_at >= _SETTLED:
+            self._announced = True
+            unused = sorted({*self._wanted.imports} - {each.name for each in self._asked})
+            without = "".join(f"; without {name} (no rank has imported it yet)" for name in unused)
+            self._report(
+                Kind.STANDBY_READY, pid=self._process.pid, detail=f"{self._answer['modules']} modules{without}"
+            )
+
+    def _ask(self, now: float) -> None:
+        if self._process is None:
+            self._has_room = not self._wanted.automatic or room() >= decisions.LEAST_ROOM
+            if not self._has_room:
+                return
+            self._process = self._start()
+        self._process.preload(self._imports[len(self._asked) :])
+        self._asked, self._asked_at = self._imports, now
 
     def _start(self) -> StandbyProcess:
-        self._starts += 1
         environments = self._environments()
         common = dict(set.intersection(*(set(each.items()) for each in environments)))
-        return StandbyProcess(
-            self._command,
-            common,
-            self._folder,
-            self._on_terminal,
-            imports=list(self._wanted.imports),
-            exclude=list(self._wanted.exclude),
-            varying=sorted({name for each in environments for name in each} - common.keys()),
-            unfit=self._unfit,
-            automatic=self._wanted.automatic,
-            explicit=_is_explicit(common),
-        )
+        varying = sorted({name for each in environments for name in each} - common.keys())
+        exclude = list(self._wanted.exclude)
+        return StandbyProcess(self._command, common, self._folder, self._on_terminal, exclude=exclude, varying=varying)
 
     @property
     def worth_waiting(self) -> bool:
@@ -260,54 +240,36 @@ class Keeper:
         if not self._process.hashes_as(environment):
             return "this rank has another hash seed than the standby"
         try:
-            self._forks += 1
-            return self._process.fork(
-                environment, descriptors, self._new_journal() if self._forks <= _OBSERVED_FORKS else None
-            )
+            return self._process.fork(environment, descriptors)
         except OSError as error:
             self._lose(error)
-            self._cold = why_cold(self._facts)
+            self._cold = decisions.why_cold(self._facts)
             return self._cold
 
     def _decide(self, environment: Mapping[str, str]) -> str:
+        self._read_notes(time.monotonic())
         facts = self._facts._replace(stale=self._why_stale(environment))
         self._has_restarted = self._trained > 0
         if facts.stale:
             self.close()
-        if self._wanted.automatic and self._process is None:  # the next standby learns from the new ranks alone
-            self._unfit, self._starts, self._forks, self._written = {}, 0, 0, 0
-            with contextlib.suppress(OSError):
-                for journal in self._folder.glob(JOURNALS):
-                    journal.unlink()
-        return why_cold(facts)
+        return decisions.why_cold(facts)
 
     def _why_stale(self, environment: Mapping[str, str]) -> str:
         if self._process is not None and not self._process.hashes_as(environment):
             return "the job has another hash seed than the standby"
-        if not self._stamps:
+        if self._answer is None:
             return ""
-        if not (look := Attempt(partial(first_changed, self._stamps))).ended(_CHECK_WITHIN):
+        if not (look := Attempt(partial(first_changed, self._answer["stamps"].items()))).ended(_CHECK_WITHIN):
             return f"the standby's files could not be checked within {_CHECK_WITHIN:g} s"
         return look.result() and f"{look.result()} has changed"
 
     def observed(self, environment: Mapping[str, str]) -> Mapping[str, str]:
-        """The variables for a rank that starts cold: with them it writes a journal."""
-        marks = "nothing"
-        if self._wanted.automatic:
-            marks = "up to torch" if _is_explicit(environment) else "preamble"
-        if not self._dropped and (journal := self._new_journal()):
-            with contextlib.suppress(OSError):
-                return hooked(environment, self._folder, {"journal": journal, "marks": marks})
+        """The variables for a rank that starts cold: with them it notes its imports."""
+        role = {"notes": str(self._notes), "modules": self._modules, "automatic": self._wanted.automatic}
+        if not self._dropped:
+            with contextlib.suppress(OSError):  # a full disk must not keep a rank from starting
+                return hooked(environment, self._folder, role)
         return environment
-
-    def _new_journal(self) -> str | None:
-        try:
-            self._folder.mkdir(mode=0o700, exist_ok=True)
-            descriptor, journal = tempfile.mkstemp(suffix=JOURNALS.lstrip("*"), dir=self._folder)
-        except OSError:  # a full disk must not keep a rank from starting
-            return None
-        os.close(descriptor)
-        return journal
 
     def _lose(self, error: OSError) -> None:
         """Replace a standby that has been ready. One that dies in its imports would do so again."""
@@ -330,18 +292,6 @@ class Keeper:
 
     def close(self) -> int | None:
         """End the standby process, and return its exit code if there is one."""
-        process, self._process, self._stamps = self._process, None, {}
-        self._asked_at, self._answer, self._learned, self._announced = None, None, None, False
+        process, self._process = self._process, None
+        self._asked, self._asked_at, self._answer, self._announced = [], None, None, False
         return None if process is None else process.close()
-
-
-def _is_explicit(environment: Mapping[str, str]) -> bool:
-    return variable(STATE, environment) == "explicit"
-
-
-def _left_out(unfit: Mapping[str, str]) -> str:
-    """Names, for each reason, the outermost module."""
-    outermost: dict[str, str] = {}
-    for name in sorted(unfit, key=lambda name: (name.count("."), name)):
-        outermost.setdefault(unfit[name], name)
-    return "".join(f"; without {name} ({why})" for why, name in outermost.items())

@@ -4,7 +4,7 @@ import math
 import os
 from collections.abc import Collection
 
-from coxless._internal.processes import stat_fields
+import psutil
 
 
 class RankLoad:
@@ -30,4 +30,7 @@ class RankLoad:
 
 def processor_seconds(pid: int) -> float:
     """Of all threads of a process; 0 if it is gone."""
-    return sum(map(int, stat_fields(pid)[11:13])) / os.sysconf("SC_CLK_TCK")
+    try:
+        return float(sum(psutil.Process(pid).cpu_times()[:2]))
+    except psutil.Error:
+        return 0.0

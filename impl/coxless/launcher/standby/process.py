@@ -16,8 +16,9 @@ from coxless.launcher.affinity import bind, binding_children
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.rank_process import with_parent_death_signal
 from coxless.launcher.standby.hook import hooked
-from coxless.launcher.standby.journal import changes
+from coxless.launcher.standby.imports import Import
 from coxless.launcher.standby.server import LONGEST_MESSAGE
+from coxless.launcher.standby.variables import changes
 from coxless.launcher.terminal.streams import Streams
 
 _FORK_WITHIN = 3.0
@@ -62,7 +63,7 @@ class StandbyProcess:
             with binding_children(environment):
                 self._process = subprocess.Popen(
                     with_parent_death_signal(command),
-                    env=hooked(environment, folder, {"channel": theirs.fileno(), "folder": str(folder), **role}),
+                    env=hooked(environment, folder, {"channel": theirs.fileno(), **role}),
                     stdin=streams.descriptors[0],
                     stdout=streams.descriptors[1],
                     stderr=streams.descriptors[2] if on_terminal else subprocess.STDOUT,
@@ -80,12 +81,12 @@ class StandbyProcess:
         """Whether it has the hash seed of these variables. A fork cannot take another."""
         return "PYTHONHASHSEED" not in changes(self._environment, environment)
 
-    def learn(self, *, named: bool) -> None:
-        """Have it import what is new in the journals, and the `named` modules. `answer` tells when it has."""
-        self._channel.send(json.dumps({"named": named}).encode())
+    def preload(self, imports: Sequence[Import]) -> None:
+        """Have it make these imports. `answer` tells when it has."""
+        self._channel.send(json.dumps(imports).encode())
 
     def answer(self) -> dict[str, Any] | None:
-        """The answer to `learn`, if it has come since the last call."""
+        """The answer to `preload`, if it has come since the last call."""
         try:
             message = self._channel.recv(LONGEST_MESSAGE)
         except BlockingIOError:
@@ -94,12 +95,12 @@ class StandbyProcess:
             raise ConnectionResetError("it has ended")
         return dict(json.loads(message))
 
-    def fork(self, environment: Mapping[str, str], descriptors: Sequence[int], journal: str | None) -> Fork:
-        """Start a rank with these variables and standard streams. It writes its further imports to `journal`."""
+    def fork(self, environment: Mapping[str, str], descriptors: Sequence[int]) -> Fork:
+        """Start a rank with these variables and standard streams."""
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with ours, _adopting_orphans():
             with theirs:
-                message = json.dumps({"variables": changes(self._environment, environment), "journal": journal})
+                message = json.dumps(changes(self._environment, environment))
                 socket.send_fds(self._channel, [message.encode()], [theirs.fileno(), *descriptors])
             ours.settimeout(_FORK_WITHIN)
             if not (pid := ours.recv(32)):

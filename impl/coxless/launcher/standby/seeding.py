@@ -10,7 +10,10 @@ from typing import Any
 from coxless._internal.import_hook import ImportHook
 
 SEED = "COXLESS_SEED"
-"""The variable with the rank's seed. The script does not see it, so its subprocesses are not seeded."""
+"""The variable with a function, as "module:name", and the seed with which a rank calls it.
+
+The script does not see it, so its subprocesses are not seeded.
+"""
 _STATES: dict[str, Callable[[Any], object]] = {
     "random": lambda module: module.getstate(),
     "numpy.random": lambda module: [each.tolist() if hasattr(each, "tolist") else each for each in module.get_state()],
@@ -18,10 +21,16 @@ _STATES: dict[str, Callable[[Any], object]] = {
 }
 
 
+def seed_variable(apply: Callable[[str], None], seed: str) -> dict[str, str]:
+    """Return the variable with which a new process calls `apply(seed)` before its script."""
+    return {SEED: f"{apply.__module__}:{apply.__name__} {seed}"}
+
+
 def take_seed() -> None:
     """Apply `SEED`, and hide it from the script."""
-    if seed := os.environ.pop(SEED, None):  # only the extension for savepoints sets it
-        import_module("coxless.savepoints.seeding").seed_rank(seed)
+    if told := os.environ.pop(SEED, None):
+        module, name, seed = told.replace(":", " ", 1).split(" ", 2)
+        getattr(import_module(module), name)(seed)
 
 
 class GeneratorWatch:

@@ -1,7 +1,6 @@
 """The standby process. It answers the supervisor on a socket, one JSON object in each message."""
 
 import atexit
-import builtins
 import ctypes
 import gc
 import json
@@ -16,19 +15,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from coxless.launcher.source_snapshot import SOURCE_SNAPSHOT
+from coxless._internal.garbage import no_garbage_collection
 from coxless.launcher.source_snapshot.process import source_snapshot
-from coxless.launcher.standby import journal
-from coxless.launcher.standby.cautious import CautiousPreloader
-from coxless.launcher.standby.gate import ColdStart, Gate, VariableGate
+from coxless.launcher.standby.imports import Import
 from coxless.launcher.standby.preload import Preloader
-from coxless.launcher.standby.seeding import SEED, take_seed
+from coxless.launcher.standby.seeding import take_seed
+from coxless.launcher.standby.variables import changed, set_environment
 
 LONGEST_MESSAGE = 1 << 20
-JOURNALS = "*.imports"
-STAMPS = "stamps"
-COMPLAINT = "complaint"
-"""Files in the standby's folder."""
 
 _PR_SET_PDEATHSIG = 1
 _NAME = Path("/proc/self/comm")
@@ -61,35 +55,18 @@ def serve_once_initialized(role: Mapping[str, Any]) -> None:
         sys.path_hooks.insert(0, importer_of_script)
 
 
-def serve(
-    channel: int,
-    folder: str,
-    imports: Sequence[str],
-    exclude: Sequence[str],
-    varying: Sequence[str],
-    unfit: Mapping[str, str],
-    automatic: bool,
-    explicit: bool,
-) -> None:
+def serve(channel: int, exclude: Sequence[str], varying: Sequence[str]) -> None:
     """Import and fork as the supervisor asks. Returns only in a fork, which is a rank then.
 
     Args:
         channel: the descriptor of the socket.
-        folder: where the journals are.
-        imports: modules to import after those of the journals.
         exclude: modules not to import.
         varying: the variables that the supervisor does not give to each process alike. This one lacks them.
-        unfit: what an earlier standby has found out.
-        automatic: import only what needs no word of the user.
-        explicit: the job has `--state explicit`, so its ranks keep their `__import__`.
     """
     try:
         supervisor, name, at_start = os.getppid(), _NAME.read_bytes().rstrip(b"\n"), dict(os.environ)
         _NAME.write_bytes(b"coxless-standby")
-        preloader = (CautiousPreloader if automatic else Preloader)(imports, exclude, varying, unfit)
-        preloader.repeats_draw = not explicit
-        learned: list[journal.Import] = []
-        known: set[tuple[str, str | None]] = set()
+        preloader = Preloader(exclude, varying)
         with socket.socket(fileno=channel) as connection:
             connection.set_inheritable(False)
             while True:
@@ -98,37 +75,19 @@ def serve(
                     os._exit(0)
                 request = json.loads(message)
                 if not descriptors:
-                    journals = [journal.read(file) for file in sorted(Path(folder).glob(JOURNALS))]
-                    known |= {item for lines in journals for each in lines for item in each.variables.items()}
-                    learned = (journal.common_preamble if automatic else journal.merged)(journals)
-                    answer = _learn(preloader, learned, imports if request["named"] else ())
-                    if isinstance(preloader, CautiousPreloader):
-                        answer["skipped"] = preloader.skipped
-                        _leave_stamps(Path(folder), preloader.stamps)
-                    connection.send(json.dumps(answer).encode())
+                    connection.send(json.dumps(_preload(preloader, [Import(*each) for each in request])).encode())
                 elif _fork_orphan():
                     break
                 for descriptor in descriptors:
                     os.close(descriptor)
         _NAME.write_bytes(name)
-        launched = journal.changed(at_start, request["variables"])
-        own = {key: value for key, value in launched.items() if key in varying}
         _become_child(supervisor, *descriptors)
-        journal.set_environment(journal.changed(launched, preloader.exported))
+        set_environment(changed(at_start, request | preloader.exported))
         sys.path += preloader.added_paths
         preloader.generators.close()
         _renew()
         take_seed()
         source_snapshot().begin_rank()
-        if request["journal"]:
-            unseeded = journal.changed(launched, {SEED: None, SOURCE_SNAPSHOT: None})
-            marks: journal.Marks = "all late" if automatic else "nothing"
-            journal.keep_journal(request["journal"], unseeded, marks, skip=[each.name for each in learned])
-        imported = {key: each._replace(environment=each.environment | own) for key, each in preloader.done.items()}
-        if explicit:
-            VariableGate(imported, learned, known, ColdStart(launched, Path(folder, COMPLAINT))).install()
-        else:
-            builtins.__import__ = Gate(imported, known, launched, Path(folder, COMPLAINT))
     except BaseException:  # noqa: BLE001  (`site` would print the error and go on to the script)
         try:
             traceback.print_exc()
@@ -136,21 +95,18 @@ def serve(
             os._exit(1)
 
 
-def _learn(preloader: Preloader, imports: list[journal.Import], named: Sequence[str]) -> dict[str, Any]:
-    preloader.load([*imports, *(last._replace(name=name) for last in imports[-1:] for name in named)])
+def _preload(preloader: Preloader, imports: Sequence[Import]) -> dict[str, Any]:
+    for each in imports:
+        with no_garbage_collection():  # it would take a sixth of the time, beside ranks that train
+            if why := preloader.load(each):
+                return {"unfit": each.name, "why": why}
     sys.stdout.flush()
     sys.stderr.flush()
     gc.freeze()  # or a fork would copy the pages of all these objects when it looks for garbage
     if any(each.__module__ == "nanobind" for each in type.__subclasses__(type)):
         # Triton is built with it. At the exit it prints the frozen objects as leaks, after the rank's own error.
         atexit.register(gc.unfreeze)
-    missing = {name: "there is no such module" for name in named if name not in sys.modules}
-    return {"spoiled": preloader.spoiled, "unfit": missing | preloader.unfit, "modules": len(sys.modules)}
-
-
-def _leave_stamps(folder: Path, stamps: Mapping[str, str]) -> None:
-    """They are too many for a message."""
-    (folder / STAMPS).write_text(json.dumps(list(stamps.items())), encoding="ascii")
+    return {"modules": len(sys.modules), "stamps": preloader.stamps}
 
 
 def _fork_orphan() -> bool:

@@ -3,8 +3,8 @@
 Patches:
     - A `sitecustomize` module, which also runs yours, and finders in `sys.meta_path`: they seed the global RNGs with
       the job's seed. So `coxless` is imported, and `PYTHONHASHSEED` is set.
-    - A finder in `sys.meta_path` records the imports for the standby. In a warm rank a wrapper of `__import__`, or with
-      `--state explicit` an audit hook, checks them. What a preloaded import prints does not appear again.
+    - A finder in `sys.meta_path` notes for the standby under which variables torch is imported. What a preloaded import
+      prints does not appear again in a warm rank.
 """
 
 import json
@@ -35,10 +35,10 @@ def begin() -> None:
     try:
         import_module("sitecustomize")  # the one that the hook hides; `site` deals with its errors
     finally:
-        if "journal" in role:
-            from coxless.launcher.standby.journal import keep_journal
+        if "notes" in role:
+            from coxless.launcher.standby.imports import Recorder
 
-            keep_journal(role["journal"], dict(os.environ), role["marks"])
+            sys.meta_path.insert(0, Recorder(role["notes"], role["modules"]))
         elif role:
             from coxless.launcher.standby.server import serve_once_initialized
 

@@ -1,24 +1,19 @@
 """The store server of a run. Whenever it dies it is restarted, empty, on the same port."""
 
 import threading
-from typing import Protocol
 
 from coxless.errors import CoxlessError
-from coxless.launcher.events import Kind
+from coxless.launcher.events import Kind, Report
 from coxless.stores.server import StoreServer
 
 _RETRY = (0.0, 0.5, 1.0, 2.0, 4.0, 8.0)
 """Seconds before each attempt to restart the server."""
 
 
-class _Report(Protocol):
-    def __call__(self, kind: Kind, *, pid: int | None = None, detail: str = "") -> None: ...
-
-
 class SupervisedServer:
     """A store server that is restarted when it dies. Its methods must be called by one thread."""
 
-    def __init__(self, host: str, port: int, report: _Report, spawned: StoreServer | None = None) -> None:
+    def __init__(self, host: str, port: int, report: Report, spawned: StoreServer | None = None) -> None:
         """Reserve the address. Raises AddressError.
 
         Args:

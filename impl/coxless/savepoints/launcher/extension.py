@@ -5,6 +5,7 @@ from typing import override
 
 from coxless.launcher.command_line import arguments_of, project_of, script_of
 from coxless.launcher.extension import Extension, Launch, Status
+from coxless.launcher.standby.seeding import seed_variable
 from coxless.savepoints.entropy import rank_seed
 from coxless.savepoints.launcher.drivers.job import Job
 from coxless.savepoints.launcher.drivers.keeper import Keeper
@@ -13,12 +14,18 @@ from coxless.savepoints.launcher.rank_group import RankGroup
 from coxless.savepoints.launcher.seeds import first_entropy, hash_variable
 from coxless.savepoints.launcher.sources import LedgerManifest
 from coxless.savepoints.messages import ADDRESS
+from coxless.savepoints.seeding import seed_rank
 
 
 class Savepoints(Extension):
     """Listens for a rank that calls `track`, and from then on restarts all ranks together."""
 
     is_listening = True
+    modules = (
+        "coxless.savepoints.rank.track",
+        "coxless.savepoints.rank.engine",
+        "coxless.savepoints.inferred_state.plugin",
+    )
 
     def __init__(self, launch: Launch) -> None:
         self._launch = launch
@@ -42,8 +49,8 @@ class Savepoints(Extension):
         return {ADDRESS: self.keeper.address(local_rank)} | hash_variable(self.keeper.entropy, rank, environment)
 
     @override
-    def seed(self, rank: int) -> str:
-        return rank_seed(self.keeper.entropy, rank)
+    def seeding(self, rank: int) -> dict[str, str]:
+        return seed_variable(seed_rank, rank_seed(self.keeper.entropy, rank))
 
     @override
     def take_over(self, *, is_known: bool) -> bool:

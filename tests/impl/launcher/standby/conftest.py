@@ -23,6 +23,8 @@ def tell(**facts):
     ahead = [name for name, each in sys.modules.items() if os.getpid() not in vars(each).get("importer", [os.getpid()])]
     print(json.dumps({"pid": os.getpid(), "ahead": sorted(ahead), **facts}))
 """
+TORCH = "default_generator = type('', (), {'seed': int})(); get_rng_state = lambda: memoryview(b'')\n"
+"""As much of torch as a standby uses."""
 END = "\ntell()\ntime.sleep(600)\n"
 
 
@@ -44,7 +46,7 @@ class Project(ExitStack):
     def script(self, code, end=END):
         self.write("work/train.py", PRELUDE + dedent(code) + end)
 
-    def start(self, words=("work/train.py",), *, ranks=2, standby=Standby(), **environment):  # noqa: B008
+    def start(self, words=("work/train.py",), *, ranks=2, standby=Standby(["heavy"]), **environment):  # noqa: B008
         self.supervisor = Supervisor(
             [sys.executable, *words],
             ranks=ranks,
@@ -56,7 +58,7 @@ class Project(ExitStack):
             on_line=lambda *line: self.lines.append(line),
         )
         self.enter_context(self.supervisor)
-        return [self.told(rank, poll=False) for rank in range(ranks)]  # so the standby sees all journals at once
+        return [self.told(rank, poll=False) for rank in range(ranks)]  # so the standby sees all notes at once
 
     def of(self, kind):
         return [event for event in self.events if event.kind is kind]
@@ -85,14 +87,12 @@ class Project(ExitStack):
         """The event, once the standby has all imports so far."""
         self.until(lambda: len(self.of(Kind.STANDBY_READY)) >= times)
         inner = self.supervisor._starter and self.supervisor._starter.keeper
-        self.until(
-            lambda: (
-                inner._announced
-                and inner._asked_at is None
-                and inner._learned == (sum(file.stat().st_size for file in inner._folder.glob("*.imports")), True)
-            )
-        )
+        self.until(lambda: inner._announced and inner._asked_at is None and inner._text == inner._notes.read_bytes())
         return self.of(Kind.STANDBY_READY)[-1]
+
+    def lost(self):
+        """Why the job has no standby any more."""
+        return self.until(lambda: self.of(Kind.STANDBY_LOST))[0].detail
 
     def restart(self, *ranks):
         """Kill the ranks at once, and return what the successor of the last one tells."""

@@ -1,9 +1,10 @@
-"""When a restart is warm, and which imports a fork may have made before the script begins."""
+"""When a restart is warm."""
 
 import math
 import os
 import time
 from datetime import timedelta
+from importlib.util import find_spec
 from unittest.mock import Mock
 
 import pytest
@@ -13,8 +14,9 @@ from coxless.cli import main
 from coxless.launcher import supervisor
 from coxless.launcher.standby import load
 from coxless.launcher.standby.decisions import Facts, Phase, why_cold, why_not_started
-from coxless.launcher.standby.preamble import first_effect
+from coxless.launcher.standby.imports import MODULES
 from coxless.launcher.supervisor import Exited, Standby
+from coxless.savepoints.launcher.extension import Savepoints
 
 
 @pytest.mark.parametrize(
@@ -23,7 +25,7 @@ from coxless.launcher.supervisor import Exited, Standby
         (Facts(Phase.READY, True, trained=9), ""),
         (Facts(Phase.READY, True, trained=9, stale="a.py has changed"), "a.py has changed"),
         (Facts(Phase.IMPORTING, age=80.2), "the standby is still importing, 80 s after its start"),
-        (Facts(Phase.ABSENT, True, trained=9), "the standby starts once the ranks have done their imports"),
+        (Facts(Phase.ABSENT, True, trained=9), "the standby starts once a rank has imported torch"),
         (Facts(Phase.ABSENT, True, trained=4), "the standby starts after 5 s of training"),
         (Facts(Phase.ABSENT, True, trained=9, has_room=False), "a standby needs 1 GiB of free memory"),
         (Facts(Phase.ABSENT, dropped="it ended by signal 9"), "it ended by signal 9"),
@@ -58,43 +60,8 @@ def test_the_processor_time_of_a_process_is_what_it_measures_itself():
     assert time.process_time() - 0.1 < load.processor_seconds(os.getpid()) < time.process_time() + 0.1
 
 
-USUAL = """\
-'''A script.'''
-import os, sys
-os.environ["A"] = "1"
-os.environ.setdefault("B", "2")
-sys.path.insert(0, str(Path(__file__).parents[1]))
-warnings.filterwarnings("ignore")
-logger = logging.getLogger(__name__)
-class Model(nn.Module):
-    def __init__(self): self.layer = 1
-def patch(): torch.load = None
-def nested(): return nested() or patch()
-"""
-
-
-@pytest.mark.parametrize(
-    "statement",
-    [
-        "torch.load = None",
-        "a, library.LIMIT = 1, 2",
-        "library.LIMIT += 1",
-        "del library.TABLE['a']",
-        "sys.modules['flash_attn'] = None",
-        "logging.basicConfig()",
-        "warnings.simplefilter('error')",
-        "if resumed: os.chdir('..')",
-        "with mock.patch('a.b'): import c",
-        "done = nested()",
-    ],
-)
-def test_the_preamble_ends_at_the_first_statement_that_may_change_a_later_import(statement):
-    assert (first_effect(USUAL), first_effect(f"{USUAL}{statement}\npatch()")) == (math.inf, 12)
-
-
-def test_the_main_block_counts_only_in_the_script():
-    source = 'if __name__ == "__main__":\n    main()'
-    assert (first_effect(source), first_effect(source, is_main=False)) == (2, math.inf)
+def test_each_module_on_the_list_exists():
+    assert [name for name in (*MODULES, *Savepoints.modules) if not find_spec(name)] == []
 
 
 @pytest.mark.parametrize(
@@ -105,7 +72,8 @@ def test_the_main_block_counts_only_in_the_script():
         ("--savepoints --no-standby", None, timedelta(0)),
         ("--savepoints --restarts 0", None, None),
         ("--standby", Standby(), timedelta(0)),
-        ("", Standby(automatic=True), timedelta(seconds=0.5)),
+        ("--standby-import a", Standby(("a",), automatic=True), timedelta(0)),
+        ("", Standby(automatic=True), timedelta(0)),
     ],
 )
 def test_the_flags_choose_the_standby_and_the_delay_after_a_minute_of_training(monkeypatch, flags, standby, delay):
@@ -113,4 +81,4 @@ def test_the_flags_choose_the_standby_and_the_delay_after_a_minute_of_training(m
     monkeypatch.setattr(supervisor, "Supervisor", made)
     assert CliRunner().invoke(main, ["run", "-n", "1", *flags.split(), "-m", "train"]).exit_code == 0
     given = made.call_args.kwargs
-    assert (given["standby"], given["restart"](Exited(0, 0, None, 9, timedelta(minutes=1)))) == (standby, delay)
+    assert (given["standby"], given["restart"].delay(Exited(0, 0, None, 9, timedelta(minutes=1)))) == (standby, delay)

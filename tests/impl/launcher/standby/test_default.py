@@ -1,175 +1,53 @@
-"""The standby that a job with savepoints has by default gives what a cold restart gives."""
+"""The standby that `coxless run` has by default gives what a cold restart gives."""
 
+import json
+import os
 import re
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
-from coxless.launcher.rank_starter import RankStarter
-from coxless.launcher.standby import decisions, keeper
+from coxless.launcher.standby import decisions
 from coxless.launcher.supervisor import Kind, Standby
+from tests.impl.launcher.standby.conftest import TORCH
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
-AUTOMATIC = Standby(automatic=True)
-
-
-@pytest.fixture
-def job(project, monkeypatch):
-    """A project whose ranks count as training with savepoints, so that they need no torch."""
-    check = keeper.Keeper.check
-    monkeypatch.setattr(keeper.Keeper, "check", lambda *given, trains: check(*given, trains=project.all_have_told()))
-    monkeypatch.setattr(RankStarter, "restarts_warm", True)
-    monkeypatch.setattr(decisions, "START_AFTER", 0)
-    project.library("later")
-    return project
+RUN = [sys.executable, "-m", "coxless", "run", "--events=events"]
+JOINS = "print(os.environ['RANK'] + '.1-a', file=open(os.environ['COXLESS_MEMBER_FILE'], 'a'), flush=True)\n"
 
 
 @pytest.mark.parametrize(
-    ("code", "why"),
+    ("code", "origin"),
     [
-        ("heavy.value = 2\nimport later", "train.py:7 runs before its import"),
-        ("import patches\nimport later", "patches.py:2 runs before its import"),
-        ("later = heavy.load()", "train.py:7 runs before its import"),
-        ("if os.environ['RANK'] == '1': import plugin\nimport later", "only some ranks import plugin"),
+        (JOINS + "import torch", "from the standby"),
+        (JOINS + "import heavy", "cold, the standby starts once a rank has imported torch"),
+        ("import torch", "cold, the standby starts after 0.01 s of training with coxless"),
     ],
-    ids=["in the script", "in its module", "in a call", "on one rank"],
+    ids=["in a crew", "without torch", "without coxless"],
 )
-def test_an_import_after_a_patch_sees_the_patch(job, code, why):
-    job.library("heavy", "value = 1\ndef load():\n global value; value = 2\n import later\n return later")
-    job.library("later", "from heavy import value")
-    job.library("plugin", "import heavy; heavy.value = 2")
-    job.write("work/patches.py", "import heavy\nheavy.value = 2")
-    job.script(f"import heavy\n\n{code}\ntell(value=later.value)")
-    cold = job.start(standby=AUTOMATIC)
-    assert why in job.ready().detail
-    warm = job.restart(0, 1)
-    assert (warm["ahead"], warm["value"], job.told(0)["value"]) == (["heavy"], 2, cold[0]["value"])
+def test_only_a_job_that_trains_with_coxless_and_torch_gets_one(project, monkeypatch, code, origin):
+    monkeypatch.setattr(decisions, "START_AFTER", 0.01)
+    project.library("torch", TORCH)
+    project.script(code)
+    project.start(standby=Standby(automatic=True), ranks=1)
+    if origin == "from the standby":
+        project.ready()
+    else:
+        project.until(lambda: time.monotonic() > project.of(Kind.STARTED)[0].at + 1)
+    project.restart(0)
+    assert (project.of(Kind.RESTARTED)[0].detail, project.of(Kind.STANDBY_LOST)) == (origin, [])
 
 
-@pytest.mark.long_after_first
-@pytest.mark.parametrize(
-    ("code", "why"),
-    [
-        ("open('log', 'w').close()", "its import writes to"),
-        ("import uuid; name = uuid.uuid4().hex", "odd.name is not the same in each process"),
-        ("owner = os.getpid()", "odd.owner is not the same"),
-        ("variables = dict(os.environ)", "odd.variables is not the same"),
-        ("import ctypes; ranked = bool(ctypes.CDLL(None).getenv(b'RANK'))", "odd.ranked is not the same"),
-        ("os.getenv('RANK')", "RANK is read at import"),
-        ("import socket; socket.socket(socket.AF_UNIX).connect_ex('daemon')", "its import opens a connection"),
-        ("import torch; torch.cuda.init()", "its import uses a device"),
-        ("if 'RANK' not in list(os.environ): os._exit(3)", "its import ends the process"),
-    ],
-)
-def test_an_import_that_is_not_safe_is_left_to_the_ranks_with_all_after_it(job, code, why):
-    job.write(
-        "site/torch/__init__.py", "from . import cuda\nfrom array import array\nget_rng_state = lambda: array('b')"
-    )
-    job.write("site/torch/cuda.py", "_lazy_init = int\ndef init(): _lazy_init()")
-    job.library("odd", code)
-    job.script("import heavy, odd, later")
-    job.start(standby=AUTOMATIC)
-    job.write("log", "of the ranks")
-    assert why in job.ready().detail
-    assert Path("log").read_text() == "of the ranks"
-    if "torch" not in code:  # this one cannot be seeded
-        assert job.restart(1)["ahead"] == ["heavy"]
-
-
-@pytest.mark.long_after_first
-@pytest.mark.parametrize("file", ["site/heavy.py", "settings"])
-def test_after_an_edit_one_restart_is_cold_and_one_line_says_why(job, file):
-    job.write("settings", "old")
-    job.library("heavy", "import pathlib; value = 'old' + pathlib.Path('settings').read_text()")
-    job.script("import heavy\ntell(value=heavy.value + 'old')")
-    job.start(standby=AUTOMATIC, ranks=1)
-    job.ready()
-    job.write(file, Path(file).read_text().replace("old", "newer"))
-    cold = job.restart(0)
-    job.ready(2)
-    warm = job.restart(0)
-    assert "newer" in cold["value"] and (warm["ahead"], warm["value"]) == (["heavy"], cold["value"])
-    assert [event.detail for event in job.of(Kind.RESTARTED)] == [
-        f"cold, {job.folder / file} has changed",
-        "from the standby",
-    ]
-
-
-def test_an_error_in_following_the_imports_is_named_and_does_not_reach_the_script(job):
-    job.library("heavy", "import site, sys; del site.getsitepackages; sys.path.append('elsewhere')")
-    job.script("import heavy, later")
-    job.start(standby=AUTOMATIC, ranks=1)
-    assert "the script's imports could not be followed (AttributeError(" in job.ready().detail
-
-
-@pytest.mark.long
-def test_wandb_and_what_follows_it_are_imported_ahead(job):
-    subprocess.run([sys.executable, "-m", "pip", "install", "-q", "--target", "site", "wandb==0.32.0"], check=True)
-    job.script("import wandb, later")
-    job.start(standby=AUTOMATIC, ranks=1, WANDB_MODE="offline", WANDB_ERROR_REPORTING="false")
-    ready = job.ready()
-    assert job.restart(0)["ahead"] == ["later"], ready.detail
-
-
-@pytest.mark.long
-def test_a_restart_after_an_edit_of_the_project_is_warm_and_runs_the_old_sources(job):
-    job.write("work/mine.py", "value = 'old'")
-    job.script("import heavy, mine\ntell(value=mine.value)")
-    job.start(standby=AUTOMATIC, ranks=1)
-    job.ready()
-    for name in ("train", "mine", "heavy"):
-        job.write(f"work/{name}.py", "half (")
-    warm = job.restart(0)
-    assert (warm["ahead"], warm["value"]) == (["heavy"], "old")
-
-
-def test_another_copy_of_a_package_on_the_search_path_is_imported(job):
-    job.script("sys.path.insert(0, os.environ['TORCHELASTIC_RESTART_COUNT'])\nimport heavy\ntell(file=heavy.__file__)")
-    job.write("1/heavy.py", "")
-    job.start(standby=AUTOMATIC, ranks=1)
-    job.ready()
-    assert job.restart(0)["file"].endswith("1/heavy.py")
-
-
-@pytest.mark.parametrize("words", [["-m", "work.train"], ["-mcoxless.savepoints.trainers.bootstrap", "work/train.py"]])
-def test_a_generator_of_a_library_is_the_same_in_warm_ranks_only_if_it_is_seeded(job, words):
-    job.library("heavy", "import random; free, seeded = random.Random(), random.Random(1)")
-    job.script("import heavy\ntell(free=heavy.free.random(), seeded=heavy.seeded.random())")
-    told = job.start(words, standby=AUTOMATIC, ranks=1)
-    job.ready()
-    told += [job.restart(0), job.restart(0)]
-    assert [each["ahead"] for each in told] == [[], ["heavy"], ["heavy"]]
-    assert [len({each[name] for each in told}) for name in ("free", "seeded")] == [3, 1]
-
-
-def test_a_script_that_acts_before_it_imports_torch_is_told_the_line_and_the_flag(job, monkeypatch):
-    monkeypatch.setattr(keeper, "_LOOK_EVERY", 0)  # the poll that drops the standby must not start another
-    job.library("torch")
-    job.script("os.nice(1)\nimport torch")
-    job.start(standby=AUTOMATIC, ranks=1)
-    job.until(lambda: job.of(Kind.STANDBY_LOST))
-    assert job.restart(0)["ahead"] == []
-    assert re.search(r"cold, .*train.py:5 runs before its import.* add --standby", job.of(Kind.RESTARTED)[0].detail)
-
-
-@pytest.mark.long
-def test_with_explicit_state_a_library_before_torch_is_named_with_the_flag(job):
-    job.library("torch")
-    job.script("import heavy, torch")
-    job.start(standby=AUTOMATIC, ranks=1, COXLESS_STATE="explicit")
-    (lost,) = job.until(lambda: job.of(Kind.STANDBY_LOST))
-    assert re.search(r"the library heavy runs before its import.* add --standby", lost.detail)
-
-
-def test_a_job_without_savepoints_restarts_as_without_a_standby(project):
-    project.script("import heavy")
-    project.start(standby=AUTOMATIC, ranks=1)
-    assert project.restart(0)["ahead"] == []
-    assert project.of(Kind.RESTARTED)[0].detail == "cold, a job without savepoints has a standby only with --standby"
+def run(folder, script, *flags, **variables):
+    (folder / "train.py").write_text(script)
+    words, environment = [*RUN, *flags, "train.py"], os.environ | variables
+    done = subprocess.run(words, cwd=folder, env=environment, capture_output=True, text=True, timeout=240, check=False)
+    assert done.returncode == 0, done.stderr
+    return done
 
 
 UNSEEDED = """
@@ -193,39 +71,52 @@ for step in coxless.track(model, optimizer).range(6):
 """
 
 
-def test_with_default_flags_a_young_job_restarts_cold_and_an_older_one_warm_to_the_same_result(tmp_path):
-    (tmp_path / "train.py").write_text(UNSEEDED)
-    command = [sys.executable, "-m", "coxless", "run", "--ranks=1", "--savepoints", "--events=events", "train.py"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=240, check=False)
-    assert done.returncode == 0, done.stderr
-    assert re.findall("restarted: (.*)", done.stderr) == [
-        "cold, the standby starts after 5 s of training",
-        "from the standby",
-    ]
+@pytest.mark.long_after_first
+@pytest.mark.parametrize("flag", ["--savepoints", "--state=explicit"])
+def test_with_savepoints_a_young_job_restarts_cold_and_an_older_one_warm_to_the_same_result(tmp_path, flag):
+    done = run(tmp_path, UNSEEDED, flag)
+    assert re.findall("restarted: ([^,\n]*)", done.stderr) == ["cold", "from the standby"]
     assert re.findall(r"ahead (\w+)", done.stdout) == ["False", "False", "True"]
     for lines in (re.findall(f"{word}.*", done.stdout) for word in ("set-up", "weights")):
         assert lines == lines[:1] * 3
 
 
-EXPLICIT = """
-import ast, builtins
-parse, parsed = ast.parse, []
-ast.parse = lambda text, *more, **named: parsed.append("this script" in str(text)) or parse(text, *more, **named)
-from coxless import track
-{}
-    print("untouched", type(builtins.__import__) is type(len) and not any(parsed))
+DATA_PARALLEL = """
+import json, os, sys, time
+ahead = "torch._dynamo" in sys.modules
+import coxless, numpy.random, torch
+from coxless.training import DataParallel
+
+rank, life = int(os.environ["RANK"]), int(os.environ["TORCHELASTIC_RESTART_COUNT"])
+draws = [numpy.random.rand(), torch.rand(2).sum().item()]
+ones = torch.ones(400, 400)
+assert (ones @ ones).mean() == 400 == (ones.numpy() @ ones.numpy()).mean()  # pools of threads work after the fork
+model = torch.nn.Linear(2, 2)
+optimizer = torch.optim.AdamW(model.parameters())
+with coxless.join_from_env(min_ranks=2) as crew:
+    steps = DataParallel(crew, model, optimizer).steps(6)
+    for step in steps:
+        if rank == 1 and life < 2 and step.position == 2 + 2 * life:
+            while '"standby_' not in open("events").read():
+                time.sleep(0.05)
+            print(json.dumps({"ahead": ahead, "draws": draws}))
+            os.kill(os.getpid(), 9)
+        model(torch.ones(2)).square().sum().backward()
+print(json.dumps({"ahead": ahead, "draws": draws, "weights": model.weight.tolist()}))
 """
 
 
 @pytest.mark.long
-def test_with_explicit_state_a_restart_is_warm_without_a_patch_or_a_look_at_the_source(tmp_path):
-    early, late = UNSEEDED.split("import numpy")
-    (tmp_path / "train.py").write_text(early + EXPLICIT.format(f"import numpy{late}"))
-    command = [sys.executable, "-m", "coxless", "run", "--state=explicit", "--events=events", "train.py"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=240, check=False)
-    assert (done.returncode, re.findall(r"ahead (\w+)", done.stdout)) == (0, ["False", "False", "True"]), done.stderr
-    assert set(re.findall(r"untouched (\w+)", done.stdout)) == {"True"}
-    assert len(set(re.findall("weights.*", done.stdout))) == 1
+def test_a_rank_of_data_parallel_returns_twice_with_the_lazy_imports_of_torch_done_and_with_fresh_seeds(tmp_path):
+    done = run(tmp_path, DATA_PARALLEL, "--ranks=2", OMP_NUM_THREADS="2")
+    (survivor,), lives = (
+        [json.loads(line[9:]) for line in done.stdout.splitlines() if line.startswith(f"[rank {rank}]")]
+        for rank in (0, 1)
+    )
+    assert [each["ahead"] for each in lives] == [False, True, True]
+    assert len({draw for each in lives for draw in each["draws"]}) == 6
+    assert lives[-1]["weights"] == survivor["weights"]
+    assert done.stderr.count("rank 1 is marked dead") == done.stderr.count("restarted: from the standby") == 2
 
 
 ON_TWO_MACHINES = """
@@ -251,8 +142,8 @@ for step in coxless.track(model, optimizer).range(7):
 @pytest.mark.long
 def test_each_machine_restarts_from_its_own_standby(tmp_path):
     (tmp_path / "train.py").write_text(ON_TWO_MACHINES)
-    flags = f"--ranks=1 --world-size=2 --store=file://{tmp_path}/store --run-id=a --savepoint-every=4 --events=events"
-    command = [sys.executable, "-m", "coxless", "run", "--host=127.0.0.1", *flags.split()]
+    flags = f"--ranks=1 --world-size=2 --store=file://{tmp_path}/store --run-id=a --savepoint-every=4"
+    command = [*RUN, "--host=127.0.0.1", *flags.split()]
     with ExitStack() as stack:
         log, launchers = stack.enter_context((tmp_path / "log").open("a")), []
         for rank in (0, 1):

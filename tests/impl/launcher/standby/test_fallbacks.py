@@ -1,11 +1,13 @@
-"""What a standby leaves out, and what happens when it is not there."""
+"""What a standby refuses, and what happens when it is not there."""
 
 import os
 import signal
 import subprocess
 import sys
 from datetime import timedelta
+from subprocess import PIPE, STDOUT
 
+import psutil
 import pytest
 from click.testing import CliRunner
 
@@ -22,56 +24,30 @@ def real(test):
     return pytest.mark.processes(pytest.mark.slow(test))
 
 
+UNFIT = {
+    "os.environ.get('LOCAL_RANK')": "reads LOCAL_RANK, which is not the same in each process",
+    "import threading, time; threading.Thread(target=time.sleep, args=[600], daemon=True).start()": "leaves a thread",
+    "import sys; sys.modules['torch.cuda'] = sys.modules[__name__]; _initialized = True": "leaves cuda initialized",
+    IN_STANDBY + "1 / 0": "fails with ZeroDivisionError: division by zero",
+    "device = open('/dev/zero')": "leaves /dev/zero open",
+    "import random; random.random()": "uses the global generator of random",
+    "os.getenv('CACHE')": "reads CACHE, which is not the same in each process",
+    "os.environ['MODE'] = 'its own'": "overwrites MODE, which the script has set",
+    "import unwanted": "imports unwanted, which is excluded",
+}
+
+
 @real
-@pytest.mark.long_after_first
-@pytest.mark.parametrize(
-    ("code", "why"),
-    [
-        ("seen = os.environ.get('LOCAL_RANK')", "LOCAL_RANK is read at import"),
-        ("os.getenv('TORCHELASTIC_RESTART_COUNT')", "TORCHELASTIC_RESTART_COUNT is read at import"),
-        ("os.getenv('CACHE')", "CACHE is read at import"),
-        ("try: import mine\nexcept Exception: pass", "it imports mine, which is not an installed module"),
-        ("import unwanted", "it imports unwanted, which is excluded"),
-        ("import threading; threading.Thread(target=int).start()", "a thread is started at import"),
-        ("import _thread, time; _thread.start_new_thread(time.sleep, (600,))", "its import leaves a thread"),
-        ("device = open('/dev/zero')", "its import leaves /dev/zero open"),
-        ("import sys; sys.modules['torch.cuda'] = sys.modules[__name__]; _initialized = True", "cuda initialized"),
-        (IN_STANDBY + "1 / 0", "its import fails with ZeroDivisionError"),
-    ],
-)
-def test_a_module_that_a_fork_cannot_inherit_is_left_to_the_rank_with_those_that_import_it(project, code, why):
-    project.write("work/mine.py", "import os; open('imported_by', 'a').write(f'{os.getpid()} ')")
+@pytest.mark.parametrize("code", UNFIT, ids=UNFIT.values())
+def test_a_named_module_that_a_fork_cannot_inherit_gives_one_message_and_cold_restarts(project, code):
     project.library("unwanted")
-    project.library("fine")
-    project.library("package/__init__")
-    project.library("package/odd", f"import heavy\n{code}")
-    project.library("package/above", "import package.odd")
-    project.script(
-        """
-        import heavy, fine, mine, package
-        os.environ["CACHE"] = os.environ["RANK"]
-        import package.above
-        del os.environ["CACHE"]
-        """
-    )
-    cold = project.start(standby=Standby(exclude=["unwanted"]))
-    assert why in project.ready().detail
-    warm = project.restart(1)
-    assert warm["ahead"] == ["fine", "heavy", "package"]
-    assert sorted(map(int, (project.folder / "imported_by").read_text().split())) == sorted(
-        each["pid"] for each in [*cold, warm]
-    )
-
-
-@real
-@pytest.mark.long
-def test_a_module_that_is_named_is_imported_ahead_also_if_it_is_the_users(project):
-    project.write("work/mine.py", "import os; importer = [os.getpid()]")
-    project.library("unused")
-    project.script("import heavy, mine")
-    project.start(standby=Standby(imports=["mine", "unused", "mistyped"], exclude=["heavy"]))
-    assert project.ready().detail.endswith("; without mistyped (there is no such module)")
-    assert project.restart(1)["ahead"] == ["mine", "unused"]
+    project.library("odd", code)
+    project.script("import heavy\nos.environ.update(CACHE=os.environ['RANK'], MODE='a')\nimport odd")
+    project.start(standby=Standby(["heavy", "odd"], exclude=["unwanted"]))
+    why = f"the import of odd {UNFIT[code]}. Leave out its --standby-import; restarts are cold from now on"
+    assert project.lost() == why
+    assert project.restart(1)["ahead"] == []
+    assert (len(project.of(Kind.STANDBY_LOST)), project.of(Kind.STANDBY_READY)) == (1, [])
 
 
 @real
@@ -92,7 +68,7 @@ def test_a_standby_that_dies_in_its_imports_is_not_started_again(project):
     project.library("heavy", IN_STANDBY + "print('last words'); os._exit(5)")
     project.script("import heavy")
     project.start()
-    project.until(lambda: project.of(Kind.STANDBY_LOST))
+    project.lost()
     assert project.restart(1)["ahead"] == []
     assert list(map(str, project.of(Kind.STANDBY_LOST))) == [
         "the standby is lost: it ended with code 5 in its imports (last words); restarts are cold from now on"
@@ -131,18 +107,17 @@ def test_a_standby_that_is_killed_or_frozen_is_replaced_twice_and_its_ranks_go_o
 @real
 def test_a_launcher_that_is_killed_leaves_neither_its_standby_nor_a_fork(project):
     project.script("import heavy; tell(); time.sleep(600)")
-    words = f"-m coxless run -n 1 --standby --backoff 0 --store file://{project.folder}/store work/train.py".split()
+    words = f"-m coxless run -n 1 --standby --standby-import heavy --store file://{project.folder}/store".split()
     environment = os.environ | {"PYTHONPATH": str(project.folder / "site"), "TMPDIR": str(project.folder)}
     with subprocess.Popen(
-        [sys.executable, *words], env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        [sys.executable, *words, "work/train.py"], env=environment, stdout=PIPE, stderr=STDOUT, text=True
     ) as launcher:
         try:
             cold = next(line for line in launcher.stdout if '"pid"' in line)
             next(line for line in launcher.stdout if "the standby is ready" in line)
             os.kill(int(cold.split('"pid": ')[1].split(",")[0]), signal.SIGKILL)
             next(line for line in launcher.stdout if '"ahead": ["heavy"]' in line)
-            with open(f"/proc/{launcher.pid}/task/{launcher.pid}/children") as file:
-                children = list(map(int, file.read().split()))
+            children = [each.pid for each in psutil.Process(launcher.pid).children()]
         finally:
             launcher.kill()
     assert len(children) == 2
@@ -168,7 +143,6 @@ def test_a_command_that_a_standby_cannot_run_is_refused(command, error):
     [
         ("--standby --no-python true", "--standby needs a Python script or module"),
         ("--standby --no-standby -m train", "--no-standby contradicts"),
-        ("--standby-import torch -m train", "no effect without --standby"),
         ("--standby --standby-import torch,numpy -m train", "'torch,numpy' is not the name of a module"),
         ("--standby --standby-import a.b --standby-exclude a -m train", "to import 'a.b' and to exclude it"),
     ],
@@ -180,7 +154,7 @@ def test_flags_that_make_no_sense_are_one_error(words, error):
 
 def test_a_rank_that_has_run_for_long_is_restarted_at_once_but_not_more_often():
     policy, short, long = backoff(3, stable=timedelta(seconds=5)), timedelta(seconds=4), timedelta(seconds=5)
-    assert policy(Exited(0, 2, None, 9, long)) == timedelta(0)
-    assert policy(Exited(0, 2, None, 9, short)) == timedelta(seconds=2)
-    assert policy(Exited(0, 0, 1, None, long, excused=2)) == timedelta(seconds=1)
-    assert policy(Exited(0, 3, None, 9, long)) is None
+    assert policy.delay(Exited(0, 2, None, 9, long)) == timedelta(0)
+    assert policy.delay(Exited(0, 2, None, 9, short)) == timedelta(seconds=2)
+    assert policy.delay(Exited(0, 0, 1, None, long, excused=2)) == timedelta(seconds=1)
+    assert policy.delay(Exited(0, 3, None, 9, long)) is None

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from coxless.launcher.supervisor import Kind
+from coxless.launcher.supervisor import Kind, Standby
+from tests.impl.launcher.standby.conftest import TORCH, WITNESS
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -26,7 +27,8 @@ if __name__ == "__main__":
         "argv": [sys.argv, sys.orig_argv],
         "path": sys.path,
         "main": [__name__, __file__, __spec__ and __spec__.name, type(__loader__).__name__, sorted(globals())],
-        "hooks": [len(sys.path_hooks), sys.getprofile(), heavy.is_initialized],
+        "hash": hash("a"),
+        "hooks": [len(sys.path_hooks), type(__import__).__name__, sys.getprofile(), heavy.is_initialized],
         "flags": [list(sys.flags), sys.warnoptions],
         "folder": os.getcwd(),
         "files": {n: stat.S_IFMT(os.fstat(n).st_mode) for n in range(99) if os.path.exists(f"/proc/self/fd/{n}")},
@@ -98,13 +100,13 @@ def test_tracebacks_exit_codes_and_atexit_are_those_of_a_run_without_a_standby(p
 
 def test_a_warm_rank_frees_the_objects_that_nanobind_would_report_as_leaks(project):
     project.library(
-        "binding",
+        "heavy",
         "meta = type('nb_meta', (type,), {'__module__': 'nanobind'}); "
         "kept = meta('Thing', (), {'__del__': lambda self, write=os.write: write(2, b'freed\\n')})(); kept.me = kept",
     )
     project.script(
         """
-        import binding
+        import heavy
         tell()
         while not os.path.exists("go"):
             time.sleep(0.01)
@@ -113,20 +115,21 @@ def test_a_warm_rank_frees_the_objects_that_nanobind_would_report_as_leaks(proje
     )
     project.start(ranks=1)
     project.ready()
-    assert project.restart(0)["ahead"] == ["binding"]
+    assert project.restart(0)["ahead"] == ["heavy"]
     project.write("go", "")
     project.until(project.supervisor.poll)
     project.supervisor.stop()
     assert [line.strip() for _, stream, line in project.lines if stream == "stderr"] == ["freed"]
 
 
-def test_only_installed_modules_that_a_rank_has_imported_are_imported_ahead(project):
-    project.write("work/mine.py", "import os, used_by_mine; importer = [os.getpid()]; version = 1")
-    for name in ("used_by_mine", "only_probed", "unused", "late"):
+def test_only_torch_and_the_named_modules_are_imported_ahead_once_a_rank_has_imported_them(project):
+    project.write("work/mine.py", WITNESS + "version = 1")
+    project.library("torch", TORCH)
+    for name in ("only_probed", "late"):
         project.library(name)
     project.script(
         """
-        import importlib.util, mine
+        import importlib.util, heavy, mine, torch
         importlib.util.find_spec("only_probed")
         tell(version=mine.version)
         while not os.path.exists("go"):
@@ -135,98 +138,69 @@ def test_only_installed_modules_that_a_rank_has_imported_are_imported_ahead(proj
         open("done", "w").close()
         """
     )
-    project.start(ranks=1)
-    project.ready()
+    project.start(ranks=1, standby=Standby(["mine", "only_probed", "late"]))
+    assert "; without only_probed (no rank has imported it yet)" in project.ready().detail
     project.write("go", "")
     project.until(Path("done").exists)
     project.ready()
-    project.write("work/mine.py", "import os, used_by_mine; importer = [os.getpid()]; version = 22")
+    project.write("work/mine.py", WITNESS + "version = 22")
     warm = project.restart(0)
-    assert (warm["ahead"], warm["version"]) == (["late", "used_by_mine"], 1)
+    assert (warm["ahead"], warm["version"]) == (["late", "mine", "torch"], 1)
+
+
+NATIVE = "import ctypes; get = ctypes.CDLL(None).getenv; get.restype = ctypes.c_char_p; seen = str(get(b'X'))\n"
 
 
 def test_variables_that_the_script_sets_before_or_between_its_imports_hold(project):
-    for name in ("first", "second"):
-        project.library(name, "home = os.environ.get('HOME_OF_IT'); os.environ['FORCED'] = __name__")
+    project.library("torch", TORCH + NATIVE)
+    project.library("heavy", NATIVE)
     project.script(
         """
-        os.environ["HOME_OF_IT"] = "a"
-        import first
-        os.environ["HOME_OF_IT"] = os.environ["FORCED"] = "b"
-        import second
-        os.environ["HOME_OF_IT"] = os.environ["RANK"]
-        tell(seen=[first.home, second.home, os.environ["FORCED"]])
+        before = os.environ.get("X")
+        os.environ["X"] = "a"
+        import torch
+        os.environ["X"] = "b"
+        import heavy
+        os.environ["X"] = os.environ["RANK"]
+        tell(seen=[before, torch.seen, heavy.seen])
         """
     )
     cold = project.start()[1]
     project.ready()
     warm = project.restart(1)
-    assert (warm["ahead"], warm["seen"], cold["seen"]) == (["first", "second"], *[["a", "b", "second"]] * 2)
-    assert not project.of(Kind.STANDBY_LOST)
+    assert (warm["ahead"], warm["seen"], cold["seen"]) == (["heavy", "torch"], *[[None, "b'a'", "b'b'"]] * 2)
 
 
-NATIVE = "import ctypes; get = ctypes.CDLL(None).getenv; get.restype = ctypes.c_char_p; seen = str(get(b'X'))"
-LAZY = "import lazy; {}; import importlib; heavy = importlib.import_module('lazy.part')"
-
-
-@pytest.mark.parametrize(
-    ("first", "then", "seen"),
-    [
-        ("os.environ['X'] = os.environ['RANK']; import heavy", None, "b'1'"),
-        pytest.param(
-            "os.environ['X'] = os.environ['TORCHELASTIC_RESTART_COUNT']; import heavy",
-            None,
-            "b'1'",
-            marks=pytest.mark.long,
-        ),
-        pytest.param("import heavy", "os.environ['X'] = 'edited'; import heavy", "b'edited'", marks=pytest.mark.long),
-        ("os.environ['X'] = 'removed'; import heavy", "import heavy", "None"),
-        (LAZY.format("pass"), LAZY.format("os.environ['X'] = 'edited'"), "edited"),
-    ],
-    ids=["by rank", "by life", "added", "removed", "before a lazy part"],
-)
-def test_a_script_that_imports_under_other_variables_starts_cold_and_one_line_says_why(project, first, then, seen):
-    project.library("heavy", NATIVE)
-    project.library("lazy/__init__")
-    project.library("lazy/part", "seen = os.environ.get('X')")
-    project.script(f"if os.path.exists('then'): {then or first}\nelse: {first}\ntell(seen=heavy.seen)")
+def test_a_script_that_imports_torch_under_variables_of_its_rank_starts_cold_and_one_line_says_why(project):
+    project.library("torch", TORCH + NATIVE)
+    project.script("os.environ['X'] = os.environ['RANK']\nimport torch\ntell(seen=torch.seen)")
     project.start()
+    assert project.lost().startswith("the script sets X before it imports torch, and not to the same value")
+    cold = project.restart(1)
+    assert (cold["ahead"], cold["seen"]) == ([], "b'1'")
+
+
+def test_after_an_installed_module_has_changed_one_restart_is_cold_and_one_line_says_why(project):
+    project.library("heavy", "value = 'old'")
+    project.script("import heavy\ntell(value=heavy.value)")
+    project.start(ranks=1)
     project.ready()
-    project.write("then", "")
-    warm = project.restart(1)
-    assert (warm["ahead"], warm["seen"]) == ([], seen)
-    (lost,) = project.until(lambda: project.of(Kind.STANDBY_LOST))
-    assert "X is not the same in each process; restarts are cold from now on" in str(lost)
-    assert len(project.of(Kind.EXITED)) == 1
+    project.library("heavy", "value = 'newer'")
+    cold = project.restart(0)
+    project.ready(2)
+    warm = project.restart(0)
+    assert (cold["value"], warm["value"], warm["ahead"]) == ("newer", "newer", ["heavy"])
+    assert project.of(Kind.RESTARTED)[0].detail == f"cold, {project.folder}/site/heavy.py has changed"
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("source", "ahead"), [("import rich.style", ["heavy"]), ("import random; random.random()", [])]
-)
-def test_an_import_that_draws_leaves_the_generator_as_in_a_cold_rank(project, source, ahead):
-    project.script(
-        "import random\nrandom.seed(1)\nimport heavy\ntell(random=random.random())\ntime.sleep(600)\n", end=""
-    )
-    project.library("heavy", source)
-    cold = project.start(["work/train.py"])[1]
+@pytest.mark.parametrize("words", [["work/train.py"], ["-mcoxless.savepoints.trainers.bootstrap", "work/train.py"]])
+def test_a_restart_after_an_edit_of_the_project_is_warm_and_runs_the_old_sources(project, words):
+    project.write("work/mine.py", "value = 'old'")
+    project.script("import heavy, mine\ntell(value=mine.value)")
+    project.start(words, ranks=1)
     project.ready()
-    warm = project.restart(0, 1)
-    assert (warm["ahead"], warm["random"]) == (ahead, cold["random"])
-
-
-@pytest.mark.parametrize(
-    ("value", "ahead"),
-    [("'1'", ["heavy"]), ("os.environ['RANK']", []), ("os.environ['TORCHELASTIC_RESTART_COUNT']", [])],
-    ids=["constant", "by rank", "by life"],
-)
-def test_with_explicit_state_the_variables_are_checked_and_import_is_pythons_own(project, value, ahead):
-    project.library("heavy", NATIVE)
-    project.script(
-        f"os.environ['X'] = {value}; import heavy; os.environ['X'] = str(os.getpid())\n"
-        "tell(seen=heavy.seen, own=type(__import__) is type(len))"
-    )
-    project.start(COXLESS_STATE="explicit")
-    project.ready()
-    warm = project.restart(1)
-    assert (warm["ahead"], warm["seen"], warm["own"]) == (ahead, "b'1'", True)
+    for name in ("train", "mine", "heavy"):
+        project.write(f"work/{name}.py", "half (")
+    warm = project.restart(0)
+    assert (warm["ahead"], warm["value"]) == (["heavy"], "old")

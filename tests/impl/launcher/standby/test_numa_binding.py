@@ -7,11 +7,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 from click.testing import CliRunner
+from torch.numa import binding
 
 from coxless.cli import main
 from coxless.launcher.affinity import numa_variables
-
-binding = pytest.importorskip("torch.numa.binding", reason="this torch has no NUMA binding")
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ def delays(endings: list[Ending], restarts: int = 1, *, each: float = 1.0, patie
     """The delays of the restarts, until the rank is given up. Each life takes `each` seconds."""
     ledger, policy, found = Restarts(0), backoff(restarts), []
     for life, ending in enumerate(endings):
-        delay = policy(ledger.failed(1, None, each, ending, life * each))
+        delay = policy.delay(ledger.failed(1, None, each, ending, life * each))
         if delay is None or ledger.in_vain(patience, life * each):
             break
         ledger.restarted(life * each)

@@ -1,0 +1,71 @@
+"""The modules that a standby may preload, and how the ranks have imported them.
+
+A script may set environment variables, such as OMP_NUM_THREADS, before it imports torch. So a rank that starts cold
+appends a note to a file at the import of each of these modules: an `Import` as a line of JSON.
+"""
+
+import contextlib
+import json
+import os
+import sys
+from collections.abc import Collection, Iterable, Sequence
+from importlib import _bootstrap
+from typing import NamedTuple
+
+from coxless.launcher.standby.variables import Changes, changes
+
+MODULES = (
+    *("numpy", "numpy.random", "torch"),
+    "torch._dynamo",  # the first optimizer imports it, which takes as long as torch itself
+    *("torch.distributed.checkpoint", "torch.distributed.fsdp", "torch.distributed.tensor"),
+    *("coxless.runtime.crew", "coxless.training", "coxless.hosts"),
+)
+
+
+class Import(NamedTuple):
+    """The state of a rank as it began to import a module."""
+
+    name: str
+    variables: Changes
+    """Those that differ from the start of the process."""
+    path: Sequence[str]
+    disputed: Sequence[str] = ()
+    """The variables that were not the same in all processes. They are not among `variables`."""
+
+
+class Recorder:
+    """A finder for `sys.meta_path` that finds nothing, and notes the import of some modules."""
+
+    def __init__(self, file: str, modules: Collection[str]) -> None:
+        self._file, self._modules = file, set(modules)
+        self._pid, self._at_start = os.getpid(), dict(os.environ)
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> None:
+        """Write the note."""
+        # Only an import holds the module's lock, and not `importlib.util.find_spec`.
+        if name in self._modules and name in vars(_bootstrap)["_module_locks"] and os.getpid() == self._pid:
+            self._modules.remove(name)
+            note = Import(name, changes(self._at_start, os.environ), [each for each in sys.path if type(each) is str])
+            with contextlib.suppress(OSError), open(self._file, "ab", buffering=0) as file:  # the disk may be full
+                file.write(json.dumps(note).encode() + b"\n")
+
+
+def parsed(notes: bytes) -> list[Import]:
+    """The complete lines of the file. Raises ValueError."""
+    return [Import(*json.loads(line)) for line in notes.split(b"\n")[:-1]]
+
+
+def merged(notes: Iterable[Import]) -> list[Import]:
+    """Each import once, in the order of its first note, with the variables on which all its notes agree."""
+    imports: dict[str, Import] = {}
+    for each in notes:
+        first = imports.setdefault(each.name, each)
+        disputed = {name for name, _ in first.variables.items() ^ each.variables.items()}.union(first.disputed)
+        agreed = {name: value for name, value in first.variables.items() if name not in disputed}
+        imports[each.name] = first._replace(variables=agreed, disputed=sorted(disputed))
+    return list(imports.values())
+
+
+def is_within(module: str, packages: Iterable[str]) -> bool:
+    """Whether a module is one of these, or a part of one."""
+    return any(f"{module}.".startswith(f"{package}.") for package in packages)
