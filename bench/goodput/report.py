@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from bench.goodput.analysis import MILESTONES
 from bench.goodput.estimates import Estimate, Interval, ratio
 from bench.goodput.settings import LARGE_STRESS, MINUTE, STRESS, STRESSES, settings
-from bench.goodput.systems import DEFAULT, SYSTEMS
+from bench.goodput.systems import DATA_PARALLEL, DEFAULT, SYSTEMS
 
 Cell = Mapping[str, Any]
 """What `bench.goodput.analysis.summarize` returns."""
@@ -193,7 +193,8 @@ def headline(results: Mapping[str, Any], page: str) -> str:
     if missing := [key for key in keys if key not in cells]:
         wanted = " ".join(f"--system {key}" for key in missing)
         raise ValueError(f"a system is missing, or has failed: run python -m bench.goodput --setting stress {wanted}")
-    shown = [cells[key] for key in ("data_parallel", DEFAULT, "torchft_standby", *PEERS) if key in cells]
+    first_way = DATA_PARALLEL if DATA_PARALLEL in cells else "data_parallel"
+    shown = [cells[key] for key in (first_way, DEFAULT, "torchft_standby", *PEERS) if key in cells]
     if (kills := min(cell["kills"] for cell in shown)) < FEWEST_KILLS:
         raise ValueError(f"the stress has {kills} kills, and its intervals need {FEWEST_KILLS}")
     first, ranks = shown[0], shown[0]["work"]["ranks"]

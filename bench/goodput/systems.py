@@ -2,7 +2,7 @@
 
 - Each logs the mean loss over the ranks in each step: with `step.report` on `DataParallel`, with `Manager.allreduce` on
   torchft, and otherwise with an all-reduce on the job's process group, as the plain script does.
-- Savepoints with default flags: the kills begin once its standby is ready.
+- coxless with default flags: the kills begin once its standby is ready.
 - torchrun polls every 10 ms. Its checkpoints go to the page cache, at Young's interval for their measured cost and the
   row's kills. `async_save` writes from a thread, with kept buffers and plans, and under DDP each rank stages only its
   share. `torch.save` is called by rank 0.
@@ -48,7 +48,8 @@ class System:
 
 
 REFERENCE = System("the plain script", "reference", "torchrun", "with_checkpoints none", shards=True)
-DEFAULT = "default"
+DEFAULT, DATA_PARALLEL = "default", "data_parallel_default"
+"""The keys of the two ways to train with default flags."""
 _NO_LIMIT = "--restarts 1000"
 """By default a rank's fourth failure within an hour ends the job. The limit changes no timing."""
 _AT_ONCE = f"{_NO_LIMIT} --backoff 0"
@@ -64,25 +65,24 @@ _TRACK = System(
     survivors=False,
     shards=True,
 )
-_ELASTIC = replace(_TRACK, title="`@coxless.elastic`", script="with_track elastic", flags=_NO_LIMIT, survivors=True)
+_DATA_PARALLEL = System(
+    "`DataParallel`, default flags",
+    "coxless",
+    "coxless",
+    "with_data_parallel",
+    standby=True,
+    flags=_NO_LIMIT,
+    usual="in the stress",
+)
 # Published results name their systems by these keys, so a key never gets another set-up.
 SYSTEMS = {
     DEFAULT: _TRACK,
-    "elastic_default": replace(_ELASTIC, usual="on request"),
     "track": replace(_TRACK, title="coxless, `--standby`", flags=_WARM, usual="on request"),
     "track_cold": replace(_TRACK, title="coxless, cold restarts", standby=False, flags=_COLD, usual="on request"),
-    "elastic": replace(_ELASTIC, title="`@coxless.elastic`, `--standby`", flags=_WARM, usual="on request"),
-    "data_parallel": System(
-        "`DataParallel`, `--standby`",
-        "coxless",
-        "coxless",
-        "with_data_parallel",
-        standby=True,
-        flags=_WARM,
-        usual="in the stress",
-    ),
+    DATA_PARALLEL: _DATA_PARALLEL,
+    "data_parallel": replace(_DATA_PARALLEL, title="`DataParallel`, `--standby`", flags=_WARM, usual="on request"),
     "data_parallel_cold": System(
-        "`DataParallel`", "coxless", "coxless", "with_data_parallel", flags=_COLD, usual="on request"
+        "`DataParallel`, cold restarts", "coxless", "coxless", "with_data_parallel", flags=_COLD, usual="on request"
     ),
     "torchft": System("torchft, tuned", "peer", "torchft", "replicas tuned"),
     "torchft_defaults": System("torchft, defaults", "peer", "torchft", "replicas default", usual="on request"),

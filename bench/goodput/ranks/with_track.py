@@ -1,4 +1,4 @@
-"""The plain script with `coxless.track` and its defaults. Arguments: the job's folder, and maybe "elastic"."""
+"""The plain script with `coxless.track` and its defaults. The argument is the job's folder."""
 
 import sys
 from pathlib import Path
@@ -26,7 +26,4 @@ def train(job: Job) -> None:
 
 
 if __name__ == "__main__":
-    if sys.argv[2:] == ["elastic"]:
-        coxless.elastic(train)(Job(Path(sys.argv[1])))
-    else:
-        train(Job(Path(sys.argv[1])))
+    train(Job(Path(sys.argv[1])))

@@ -34,7 +34,7 @@ def train():
             raise RuntimeError("a fault")
     Path(output).write_text(str(model.weight.tolist()))
 
-(coxless.elastic(train) if os.path.exists("elastic") else train)()
+train()
 """
 
 
@@ -62,12 +62,9 @@ def test_a_job_trains_on_through_an_edit_of_its_script_and_changes_of_its_own_fi
     assert Path("first").read_text() == weights
 
 
-@pytest.mark.parametrize(
-    ("edit", "front"), [("echo second > config", "track"), ("rm config", "track"), ("echo second > config", "elastic")]
-)
-def test_an_edited_config_stops_a_job_without_checkpoints_and_nothing_is_lost(weights, edit, front, monkeypatch):
+@pytest.mark.parametrize("edit", ["echo second > config", "rm config"])
+def test_an_edited_config_stops_a_job_without_checkpoints_and_nothing_is_lost(weights, edit, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(Path.cwd()))
-    Path(front).touch()
     code, log = run("train.py", edit)
     assert (code, Path("second").read_text(), Path("default").exists()) == (1, "kept", False), log
     assert f"the job ends: {Path('config').absolute()} has changed" in log
