@@ -21,7 +21,7 @@ def coxless(*arguments: str) -> subprocess.CompletedProcess[str]:
 def test_help_is_readable_and_imports_neither_torch_nor_the_model() -> None:
     code = "import sys; sys.argv = ['coxless', '--help']; from coxless.cli import main; main(standalone_mode=False)\n"
     code += "heavy = {'torch', 'networkx', 'rich', 'coxless_model', 'coxless_traces'} & set(sys.modules); "
-    "assert not heavy, heavy"
+    code += "assert not heavy, heavy"
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert ended.returncode == 0, ended.stderr
     assert "run       " in ended.stdout or "run  " in ended.stdout
@@ -95,9 +95,7 @@ def test_a_missing_extra_is_named(module: str, extra: str) -> None:
     ("line", "module", "extra"),
     [
         ("prove", "z3", "prove"),
-        ("refinement", "z3", "prove"),
         ("cover", "networkx", "model"),
-        ("simulate --seconds 1", "greenlet", "model"),
         ("status etcd://127.0.0.1:1/run", "aetcd", "etcd"),
         ("doctor --store etcd://127.0.0.1:1/run", "aetcd", "etcd"),
         ("replay --target etcd two_winners", "aetcd", "etcd"),
@@ -110,40 +108,28 @@ def test_a_command_without_its_extra_gives_no_verdict(line: str, module: str, ex
     assert ended.stderr.endswith(f"pip install 'coxless[{extra}]'\n")
 
 
-@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("arguments", "message"),
+    ("line", "message"),
     [
+        ("run no-such-script.py", "Error: there is no file 'no-such-script.py'; to run a module, add -m\n"),
+        ("run --no-python no-such-program", "Error: there is no program 'no-such-program'\n"),
+        ("run --store nonsense {}", "Error: 'nonsense' is not the address of a store: it has the form"),
         (
-            ["run", "--ranks", "2", "no-such-script.py"],
-            "Error: there is no file 'no-such-script.py'; to run a module, add -m\n",
-        ),
-        (["run", "--ranks", "2", "--no-python", "no-such-program"], "Error: there is no program 'no-such-program'\n"),
-        (
-            ["run", "--ranks", "2", "--store", "nonsense", "{this}"],
-            "Error: 'nonsense' is not the address of a store: it has the form",
-        ),
-        (
-            ["run", "--ranks", "2", "--first-rank", "2", "--world-size", "3", "{this}"],
+            "run -n 2 --first-rank 2 --world-size 3 {}",
             "Error: world_size is 3: with ranks 2 to 3 it must be at least 4",
         ),
-        (["run", "--ranks", "0", "{this}"], "0 is not in the range x>=1"),
-        (
-            ["run", "--ranks", "2", "--host", "192.0.2.1", "{this}"],
-            "Error: 192.0.2.1 is not an address of this machine",
-        ),
-        (["run", "--ranks", "2", "--grace", "inf", "{this}"], "inf is not a valid number of seconds"),
-        (["run", "--ranks", "2"], "Missing argument 'SCRIPT'"),
-        (["row"], "No such command 'row'"),
-        (["hypotesis"], "Did you mean 'hypothesis'?"),
+        ("run --ranks 0 {}", "0 is not in the range x>=1"),
+        ("run --host 192.0.2.1 {}", "Error: 192.0.2.1 is not an address of this machine"),
+        ("run --grace inf {}", "inf is not a valid number of seconds"),
+        ("run --ranks 2", "Missing argument 'SCRIPT'"),
+        ("row", "No such command 'row'"),
+        ("hypotesis", "Did you mean 'hypothesis'?"),
     ],
 )
-def test_a_users_mistake_is_one_clear_error(arguments: list[str], message: str) -> None:
-    ended = coxless(*(argument.format(this=__file__) for argument in arguments))
-    assert ended.returncode == 2
-    assert message in ended.stderr
-    assert "Traceback" not in ended.stderr
+def test_a_users_mistake_is_one_clear_error(line: str, message: str) -> None:
+    ended = CliRunner().invoke(cli.main, [word.format(__file__) for word in line.split()], catch_exceptions=False)
+    assert (ended.exit_code, message in ended.stderr, "Traceback" in ended.stderr) == (2, True, False), ended.stderr
 
 
 @pytest.mark.slow

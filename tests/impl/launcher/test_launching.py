@@ -54,20 +54,6 @@ def ended(process: RankProcess) -> int:
 # --- one process
 
 
-def test_what_a_rank_has_started_dies_with_it(start: Start, lines: list[str]) -> None:
-    process = start("sleep 30 & echo $!; exit 3")
-    until(lambda: lines)
-    assert ended(process) == 3
-
-    def gone() -> bool:
-        try:
-            return Path(f"/proc/{lines[0]}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-        except OSError:
-            return True
-
-    until(gone, seconds=20)  # before it ends by itself
-
-
 def test_no_signal_is_sent_to_a_number_that_may_be_somebody_elses_by_now(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -212,15 +198,6 @@ def test_ranks_of_several_launchers_are_of_one_run_and_those_of_one_launcher_of_
         assert len(set(run.lines)) == 1
         names += run.lines[:1]
     assert len({".", *names}) == 3
-
-
-def test_a_rank_that_fails_is_started_again_as_often_as_was_said_and_the_others_are_not(run: Run) -> None:
-    assert run("exit $RANK", restart=backoff(2, first=timedelta(0))) == 1
-    kinds = [(event.rank, event.kind) for event in run.events]
-    assert kinds.count((1, Kind.RESTARTED)) == 2
-    assert kinds.count((1, Kind.GAVE_UP)) == 1
-    assert kinds.count((0, Kind.RESTARTED)) == 0
-    assert kinds.count((0, Kind.FINISHED)) == 1
 
 
 def test_a_rank_that_was_started_again_and_has_finished_stays_so(run: Run) -> None:

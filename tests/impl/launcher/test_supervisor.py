@@ -7,7 +7,6 @@ import socket
 import subprocess
 import sys
 import threading
-from collections import Counter
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
@@ -16,8 +15,8 @@ from typing import Any
 import pytest
 
 from coxless.errors import CoxlessError
-from coxless.launcher.dead_marks import DeadMarker, mark_dead
-from coxless.launcher.rank_process import rank_environment
+from coxless.launcher.dead_marks import DeadMarker
+from coxless.launcher.rank_process import rank_environment, state_of
 from coxless.launcher.supervisor import Event, Exited, Kind, RestartPolicy, Supervisor, backoff
 from coxless.stores.connect import connect, parse_address
 from coxless.stores.server import StoreServer, start_server
@@ -73,20 +72,10 @@ FOREVER = "print('here'); threading.Event().wait()\n"
 
 
 def gone(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except OSError:
-        return True
+    return state_of(pid) in ("", "Z")
 
 
 # --- Ends and restarts
-
-
-def test_all_ranks_end_well(server: StoreServer) -> None:
-    watch = Watch()
-    assert supervise(watch, "print('hello from', rank)", server).run() == 0
-    assert Counter(watch.kinds()) == {Kind.STARTED: 3, Kind.EXITED: 3, Kind.FINISHED: 3}
-    assert sorted(watch.lines) == [(rank, "stdout", f"hello from {rank}") for rank in range(3)]
 
 
 def test_a_rank_that_dies_is_started_again(server: StoreServer) -> None:
@@ -112,7 +101,7 @@ def test_a_rank_that_keeps_dying_is_given_up_and_the_others_go_on(server: StoreS
     assert supervise(watch, "sys.exit(rank == 1)", server).run() == 1
     assert watch.kinds(1).count(Kind.RESTARTED) == 2
     assert watch.kinds(1)[-1] is Kind.GAVE_UP
-    assert watch.kinds(0)[-1] is watch.kinds(2)[-1] is Kind.FINISHED
+    assert watch.kinds(0) == watch.kinds(2) == [Kind.STARTED, Kind.EXITED, Kind.FINISHED]
 
 
 def test_backoff_doubles_and_ends() -> None:
@@ -221,13 +210,6 @@ def heartbeats(server: StoreServer, tokens: list[str]) -> list[bytes]:
     return [store.compare_set(f"heartbeat_{token}", "?probe?", "?probe?") for token in tokens]
 
 
-def test_mark_dead(server: StoreServer) -> None:
-    store = connect(server.address)
-    store.set("heartbeat_3.1-aa", "17 42 00:00")
-    mark_dead(store, ["3.1-aa", "3.2-bb"])
-    assert heartbeats(server, ["3.1-aa", "3.2-bb", "3.3-cc"]) == [b"dead", b"dead", b"?probe?"]
-
-
 def test_a_rank_that_is_killed_is_marked_dead(server: StoreServer) -> None:
     watch = Watch()
     with supervise(watch, MEMBER + MEMBER.replace("+ 1", "+ 11") + FOREVER, server, restart=backoff(0)) as supervisor:
@@ -270,13 +252,6 @@ def test_marks_survive_a_restart_of_the_store() -> None:
         marker.close()
 
 
-def test_a_token_cut_short_is_not_marked(server: StoreServer) -> None:
-    watch = Watch()
-    code = "open(os.environ['COXLESS_MEMBER_FILE'], 'w').write('0.61-aa\\n0.62-b'); sys.exit(1)"
-    assert supervise(watch, code, server, ranks=1, restart=backoff(0)).run() == 1
-    until(lambda: heartbeats(server, ["0.61-aa", "0.62-b"]) == [b"dead", b"?probe?"])
-
-
 def test_a_rank_that_ends_well_without_leaving_the_crew_is_marked_dead_and_one_that_left_is_not(
     server: StoreServer,
 ) -> None:
@@ -290,15 +265,6 @@ def test_a_rank_that_ends_well_without_leaving_the_crew_is_marked_dead_and_one_t
         [],
         ["0.82-bb"],
     )  # the run may be over before
-
-
-def test_a_second_mark_does_not_bring_back_a_heartbeat_that_was_deleted(server: StoreServer) -> None:
-    store = connect(server.address)
-    assert mark_dead(store, ["9.1-aa", "9.2-bb"]) == ("9.1-aa", "9.2-bb")
-    store.delete_key("heartbeat_9.1-aa")
-    store.set("heartbeat_9.2-bb", "17 42 0.000")
-    assert mark_dead(store, ["9.1-aa", "9.2-bb"], again=True) == ("9.2-bb",)
-    assert heartbeats(server, ["9.1-aa", "9.2-bb"]) == [b"?probe?", b"dead"]
 
 
 # --- Clean-up

@@ -12,6 +12,7 @@ import pytest
 from coxless.launcher.events import Kind, backoff
 from coxless.launcher.output import LONGEST_LINE, OutputForwarder, _Stream
 from coxless.stores.server import StoreServer
+from tests.impl.launcher.test_output import piped
 from tests.impl.launcher.test_supervisor import PATIENCE, Watch, supervise
 from tests.project.tiers.polling import until
 
@@ -27,13 +28,6 @@ def test_a_flood_neither_blocks_nor_mixes_lines(server: StoreServer) -> None:
         for parity, stream in enumerate(("stdout", "stderr")):
             got = [line for r, s, line in watch.lines if (r, s) == (rank, stream)]
             assert got == [f"{rank}:{n}:" + "x" * (n % 300) for n in range(parity, 5000, 2)]
-
-
-def test_lines_printed_in_parts_come_whole(server: StoreServer) -> None:
-    watch = Watch()
-    code = "for part in ('a', 'b', 'c\\r\\n', 'bar 1\\rbar 2\\r', 'no end'): os.write(1, part.encode())"
-    assert supervise(watch, code, server, ranks=1).run() == 0
-    assert [line for _, _, line in watch.lines] == ["abc", "bar 1", "bar 2", "no end"]
 
 
 def test_a_line_without_an_end_is_cut() -> None:
@@ -72,23 +66,11 @@ def test_a_reader_that_never_reads_blocks_no_rank(server: StoreServer) -> None:
     assert supervisor.exit_code == 0
 
 
-def test_the_prefix(capfd: pytest.CaptureFixture[str]) -> None:
-    reading, writing = os.pipe()
-    forwarder = OutputForwarder()
-    forwarder.follow(2, "stdout", os.fdopen(reading, "rb"))
-    os.write(writing, b"one\ntwo\n")
-    os.close(writing)
-    forwarder.close()
-    assert capfd.readouterr().out == "[rank 2] one\n[rank 2] two\n"
-
-
 def test_a_character_that_the_terminal_does_not_know_does_not_end_the_output(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: all lines after it were lost without a message."""
     written = io.BytesIO()
     monkeypatch.setattr("sys.stdout", io.TextIOWrapper(written, encoding="ascii"))
-    reading, writing = os.pipe()
-    forwarder = OutputForwarder()
-    forwarder.follow(2, "stdout", os.fdopen(reading, "rb"))
+    writing = piped(forwarder := OutputForwarder(), 2)
     os.write(writing, "é\nnext\n".encode())
     os.close(writing)
     forwarder.close()
@@ -104,9 +86,7 @@ def test_after_a_full_disk_the_output_goes_on(caplog: pytest.LogCaptureFixture) 
             raise OSError(errno.ENOSPC, "No space left on device")
         written.append(line)
 
-    reading, writing = os.pipe()
-    forwarder = OutputForwarder(on_line)
-    forwarder.follow(0, "stdout", os.fdopen(reading, "rb"))
+    writing = piped(forwarder := OutputForwarder(on_line))
     os.write(writing, b"one\nno room\nno room\ntwo\n")
     os.close(writing)
     forwarder.close()

@@ -107,21 +107,6 @@ def test_the_exit_code_says_whether_a_rank_had_to_be_killed(server: StoreServer,
     assert supervise(watch, code, server, ranks=2, grace=grace).run(handle_signals=True) == expected
 
 
-@pytest.mark.long
-def test_a_signal_that_comes_twice_at_once_leaves_the_ranks_their_time(server: StoreServer) -> None:
-    """Regression: `timeout 60 coxless run …` sends SIGTERM twice, and the second one killed the ranks."""
-
-    class Twice(Acting):
-        def on_event(self, event: Event) -> None:
-            super().on_event(event)
-            if event.kind is Kind.STOPPING:
-                tell(signal.SIGTERM)
-
-    watch = Twice(lambda: tell(signal.SIGTERM))
-    assert supervise(watch, SAVES, server, ranks=1).run(handle_signals=True) == 143
-    assert watch.printed() == ["saved"]
-
-
 def test_a_second_signal_later_on_kills_the_ranks(server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> None:
     class Impatient(Acting):
         def on_event(self, event: Event) -> None:

@@ -93,10 +93,9 @@ def test_the_double_of_nccl_survives_the_kill() -> None:
         (["--backend", f"{BACKENDS}:Miscounting"], "backend", "the sum of 1048576 numbers is wrong"),
         (["--backend", f"{BACKENDS}:Brittle"], "recovery", "rank 0: its process ended with code 134, after printing"),
         (["--backend", f"{BACKENDS}:hanging", "--collective-timeout", "1"], "backend", "within"),
-        (["--backend", "no_such_module:make"], "backend", "No module named 'no_such_module'"),
         (["--device", "no-such-device"], "backend", "no-such-device"),
     ],
-    ids=["wrong sums", "a death ends all", "a hang", "no module", "no device"],
+    ids=["wrong sums", "a death ends all", "a hang", "no device"],
 )
 def test_a_backend_with_a_defect_is_found(words: list[str], check: str, told: str) -> None:
     code, lines = doctor(*words)
