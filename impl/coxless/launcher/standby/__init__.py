@@ -17,3 +17,5 @@ server.py      the standby's loop. It imports (preload.py, resources.py) and for
 
 ROLE = "COXLESS_STANDBY"
 """The variable that tells a process what it is. The script does not see it."""
+LONGEST_MESSAGE = 1 << 20
+"""Bytes, between the supervisor and the standby."""

@@ -265,7 +265,8 @@ class Keeper:
 
     def observed(self, environment: Mapping[str, str]) -> Mapping[str, str]:
         """The variables for a rank that starts cold: with them it notes its imports."""
-        role = {"notes": str(self._notes), "modules": self._modules, "automatic": self._wanted.automatic}
+        role = {"notes": str(self._notes), "modules": self._modules}
+        role["marks"] = "preamble" * self._wanted.automatic  # tests/forked.py tells an automatic standby by this
         if not self._dropped:
             with contextlib.suppress(OSError):  # a full disk must not keep a rank from starting
                 return hooked(environment, self._folder, role)

@@ -15,9 +15,9 @@ from typing import Any
 from coxless.launcher.affinity import bind, binding_children
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.rank_process import with_parent_death_signal
+from coxless.launcher.standby import LONGEST_MESSAGE
 from coxless.launcher.standby.hook import hooked
 from coxless.launcher.standby.imports import Import
-from coxless.launcher.standby.server import LONGEST_MESSAGE
 from coxless.launcher.standby.variables import changes
 from coxless.launcher.terminal.streams import Streams
 
