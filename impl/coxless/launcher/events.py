@@ -78,18 +78,9 @@ class Event:
 
 
 class Report(Protocol):
-    """Reports an event to the supervisor."""
+    """Reports an event of the store server or the standby."""
 
-    def __call__(
-        self,
-        kind: Kind,
-        rank: int | None = None,
-        *,
-        pid: int | None = None,
-        code: int | None = None,
-        signal: int | None = None,
-        detail: str = "",
-    ) -> None:
+    def __call__(self, kind: Kind, *, pid: int | None = None, detail: str = "") -> None:
         """The arguments are fields of `Event`."""
 
 

@@ -8,12 +8,12 @@ import time
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from coxless._internal.pytorch.error_texts import watchdog_error
 from coxless._internal.stacks import STACK_SIGNAL
 from coxless.launcher.dead_marks import DeadMarker
-from coxless.launcher.events import NEVER_JOINED, Kind, Report, RestartPolicy
+from coxless.launcher.events import NEVER_JOINED, Kind, RestartPolicy
 from coxless.launcher.rank_process import RankProcess
 from coxless.launcher.watch.restarts import Restarts
 from coxless.runtime.launchers import REFUSED, REPLACED, Ending, read_ending
@@ -40,10 +40,23 @@ class Hang(NamedTuple):
     reason: str
 
 
+class _Report(Protocol):
+    def __call__(
+        self,
+        kind: Kind,
+        rank: int | None = None,
+        *,
+        pid: int | None = None,
+        code: int | None = None,
+        signal: int | None = None,
+        detail: str = "",
+    ) -> None: ...
+
+
 class Rank:
     """The supervisor's thread calls its methods. The watcher's thread reads its attributes, and writes the findings."""
 
-    def __init__(self, number: int, policy: RestartPolicy, report: Report) -> None:
+    def __init__(self, number: int, policy: RestartPolicy, report: _Report) -> None:
         self.number = number
         self.process: RankProcess | None = None
         self.marker: DeadMarker | None = None

@@ -3,8 +3,11 @@
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
+
+import coxless
 
 SPY = """
 import os, sys
@@ -47,7 +50,8 @@ def test_each_process_imports_only_what_it_needs_and_the_store_does_not_wait_for
     (spy / "sitecustomize.py").write_text(SPY)
     (tmp_path / "train.py").write_text(SCRIPT)
     command = [sys.executable, "-m", "coxless", "run", "--state", state, "--checkpoint", "saved", "train.py"]
-    subprocess.run(command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(spy)}, check=True, timeout=200)
+    search = f"{spy}:{Path(coxless.__file__).parents[1]}"
+    subprocess.run(command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": search}, check=True, timeout=200)
     store, launcher, rank = (
         each.read_text().split() for each in (spy / "store", spy / "launcher", tmp_path / "modules")
     )

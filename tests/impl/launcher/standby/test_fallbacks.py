@@ -108,7 +108,7 @@ def test_a_standby_that_is_killed_or_frozen_is_replaced_twice_and_its_ranks_go_o
 def test_a_launcher_that_is_killed_leaves_neither_its_standby_nor_a_fork(project):
     project.script("import heavy; tell(); time.sleep(600)")
     words = f"-m coxless run -n 1 --standby --standby-import heavy --store file://{project.folder}/store".split()
-    environment = os.environ | {"PYTHONPATH": str(project.folder / "site"), "TMPDIR": str(project.folder)}
+    environment = os.environ | {"PYTHONPATH": project.search, "TMPDIR": str(project.folder)}
     with subprocess.Popen(
         [sys.executable, *words, "work/train.py"], env=environment, stdout=PIPE, stderr=STDOUT, text=True
     ) as launcher:
