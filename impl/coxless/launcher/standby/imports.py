@@ -8,12 +8,12 @@ import contextlib
 import json
 import os
 import sys
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from importlib import _bootstrap
 from typing import NamedTuple
 
-from coxless.launcher.standby.variables import Changes, changes
-
+Changes = Mapping[str, str | None]
+"""Variables with their new values; None: removed."""
 MODULES = (
     *("numpy", "numpy.random", "torch"),
     "torch._dynamo",  # the first optimizer imports it, which takes as long as torch itself
@@ -31,6 +31,25 @@ class Import(NamedTuple):
     path: Sequence[str]
     disputed: Sequence[str] = ()
     """The variables that were not the same in all processes. They are not among `variables`."""
+
+
+def changes(before: Mapping[str, str], after: Mapping[str, str]) -> dict[str, str | None]:
+    """What makes `after` of `before`."""
+    return {name: after.get(name) for name in before.keys() | after.keys() if before.get(name) != after.get(name)}
+
+
+def changed(before: Mapping[str, str], by: Changes) -> dict[str, str]:
+    """The reverse of `changes`."""
+    return {name: value for name, value in {**before, **by}.items() if value is not None}
+
+
+def set_environment(wanted: Mapping[str, str]) -> None:
+    """Make these the variables of this process."""
+    for name, value in changes(dict(os.environ), wanted).items():
+        if value is None:
+            del os.environ[name]
+        else:
+            os.environ[name] = value
 
 
 class Recorder:

@@ -7,10 +7,9 @@ from contextlib import contextmanager
 from importlib import import_module
 
 from coxless.launcher.standby.files import installed_in, stamp
-from coxless.launcher.standby.imports import Import, is_within
+from coxless.launcher.standby.imports import Import, changed, changes, is_within, set_environment
 from coxless.launcher.standby.resources import held_resources
 from coxless.launcher.standby.seeding import GeneratorWatch
-from coxless.launcher.standby.variables import changed, changes, set_environment
 
 _WHILE_IMPORTING = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
 """Without it, `torch.cuda.is_available()` initializes CUDA, and no fork could use it."""

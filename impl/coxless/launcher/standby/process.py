@@ -17,8 +17,7 @@ from coxless.launcher.output import OutputForwarder
 from coxless.launcher.rank_process import with_parent_death_signal
 from coxless.launcher.standby import LONGEST_MESSAGE
 from coxless.launcher.standby.hook import hooked
-from coxless.launcher.standby.imports import Import
-from coxless.launcher.standby.variables import changes
+from coxless.launcher.standby.imports import Import, changes
 from coxless.launcher.terminal.streams import Streams
 
 _FORK_WITHIN = 3.0

@@ -18,10 +18,9 @@ from typing import Any
 from coxless._internal.garbage import no_garbage_collection
 from coxless.launcher.source_snapshot.process import source_snapshot
 from coxless.launcher.standby import LONGEST_MESSAGE
-from coxless.launcher.standby.imports import Import
+from coxless.launcher.standby.imports import Import, changed, set_environment
 from coxless.launcher.standby.preload import Preloader
 from coxless.launcher.standby.seeding import take_seed
-from coxless.launcher.standby.variables import changed, set_environment
 
 _PR_SET_PDEATHSIG = 1
 _NAME = Path("/proc/self/comm")
