@@ -7,6 +7,7 @@ appends a note to a file at the import of each of these modules: an `Import` as 
 import contextlib
 import json
 import os
+import random
 import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from importlib import _bootstrap
@@ -29,6 +30,8 @@ class Import(NamedTuple):
     variables: Changes
     """Those that differ from the start of the process."""
     path: Sequence[str]
+    has_drawn: bool
+    """Whether the process has used or seeded `random` since its start."""
     disputed: Sequence[str] = ()
     """The variables that were not the same in all processes. They are not among `variables`."""
 
@@ -57,14 +60,15 @@ class Recorder:
 
     def __init__(self, file: str, modules: Collection[str]) -> None:
         self._file, self._modules = file, set(modules)
-        self._pid, self._at_start = os.getpid(), dict(os.environ)
+        self._pid, self._at_start, self._random = os.getpid(), dict(os.environ), random.getstate()
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> None:
         """Write the note."""
         # Only an import holds the module's lock, and not `importlib.util.find_spec`.
         if name in self._modules and name in vars(_bootstrap)["_module_locks"] and os.getpid() == self._pid:
             self._modules.remove(name)
-            note = Import(name, changes(self._at_start, os.environ), [each for each in sys.path if type(each) is str])
+            search = [each for each in sys.path if isinstance(each, str)]
+            note = Import(name, changes(self._at_start, os.environ), search, random.getstate() != self._random)
             with contextlib.suppress(OSError), open(self._file, "ab", buffering=0) as file:  # the disk may be full
                 file.write(json.dumps(note).encode() + b"\n")
 
@@ -81,7 +85,7 @@ def merged(notes: Iterable[Import]) -> list[Import]:
         first = imports.setdefault(each.name, each)
         disputed = {name for name, _ in first.variables.items() ^ each.variables.items()}.union(first.disputed)
         agreed = {name: value for name, value in first.variables.items() if name not in disputed}
-        imports[each.name] = first._replace(variables=agreed, disputed=sorted(disputed))
+        imports[each.name] = Import(each.name, agreed, first.path, first.has_drawn or each.has_drawn, sorted(disputed))
     return list(imports.values())
 
 

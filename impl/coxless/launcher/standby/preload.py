@@ -1,6 +1,7 @@
 """Makes the imports of the standby, and refuses one after which a fork would differ from a cold rank."""
 
 import os
+import random
 import sys
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
@@ -27,6 +28,8 @@ class Preloader:
         self.stamps: dict[str, str] = {}
         """Of the installed modules that were asked for, and of their folders, which any installer changes."""
         self.generators = GeneratorWatch()
+        self.draws = False
+        """Whether one has drawn a word from `random`, before the script has touched that. A fork repeats it."""
         self._exclude, self._varying, self._at_start = exclude, varying, dict(os.environ)
 
     def load(self, wanted: Import) -> str:
@@ -36,6 +39,7 @@ class Preloader:
         set_environment(given := changed(self._at_start, self.exported | common))
         sys.path[:] = search = [*wanted.path, *self.added_paths]
         self.generators.used()
+        after_a_word = _state_after_a_word()
         try:
             with _watching_variables() as read:
                 module = import_module(wanted.name)
@@ -57,11 +61,24 @@ class Preloader:
             return f"overwrites {min(overwritten)}, which the script has set"
         if excluded := [each for each in sys.modules.keys() - modules if is_within(each, self._exclude)]:
             return f"imports {min(excluded)}, which is excluded"
-        if used := self.generators.used():
+        if (
+            (used := self.generators.used()) == ["random"]
+            and not wanted.has_drawn
+            and random.getstate() == after_a_word
+        ):
+            self.draws = True  # as rich does, which Lightning imports
+        elif used:
             return f"uses the global generator of {used[0]}"
         if held_resources() - held and (left := held_resources(after_fork=True) - held):
             return f"leaves {min(left)[1]}"
         return ""
+
+
+def _state_after_a_word() -> object:
+    copy = random.Random()
+    copy.setstate(random.getstate())
+    copy.getrandbits(32)
+    return copy.getstate()
 
 
 @contextmanager

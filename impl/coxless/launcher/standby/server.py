@@ -5,6 +5,7 @@ import ctypes
 import gc
 import json
 import os
+import random
 import signal
 import socket
 import sys
@@ -85,6 +86,7 @@ def serve(channel: int, exclude: Sequence[str], varying: Sequence[str]) -> None:
         preloader.generators.close()
         _renew()
         take_seed()
+        random.getrandbits(32 * preloader.draws)
         source_snapshot().begin_rank()
     except BaseException:  # noqa: BLE001  (`site` would print the error and go on to the script)
         try:

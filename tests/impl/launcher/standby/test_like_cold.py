@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from coxless.launcher.rank_starter import RankStarter
 from coxless.launcher.supervisor import Kind, Standby
 from tests.impl.launcher.standby.conftest import TORCH, WITNESS
 
@@ -204,3 +205,14 @@ def test_a_restart_after_an_edit_of_the_project_is_warm_and_runs_the_old_sources
         project.write(f"work/{name}.py", "half (")
     warm = project.restart(0)
     assert (warm["ahead"], warm["value"]) == (["heavy"], "old")
+
+
+@pytest.mark.parametrize(("before", "ahead"), [("", ["heavy"]), ("random.seed(1)", [])], ids=["untouched", "seeded"])
+def test_an_import_that_draws_as_rich_does_leaves_random_as_in_a_cold_rank(project, monkeypatch, before, ahead):
+    project.library("heavy", "import random; random.getrandbits(24)")
+    monkeypatch.setattr(RankStarter, "_seed_of", lambda starter, rank: starter.extension.seeding(rank))  # as savepoints
+    project.script(f"import random; {before}\nimport heavy\ntell(random=random.random())")
+    (cold,) = project.start(ranks=1)
+    project.ready() if ahead else project.lost()
+    again = project.restart(0)
+    assert (again["ahead"], again["random"]) == (ahead, cold["random"])
