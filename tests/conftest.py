@@ -109,7 +109,6 @@ def frozen_heap():
     gc.freeze()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(gc, "unfreeze", lambda: None)  # `coxless run` and the simulation would unfreeze these too
-        patch.setattr(gc, "get_freeze_count", lambda: 1)  # it visits each of them, for every elastic call
         yield
 
 

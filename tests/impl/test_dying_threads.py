@@ -1,6 +1,5 @@
 """When a thread of the library dies of an unexpected exception, its waiters get an error, and do not hang."""
 
-import errno
 import os
 import re
 import socket
@@ -10,9 +9,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-import torch
 import torch.distributed as dist
-from coxless.savepoints.decorator.guard.nccl import NcclChannel
 
 import coxless
 from coxless._internal.threads import ThreadFailure
@@ -21,17 +18,14 @@ from coxless.launcher.output import OutputForwarder
 from coxless.launcher.supervisor import Supervisor
 from coxless.launcher.watch.watcher import Watcher
 from coxless.runtime.housekeeping import Housekeeper
-from coxless.savepoints.decorator import elastic as decorator
 from coxless.savepoints.launcher.drivers.archiver import Archiver
 from coxless.savepoints.launcher.drivers.cluster.messenger import Messenger
 from coxless.savepoints.launcher.drivers.cluster.node import Node
 from coxless.savepoints.launcher.drivers.driver import Driver
 from coxless.savepoints.launcher.lifecycle import events as on
-from coxless.savepoints.launcher.rank_group import RankGroup
 from coxless.stores.server import RotatingFile
 from coxless.stores.watchdog import Watchdog
 from coxless.training.group.sentinel import Sentinel
-from tests.project.tiers.older_torch.marks import needs_elastic
 from tests.project.tiers.polling import until
 
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
@@ -74,74 +68,34 @@ def test_the_error_names_the_thread_and_the_cause_and_the_exception_goes_on(caus
     wake.assert_called_once_with(raised.value)
 
 
-# --- A rank that is its own launcher
+# --- The launcher
 
 
-def fail_to_dispatch(monkeypatch, *kinds, when=lambda state: True):
+def fail_once_there_is_state(monkeypatch):
     def dispatch(self, event, original=Driver.dispatch):
-        return bug() if isinstance(event, kinds) and when(self.state) else original(self, event)
+        return bug() if isinstance(event, on.CrewIdle) and self.state.latest else original(self, event)
 
     monkeypatch.setattr(Driver, "dispatch", dispatch)
 
 
 BUGS = {
-    "launcher begins": lambda patch: patch.setattr(RankGroup, "__init__", bug),
-    "launcher polls": lambda patch: fail_to_dispatch(patch, on.Polled),
-    "launcher polls and closes": lambda patch: fail_to_dispatch(patch, on.Polled, on.Closed),
-    "commits": lambda patch: patch.setattr(Node, "_run", bug),
-    "commits with state": lambda patch: fail_to_dispatch(patch, on.CrewIdle, when=lambda state: state.latest),
+    "commits with state": fail_once_there_is_state,
     "notices": lambda patch: patch.setattr(Messenger, "run", bug),
+    "accepts": lambda patch: patch.setattr(socket.socket, "accept", bug),
 }
 
 
-@pytest.fixture
-def alone(monkeypatch, tmp_path):
-    """The variables of a single rank without `coxless run`. Its launcher's threads have to end with the test."""
-    variables = {"RANK": "0", "WORLD_SIZE": "1", "COXLESS_RESCUE": str(tmp_path), "COXLESS_SAVEPOINT_EVERY": "1"}
-    for name, value in variables.items():
-        monkeypatch.setenv(name, value)
-    monkeypatch.setattr(decorator, "_calls", [])
-    before = set(threading.enumerate())
-    yield
-    until(lambda: not launchers_threads(before), lambda: launchers_threads(before), seconds=LIMIT)
-
-
-def launchers_threads(but):
-    names = {f"coxless-{name}" for name in ("commits", "notices", "status", "health", "heartbeat", "rank")}
-    return [each for each in set(threading.enumerate()) - but if each.name in names]
-
-
-def train_forever():
-    for _ in coxless.track(total=0).range(sys.maxsize):
-        pass
-
-
-@needs_elastic
-@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.usefixtures("quick_processes")
 @pytest.mark.parametrize("place", BUGS)
-def test_an_elastic_function_raises_when_a_thread_of_its_launcher_dies(place, alone, monkeypatch):
+def test_a_training_ends_when_a_thread_dies_that_keeps_its_savepoints(place, monkeypatch, tmp_path, caplog):
     BUGS[place](monkeypatch)
-    error = error_of(coxless.elastic(train_forever))
-    assert isinstance(error, coxless.CoxlessError) and "SystemError('a bug')" in str(error)
-
-
-@needs_elastic
-@pytest.mark.slow
-def test_an_elastic_function_that_has_returned_raises_if_its_launcher_dies_before_the_end(alone, monkeypatch):
-    fail_to_dispatch(monkeypatch, on.Closed)
-    assert "keeps the savepoints has died of SystemError" in str(error_of(coxless.elastic(lambda: None)))
-
-
-@needs_elastic
-@pytest.mark.slow
-def test_an_elastic_function_raises_when_its_launcher_cannot_accept_it(alone, monkeypatch):
-    monkeypatch.setattr(socket.socket, "accept", Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
-    assert "of the ranks has died of OSError(24, 'Too many open files')" in str(
-        error_of(coxless.elastic(train_forever))
-    )
-
-
-# --- The launcher
+    script = "import coxless\nfor _ in coxless.track(total=0).count(): pass"
+    environment = {"COXLESS_RESCUE": str(tmp_path), "COXLESS_SAVEPOINT_EVERY": "1"}
+    with Supervisor([sys.executable, "-c", script], ranks=1, environment=environment) as supervisor:
+        until(supervisor.poll, seconds=3 * LIMIT)
+    assert supervisor.exit_code == 1 and "has died of SystemError('a bug')" in caplog.text
 
 
 @pytest.mark.processes
@@ -220,11 +174,3 @@ def test_a_sentinel_that_cannot_look_aborts_its_backend(monkeypatch):
     until(lambda: backend.abort.called, seconds=LIMIT)
     sentinel.close()
     assert "SystemError('a bug')" in sentinel.failure
-
-
-def test_the_collectives_of_nccl_fail_when_the_thread_of_their_receipts_has_died(monkeypatch):
-    monkeypatch.setattr(NcclChannel, "_run", bug)
-    channel = NcclChannel(Mock(), torch.device("cpu"), Mock(), bool)
-    until(lambda: channel._failure, seconds=LIMIT)
-    with pytest.raises(RuntimeError, match="confirms the collectives has died of SystemError"):
-        channel.start("allreduce", ([torch.zeros(1)],), {}).wait(LIMIT)

@@ -11,11 +11,9 @@ def test_no_module_imports_itself_by_a_detour():
     assert [cycle for cycle in nx.strongly_connected_components(graph) if len(cycle) > 1] == []
 
 
-def test_the_launcher_and_the_trainers_import_neither_data_parallel_nor_the_decorator():
+def test_the_launcher_and_the_trainers_do_not_import_data_parallel():
     imports = grimp.build_graph("coxless", cache_dir=None, exclude_type_checking_imports=True)
     used = imports.find_upstream_modules("coxless.cli.run_command")
     used |= imports.find_upstream_modules("coxless.savepoints.trainers", as_package=True)
     assert {"coxless.savepoints.machine", "coxless.savepoints.rank.engine"} <= used
-    assert [
-        each for each in used if each.startswith(("coxless.training", "coxless.hosts", "coxless.savepoints.decorator"))
-    ] == []
+    assert [each for each in used if each.startswith(("coxless.training", "coxless.hosts"))] == []

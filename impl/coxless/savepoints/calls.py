@@ -45,11 +45,6 @@ class Welcome:
     resume: Saved | None = None
     reads_remotely: bool = False
     released: str | None = None
-    store: str = ""
-    """Only an elastic function gets this, since it may hold a password."""
-    name: str = ""
-    iteration: int = 0
-    archives: bool = False
     checkpoint: str = ""
     """The path of the checkpoint folder, or its URL without credentials."""
 
@@ -66,27 +61,6 @@ class Hello(Call[Welcome]):
     only_asks: bool
     seeded: bool = False
     """The process has got its share of the job's entropy."""
-    elastic: bool | None = None
-
-
-@message
-class Unparked:
-    """The number of the next start, or why the job is over."""
-
-    start: int | None = None
-    over: str = "it has ended"
-    failed: bool = False
-    state_lost: bool = False
-
-
-@message
-class Park(Call[Unparked]):
-    """In place of `Hello`: the process has left its elastic function, and waits for the next start."""
-
-    start: str
-    process: int
-    since: int
-    """It can call the function again only to resume a savepoint from this tick on; with -1, also none."""
 
 
 @message
@@ -110,7 +84,6 @@ class Ask(Call[Grant]):
     plan: int
     wanted: bool
     final: bool
-    bound: tuple[int, float] | None = None
 
 
 @message
@@ -173,8 +146,6 @@ class Written(Call[Done]):
     pause: float
     size: int
     plan: int
-    owed: bool = False
-    """The savepoint has to go to the checkpoint folder without a rest."""
     replicas: tuple[Replica, ...] = ()
     at_exit: bool = False
     """The process is ending, and the copy counts only if it ends well. Python's `atexit` does not learn the code."""
@@ -254,10 +225,10 @@ class Watch(Call[Done]):
 
 @message
 class Timeout(Call[Done]):
-    """The longest timeout of the script's collectives, and whether torch enforces it."""
+    """The longest timeout of the script's collectives."""
 
     seconds: float
-    applied: bool
+    applied: bool = True
 
 
 @message

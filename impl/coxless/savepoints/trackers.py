@@ -32,8 +32,6 @@ _MLFLOW = "mlflow.tracking.client"
 _WANDB_CHOICES = ("run_id", "resume_from", "fork_from", "sweep_id")
 _WANDB_IDS = 16
 """The most ids that are tried for one run. W&B refuses the id of a deleted run for good."""
-opened: list[str] = []
-"""The project and name of each run of this process. The decorator cuts it back before it calls a function again."""
 Call = Callable[..., Any]
 
 
@@ -42,6 +40,8 @@ class Trackers:
 
     def __init__(self, seed: str) -> None:
         self._seed, self._pid = seed, os.getpid()
+        self._opened: list[str] = []
+        """The project and name of each run of this process."""
         self._params: dict[str, dict[str, str]] = {}
         """By the id of a continued run of MLflow: the parameters that earlier starts have logged."""
         self._configs: list[tuple[Any, dict[str, bool]]] = []
@@ -84,8 +84,8 @@ class Trackers:
         setattr(owner, name, wrapped)
 
     def _key(self, *names: object) -> str:
-        opened.append(label := ascii([str(each or "") for each in names]))
-        return derived(self._seed, label, opened.count(label))[:16]
+        self._opened.append(label := ascii([str(each or "") for each in names]))
+        return derived(self._seed, label, self._opened.count(label))[:16]
 
     def _init(self, init: Call, given: dict[str, Any]) -> Any:
         def setting(name: str) -> object:

@@ -7,7 +7,7 @@ Those travel within every later savepoint, as the bytes of their slots: so they 
 import mmap
 import os
 import tempfile
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple, Self
 
@@ -77,9 +77,9 @@ class Earlier:
         for rank in range(self._rank, len(savepoint), self._size):
             self._slots[address, rank] = _without_earlier(savepoint[rank])
 
-    def drop(self, addresses: Container[str]) -> None:
-        """These trainings are not run again."""
-        self.sizes = {address: each for address, each in self.sizes.items() if address not in addresses}
+    def drop(self, address: str) -> None:
+        """This training is not run again."""
+        self.sizes = {other: each for other, each in self.sizes.items() if other != address}
         self._slots = {key: each for key, each in self._slots.items() if key[0] in self.sizes}
 
 

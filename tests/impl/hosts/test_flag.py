@@ -13,9 +13,7 @@ from coxless.hosts.crew import CrewOfHosts
 from coxless.launcher.dead_marks import DeadMarker
 from coxless.launcher.rank_process import whole_environment
 from coxless.launcher.replica import Replica, ReplicaSupervisor
-from tests.impl.savepoints.decorator import counter
 from tests.impl.savepoints.launcher.machines.conftest import machines  # noqa: F401
-from tests.project.tiers.older_torch.marks import needs_elastic
 
 ON_HOSTS = """
 import os, signal, torch
@@ -83,21 +81,6 @@ def test_a_host_that_was_replaced_does_not_say_that_its_successor_has_ended_for_
     monkeypatch.setattr(DeadMarker, "abandon", lambda _, number: abandoned.append(number))
     abandoned = []
     assert supervisor.run() == 1 and (1 in abandoned) == is_abandoned
-
-
-@pytest.mark.processes
-@pytest.mark.long
-@needs_elastic
-@pytest.mark.usefixtures("quick_processes")
-def test_an_elastic_function_that_the_source_does_not_show_survives_a_kill_and_says_how(machines, tmp_path):  # noqa: F811
-    (script := tmp_path / "train.py").write_text(
-        f"import runpy\nrunpy.run_path({counter.__file__!r}, run_name='__main__')"
-    )
-    start = machines.job(script, "--sharded --nnodes 2 --heartbeat-timeout 4", STRIKE="kill:1:5", SLOW="1")
-    launchers = [start(node, arguments=["told"]) for node in (0, 1)]
-    launchers[1].until("rank 1 restarted")
-    assert machines.finish(*launchers) == dict.fromkeys(range(2), f"result {counter.TOTAL}")
-    assert "keeps its savepoints in its own process" in launchers[0].output
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,6 @@ import pytest
 from coxless._internal.garbage import no_garbage_collection
 from coxless.savepoints.rank.client import client
 from tests.impl.savepoints.rank.tracked.kit import calm, disturbed, parts, update
-from tests.project.tiers.older_torch.marks import needs_elastic
 
 
 @pytest.mark.parametrize("enabled", [True, False])
@@ -24,7 +23,6 @@ def test_the_setting_is_back_only_after_the_last_of_two_overlapping_pauses(enabl
     assert gc.isenabled() == enabled
 
 
-@needs_elastic
 def test_the_collector_is_off_while_the_state_is_laid_out_and_on_in_each_step(monkeypatch):
     in_savepoints, in_steps, layout = set(), set(), client.Layout
     monkeypatch.setattr(client, "Layout", lambda *given: in_savepoints.add(gc.isenabled()) or layout(*given))

@@ -1,4 +1,4 @@
-"""Loops, loaders and loop variables resume as they do in an elastic function, and at module level too."""
+"""Loops, loaders and loop variables resume in real processes, and at module level too."""
 
 import subprocess
 import sys

@@ -14,8 +14,7 @@ from tests.impl.savepoints.jobs import Job, unmodified
 REPORTS = """
 import ctypes, os, sys
 from coxless.savepoints.exit_codes import report_exit_code
-for _ in range(2):  # as in the second start of an elastic function
-    report_exit_code(lambda call: (None, [os.dup(1)]))
+report_exit_code(lambda call: (None, [os.dup(1)]))
 """
 
 

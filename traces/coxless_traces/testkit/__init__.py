@@ -6,7 +6,6 @@
     machines.py       gives these processes their stores and environment variables
     rank.py           what each of these processes does
     savepoints.py     keeps the savepoints of a job, as its launcher would
-    collectives.py    fails each collective of a `coxless.elastic` function in turn
     differential/     a fault at every point in turn, compared with the undisturbed run
     gpu/              a fake GPU, and a backend that fails as NCCL does
     store_process.py  the store of a crew
@@ -22,14 +21,11 @@ from coxless_traces.testkit.faults import (
     Compared,
     CrewFailed,
     Ended,
-    Failed,
     Fault,
     RunCrew,
     RunDifferential,
     RunTorchrun,
     cut_at,
-    fail_at,
-    fail_every_collective,
     freeze_at,
     kill_at,
     lose_store_at,
@@ -40,14 +36,11 @@ __all__ = [
     "Compared",
     "CrewFailed",
     "Ended",
-    "Failed",
     "Fault",
     "RunCrew",
     "RunDifferential",
     "RunTorchrun",
     "cut_at",
-    "fail_at",
-    "fail_every_collective",
     "freeze_at",
     "kill_at",
     "lose_store_at",

@@ -24,8 +24,7 @@ from coxless.cli.crew_status.observation import observe
 from coxless.cli.crew_status.source import Source
 from coxless.errors import CoxlessError
 from coxless.runtime import fault_injection
-from coxless_traces.testkit import collectives
-from coxless_traces.testkit.faults import CrewFailed, Ended, EveryCollective, Fault
+from coxless_traces.testkit.faults import CrewFailed, Ended, Fault
 from coxless_traces.testkit.fork_server import ForkServer
 from coxless_traces.testkit.machines import Machines, check_replicas
 from coxless_traces.testkit.rank import Function, Job, keep_groups, main
@@ -62,7 +61,7 @@ def run_crew(
     processes: ForkServer,
     ranks: int,
     what: What,
-    *faults: Fault | EveryCollective,
+    *faults: Fault,
     restart: bool = True,
     replica_size: int | None = None,
     preload: Sequence[str] = (),
@@ -92,16 +91,10 @@ def run_crew(
         ValueError: There is no such point, rank or script.
     """
     __tracebackhide__ = True  # the report of the test begins at the line that called this
-    at_points = tuple(fault for fault in faults if not isinstance(fault, EveryCollective))
-    in_turn = [fault for fault in faults if isinstance(fault, EveryCollective)]
-    check_crew(ranks, at_points)
-    collectives.check(in_turn, ranks)
-    job = Job(loadable(what), _path(), at_points, partial(collectives.prepare, in_turn[0]) if in_turn else None)
+    check_crew(ranks, faults)
+    job = Job(loadable(what), _path(), faults)
     launch = Launch(RESTARTS if restart else 0, cwd=cwd, replica_size=replica_size)
-    ended = _to_the_end(processes.preloading(preload), ranks, job, launch, timeout)
-    if in_turn and not ended.failed:
-        raise CrewFailed("the crew has ended, and no elastic function came to a collective of fail_every_collective")
-    return ended
+    return _to_the_end(processes.preloading(preload), ranks, job, launch, timeout)
 
 
 def run_plain(
@@ -164,8 +157,6 @@ def check_crew(ranks: int, faults: Sequence[Fault]) -> None:
                 fault_injection.check(fault.point)
         except ValueError as error:
             raise ValueError(f"{fault}: {error}") from None
-        if fault.kind == "fail_at" and not fault_injection.is_collective(fault.point):
-            raise ValueError(f"{fault}: only a collective can fail, such as collective#17")
         if fault.rank is not None and not 0 <= fault.rank < ranks:
             raise ValueError(f"{fault}: the ranks are 0 to {ranks - 1}")
 
@@ -329,7 +320,6 @@ class Ranks:
         return Ended(
             results=tuple(pickle.loads(file.read_bytes()) if file.exists() else None for file in files),
             output=tuple("\n".join(rank.stdout.lines) for rank in self._ranks),
-            failed=collectives.failed(self.folder),
             events=tuple(self._savepoints.events if self._savepoints else ()),
         )
 

@@ -4,9 +4,6 @@ A fault strikes at a point. Most points are a name, `@`, and the crew's iteratio
 
     place.saving@2           the script calls `reached("saving", 2)`
     rank1:train.py:23#4      rank 1 is before the 4th execution of line 23 (`differential` only)
-    entered@3                the rank is about to call the elastic function in iteration 3
-    collective#17            it is before the 17th collective of an elastic function
-    collective.allreduce#5   it is before the 5th all-reduce there
     sign@0                   it has begun to join
     bucket@40                it is about to all-reduce gradients in iteration 40
     averaged@40              it has the averaged gradients, and has not voted
@@ -17,17 +14,17 @@ Every step of the protocol and every event of `DataParallel` is a point too. In 
 its rank, as in `rank0:place.saving@2`.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 
 @dataclass(frozen=True)
 class Fault:
     """A fault to inject when a rank reaches a named point. Make it with `kill_at` or another function below."""
 
-    kind: Literal["kill_at", "freeze_at", "cut_at", "lose_store_at", "fail_at"]
+    kind: Literal["kill_at", "freeze_at", "cut_at", "lose_store_at"]
     point: str
     rank: int | None
     """Whom it strikes; None: the first rank that comes to the point."""
@@ -60,36 +57,6 @@ def lose_store_at(point: str, rank: int | None = None) -> Fault:
     return Fault("lose_store_at", point, rank)
 
 
-def fail_at(point: str, rank: int | None = None) -> Fault:
-    """Return a fault that fails a collective of a `coxless.elastic` function, as in `fail_at("collective#17")`.
-
-    The collective fails on this rank, and no process ends.
-    """
-    return Fault("fail_at", point, rank)
-
-
-@dataclass(frozen=True)
-class EveryCollective:
-    """A failure of each collective in turn. Make it with `fail_every_collective`."""
-
-    positions: Collection[int] | None
-    rank: int | None
-
-
-def fail_every_collective(*, positions: Collection[int] | None = None, rank: int | None = None) -> EveryCollective:
-    """Return a fault for `run_crew` that fails each collective of a `coxless.elastic` function once, all in one job.
-
-    The function needs a large `max_attempts`.
-
-    The collectives of the set-up, which come again after each failure, are tried at the first two positions only.
-
-    Args:
-        positions: Fail only after these numbers of savepoints, such as `range(0, 60, 7)`. None: after any number.
-        rank: The rank on which the collectives fail. None: the ranks take turns.
-    """
-    return EveryCollective(positions, rank)
-
-
 places: dict[str, list[Callable[[], object]]] = {}
 """In the process of a rank: what happens at the points that `reached` names."""
 
@@ -98,16 +65,6 @@ def reached(name: str, number: int = 0) -> None:
     """Mark a point in a script where a test can inject a fault: `reached("saving", 2)` is `place.saving@2`."""
     for strike in places.get(f"place.{name}@{number}", ()):
         strike()
-
-
-class Failed(NamedTuple):
-    """A collective that `fail_every_collective` has failed."""
-
-    position: int
-    """How many savepoints were committed before."""
-    name: str
-    """Such as "allreduce", or "vote" for a savepoint and for the return."""
-    rank: int
 
 
 Told = dict[str, Any]
@@ -125,8 +82,6 @@ class Ended:
     """What the function has returned. None for a script, and for a rank that was killed for good."""
     output: tuple[str, ...]
     """What the rank has printed to stdout, in all its processes."""
-    failed: tuple[Failed, ...] = ()
-    """The collectives that `fail_every_collective` has failed, in their order."""
     events: tuple[Told, ...] = ()
     """The savepoint events that the launcher logged, if the job has savepoints. Each has its name under "event"."""
 

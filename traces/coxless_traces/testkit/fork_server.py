@@ -23,11 +23,9 @@ _PR_SET_PDEATHSIG = 1
 """Asks the kernel to send a signal to this process when its parent has died."""
 _BEGIN = "import sys; sys.path[:] = {!r}; from coxless_traces.testkit.fork_server import serve; serve({})"
 _IMPORTS = (
-    *(
-        "coxless.savepoints.inferred_state.plugin",
-        "coxless.runtime.crew",
-        "coxless.savepoints.rank.track",
-    ),
+    "coxless.savepoints.inferred_state.plugin",
+    "coxless.runtime.crew",
+    "coxless.savepoints.rank.track",
     "torch._dynamo",  # the first optimizer of a process imports it, which takes a second
 )
 

@@ -22,7 +22,6 @@ from types import ModuleType, TracebackType
 from typing import Any, NamedTuple, NoReturn
 
 from coxless._internal.introspection.heap import instances
-from coxless.errors import CollectiveError
 from coxless.runtime import fault_injection
 from coxless.stores.address import TcpAddress, parse
 from coxless_traces.testkit.faults import Fault, places
@@ -181,8 +180,6 @@ def _strike(fault: Fault, rank: int, struck: Path) -> None:
         return
     if fault.kind == "kill_at":
         os.kill(os.getpid(), signal.SIGKILL)
-    elif fault.kind == "fail_at":
-        raise CollectiveError(f"the test fails this collective: {fault}")
     elif fault.kind == "cut_at":
         cut_connections(os.environ["COXLESS_STORE"])
     else:

@@ -8,12 +8,12 @@ from pathlib import Path
 
 from coxless.launcher.events import backoff
 from coxless.launcher.rank import Rank
+from coxless.launcher.rank_process import RankProcess
 from coxless.runtime.config import SAVEPOINT_EVERY, Settings
 from coxless.runtime.launchers import JOB_STORE
 from coxless.savepoints import messages
 from coxless.savepoints.launcher.drivers.job import Job
 from coxless.savepoints.launcher.drivers.keeper import Keeper
-from coxless.savepoints.launcher.external import ExternalProcess
 from coxless.savepoints.launcher.rank_group import RankGroup
 from coxless_traces.testkit.faults import Told
 from coxless_traces.testkit.machines import RUN
@@ -21,8 +21,47 @@ from coxless_traces.testkit.machines import RUN
 _GRACE = 10.0
 
 
+class ExternalProcess(RankProcess):
+    """A rank's process that the test has started. Its owner sets `returncode` when it has ended."""
+
+    def __init__(self, pid: int, send: Callable[[int], object]) -> None:
+        """send: sends it a signal."""
+        self._pid, self._send = pid, send
+        self.started, self.origin, self.returncode = time.monotonic(), "", None
+
+    @property
+    def pid(self) -> int:
+        """The process id."""
+        return self._pid
+
+    def poll(self) -> int | None:
+        """See `returncode`."""
+        return self.returncode
+
+    def signal(self, number: int, *, group: bool = False) -> bool:
+        """Send a signal. Returns False if the process has ended."""
+        if self.returncode is None:
+            self._send(number)
+        return self.returncode is None
+
+    def signal_main_thread(self, number: int) -> None:
+        """As `signal`."""
+        self.signal(number)
+
+    def leftovers(self) -> tuple[int, ...]:
+        """None that are known: it need not have a group of its own."""
+        return ()
+
+    def tokens(self) -> list[str]:
+        """None: its launcher is in the crew for it."""
+        return []
+
+    def forget(self) -> None:
+        """Nothing is left of it."""
+
+
 class Savepoints:
-    """It only listens until a rank calls `coxless.track`, a Trainer or an elastic function."""
+    """It only listens until a rank calls `coxless.track` or a Trainer."""
 
     def __init__(
         self, ranks: int, store: str, environment: dict[str, str], folder: Path, send: Callable[[int, int], object]

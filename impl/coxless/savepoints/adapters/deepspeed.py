@@ -2,8 +2,7 @@
 
 No savepoint is taken within a gradient accumulation, so a training that ends inside one has no final savepoint. The
 loader from `training_data=` reads its pass again at a resume, which a `DataLoader` does not. After transformers'
-`load_best_model_at_end`, a finished training cannot be extended. No test runs a fused or compiled operator, or
-DeepSpeed under `@coxless.elastic`.
+`load_best_model_at_end`, a finished training cannot be extended. No test runs a fused or compiled operator.
 """
 
 import sys

@@ -85,7 +85,7 @@ class InferredHandlerWrites(HandlerWrites):
 
 def _as_it_is(earlier: Watched) -> Watched:
     watched = Watched(earlier.path, earlier.value, outlives=True)
-    watched.keep_copy(on_host=True)
+    watched.keep_copy()
     return watched
 
 

@@ -101,7 +101,6 @@ class Inference(Search):
         client, things, tensors, warn = training.client, training.things, training.tensors, training.warn
         self._scope = Scope(client, things, tensors, training.settings, training.values)
         self.heads, self._conflicts = Heads(self._scope), Conflicts(self._scope, client.rank, warn)
-        self._variables = VariablesPart(reenters=training.reenters)
         uncarried = Uncarried("The training", set(map(id, things.given)), warn)
         assert isinstance(training.signals.writes, InferredHandlerWrites)
         self._dropped = Dropped(uncarried, training.signals.writes)
@@ -119,7 +118,7 @@ class Inference(Search):
             self._conflicts,
             Paths(client, warn),
             Inputs(tensors),
-            self._variables,
+            VariablesPart(),
             *tracked,
             InitialNumbers(self.training.values),
             RestoredPart(self.restored, warn),
@@ -139,10 +138,6 @@ class Inference(Search):
     @override
     def ended_at_once(self, *, has_stepped: bool) -> bool:
         return self._conflicts.ended_at_once(has_stepped=has_stepped)
-
-    @override
-    def stale(self) -> list[Callable[[], object]]:
-        return self._variables.stale + self._in_place.stale()
 
 
 def _constants(frame: FrameType, objects: Mapping[str, Any], tracked: list[object], since: float) -> dict[str, str]:

@@ -1,6 +1,6 @@
 """The rank's side of savepoints (in-memory checkpoints): the engine behind `coxless.track` and the Trainers.
 
-The `decorator` and the `trainers` use the same engine, which asks `adapters` where a library keeps its state. By itself
+The `trainers` use the same engine, which asks `adapters` where a library keeps its state. By itself
 the engine saves only what the script names. `inferred_state` subclasses its extension points to find the rest, and an
 import contract keeps the engine free of that package.
 

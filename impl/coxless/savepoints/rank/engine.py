@@ -34,6 +34,7 @@ from coxless.savepoints.rank.resizing.resized import Resized
 from coxless.savepoints.rank.resizing.streams import Streams
 from coxless.savepoints.rank.resumes.check import Check, Context
 from coxless.savepoints.rank.resumes.copies import Copies
+from coxless.savepoints.rank.resumes.decorated import forget_lines, was_decorated
 from coxless.savepoints.rank.resumes.edits import Edits
 from coxless.savepoints.rank.resumes.names import Names
 from coxless.savepoints.rank.resumes.unplaced import Unplaced
@@ -68,21 +69,18 @@ class SlotEngine:
         warn: Callable[..., None],
         installed: ExitStack,
         of_session: Iterable[Part],
-        *,
-        reenters: bool,
     ) -> None:
         """Look at the objects, and load the values and the loaders that this start resumes.
 
-        installed: gets what removes its hooks. The caller closes it also if a fault ends this constructor.
+        installed: gets what removes its hooks. The caller closes it also if this constructor fails.
         of_session: the parts that outlive this training.
-        reenters: after a fault this process calls the training's function again.
 
         Raises:
             TypeError: An object has state that cannot be saved.
             StateMismatchError: The savepoint is of other objects.
         """
         self._client, self._things, self._wrappers, self._warn = client, things, wrappers, warn
-        self._installed, self._signals = installed, installed.enter_context(closing(Signals(client.row, things.given)))
+        self._signals = installed.enter_context(closing(Signals(client.row, things.given)))
         self._tensors = tensors = Tensors(things)
         devices = list(dict.fromkeys(each.device for each in tensors.parameters.values())) or [torch.device("cpu")]
         self._settings = settings.Settings(things, tensors)
@@ -110,13 +108,11 @@ class SlotEngine:
             feed.on_batch = partial(self.check.batch, feed.name)
         built = self.moment()
         self.layer = layer = extended(Layer)(
-            Training(
-                client, things, tensors, self._settings, values, self.feeds, self._signals, warn, installed, reenters
-            )
+            Training(client, things, tensors, self._settings, values, self.feeds, self._signals, warn, installed)
         )
         self.heads, self.restores_variables = layer.heads, layer.restores_variables
         edits = Edits(client, things, tensors, self._settings, built, warn, layer.bound_numbers)
-        objects = ObjectsPart(things, self._objects, self._settings, built)
+        objects = ObjectsPart(things, self._objects)
         self._parts: list[Part] = [  # in the order of each phase
             Copies(client, built),
             Unplaced(client, things, built, warn),
@@ -126,8 +122,6 @@ class SlotEngine:
             GeneratorsPart(client, self._objects, Streams(things.generators, devices), warn),
             *of_session,
         ]
-        self.stale: Callable[[], list[Callable[[], object]]] = lambda: objects.stale + layer.stale()
-        """After `close`: gives weak references to what a loop has changed, and what cannot be put back."""
 
         with self._refusing():
             self._resume = resume = self._open() if client.resume else None
@@ -198,11 +192,14 @@ class SlotEngine:
             self._check_names(saved.tree)
             names.translate(saved.tree)
         saved.use_meshes_of(self._tensors.parameters.values())
-        return Resume(saved, saved.copied(saved.tree["own"]), old, resized, Context(self.resized))
+        own = saved.copied(saved.tree["own"])
+        if was_decorated(client):
+            forget_lines(own)
+        return Resume(saved, own, old, resized, Context(self.resized))
 
     def _apply_timeouts(self) -> None:
-        if (found := self._timeouts.apply()) is not None:
-            self._client.call(Timeout(*found))
+        if (seconds := self._timeouts.apply()) is not None:
+            self._client.call(Timeout(seconds))
 
     def carried(
         self, frame: FrameType, place: tuple[int, str], left_alone: Iterable[object], warn: Callable[..., None]
@@ -362,10 +359,3 @@ class SlotEngine:
         client.running()
         if number is not None:
             self.check.resumed(number, resume.context)
-
-    def close(self, *, completed: bool) -> None:
-        """The training is over. Unless it is completed, the next call of its function finds the objects as built."""
-        self._resume = None
-        self._installed.close()
-        if not completed:
-            self._phase(lambda part: part.rewind())

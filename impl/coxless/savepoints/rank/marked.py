@@ -56,11 +56,10 @@ class MarkedLoop:
         self._attributes = self.engine.attributes(roots or {}, left_alone)
         own = self.engine.resumed
         self._saved_attributes = own and own["variables"] and with_parts(own["variables"], own["rare"])
-        session.at_exit.append(lambda completed: None if completed else self._attributes.rewind())
         self._has_ended = False
         session.is_running = lambda: not self._has_ended
         self._hook = register_optimizer_step_post_hook(self._stepped)
-        session.at_exit.append(lambda _: self._hook.remove())
+        session.at_end.callback(self._hook.remove)
 
     def _stepped(self, optimizer: Optimizer, *_: object) -> None:
         if any(optimizer is each for each in self._things.optimizers.values()):
@@ -112,8 +111,8 @@ class MarkedLoop:
 class Marks:
     """The calls of `coxless.savepoint` in one training of `track`. The first one is the resume point."""
 
-    def __init__(self, session: Session, engine: SlotEngine, loops: Loops, link: Link) -> None:
-        self._session, self._engine, self._loops, self._link = session, engine, loops, link
+    def __init__(self, engine: SlotEngine, loops: Loops, link: Link) -> None:
+        self._engine, self._loops, self._link = engine, loops, link
         self._attributes: Variables | None = None
         self._steps = 0
         """At the last call."""
@@ -153,9 +152,7 @@ class Marks:
             )
         roots = engine.layer.script_variables()
         engine.let_objects_run_the_loop()
-        attributes = engine.attributes(roots, self._loops.left_alone)
-        self._session.at_exit.append(lambda completed: None if completed else attributes.rewind())
-        return attributes
+        return engine.attributes(roots, self._loops.left_alone)
 
 
 def _take(engine: SlotEngine, position: Any, attributes: Variables, loop: tuple[Feed, Opened] | None) -> None:

@@ -43,8 +43,8 @@ def track(*things: Any, **named: Any) -> State:
     takes memory for one more copy of them. coxless cannot tell whether the script has finished or has only run out of
     time. So a later launch repeats the steps since the last savepoint, and the script decides again whether to stop.
 
-    Every savepoint contains the results of all earlier trainings of the script. In a long sweep, put each training into
-    a function with `@coxless.elastic`, of which only the return value is kept.
+    Every savepoint contains the results of all earlier trainings of the script. In a long sweep, give each training a
+    job of its own.
 
     Frozen weights are held and written only once, if they are at least 32 MiB and a quarter of a rank's weights. Named
     values are copied several times, so track large state, such as averaged weights, as a module. If savepoints would
@@ -68,17 +68,12 @@ def track(*things: Any, **named: Any) -> State:
         return State(None, objects, values)
     if session.released is not None:
         import_module("coxless.savepoints.released.tracked").resume_tracked(session, tracked)
-    outlived, engine = set(map(id, session.trained)), session.engine(tracked, values)
+    engine = session.engine(tracked, values)
     loops = Loops(engine, tracked.given, session.warn)
     link = Link(loops)
     state = State(link, objects, values)
     loops.left_alone.append(state)
-    hooks = Hooks(tracked, loops, link, outlived)
-
-    def close(completed: bool) -> None:
-        link.cut()
-        hooks.close()
-        loops.close(completed=completed)
+    hooks = Hooks(tracked, loops, link)
 
     def check_progress() -> None:
         if engine.resized and loops.resumed_training and not engine.gradients.steps and engine.gradients.idle > 1:
@@ -94,9 +89,10 @@ def track(*things: Any, **named: Any) -> State:
 
     session.save_last_weights = save_last_weights
     session.before_return += [link.cut, loops.check_return, check_progress]
-    session.at_exit.append(close)
+    for close in (loops.close, hooks.close, link.cut):
+        session.at_end.callback(close)
     session.is_running = lambda: bool(loops.stack) or not (loops.has_begun or loops.is_marked)
-    session.mark = Marks(session, engine, loops, link).reached
+    session.mark = Marks(engine, loops, link).reached
     return state
 
 

@@ -58,7 +58,7 @@ class Reminder:
 
     def _exit(self) -> None:
         has_failed = hasattr(sys, "last_value")
-        if self._is_settled or has_failed or _is_attached() or "elastic" in vars(sys.modules["coxless"]):
+        if self._is_settled or has_failed or _is_attached():
             return
         if self._is_first_rank and os.getpid() == self._pid and report():
             logger.warning(_ADVICE, "The script has called neither coxless.track() nor a Trainer")

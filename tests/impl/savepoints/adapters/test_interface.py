@@ -10,9 +10,8 @@ from coxless.errors import CoxlessError, StateMismatchError
 from coxless.savepoints.rank.state.tensors import Tensors
 from coxless.savepoints.rank.state.things import Things
 from tests.impl.savepoints.rank.tracked.kit import calm, disturbed, outcome, seed, untracked
-from tests.project.tiers.older_torch.marks import needs_elastic
 
-pytestmark = [needs_elastic, pytest.mark.usefixtures("warned")]
+pytestmark = pytest.mark.usefixtures("warned")
 
 
 class Engine:

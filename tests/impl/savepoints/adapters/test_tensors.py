@@ -13,7 +13,6 @@ from coxless.savepoints.rank.state.tensors import Saved
 from coxless.savepoints.shards import blocks_of
 from coxless.savepoints.trees import SHARED, described
 from tests.impl.savepoints.rank.tracked.kit import calm, disturbed, seed, untracked
-from tests.project.tiers.older_torch.marks import needs_elastic
 
 
 @pytest.mark.parametrize("shape", [(), (5,), (3, 4), (3, 2, 3)])
@@ -28,7 +27,6 @@ def test_the_blocks_of_flat_shards_cover_the_tensor_once_wherever_it_is_cut(shap
         assert torch.equal(whole, padded[:-2].view(shape))
 
 
-@needs_elastic
 def test_a_parameter_that_wraps_other_tensors_resumes(verdicts, warned):
     def script(track, fault):
         seed()

@@ -10,9 +10,8 @@ from torch import nn
 from coxless._internal.state.changes import merged_list
 from coxless.errors import CoxlessError
 from tests.impl.savepoints.rank.resumes.tables import rows
-from tests.project.tiers.older_torch.marks import needs_elastic
 
-pytestmark = [needs_elastic, pytest.mark.usefixtures("warned")]
+pytestmark = pytest.mark.usefixtures("warned")
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,8 @@ from torch import nn
 
 from tests.impl.savepoints.rank.resumes.tables import rows
 from tests.impl.savepoints.rank.tracked.kit import disturbed
-from tests.project.tiers.older_torch.marks import needs_elastic
 
-pytestmark = [needs_elastic, pytest.mark.usefixtures("warned")]
+pytestmark = pytest.mark.usefixtures("warned")
 
 
 def heads(track, fault, value, stop=None, evaluates=False):

@@ -10,9 +10,8 @@ import torch
 from coxless.savepoints._internal import clocks as readings
 from coxless.savepoints.inferred_state.script import timers
 from tests.impl.savepoints.rank.tracked.kit import calm, disturbed
-from tests.project.tiers.older_torch.marks import needs_elastic
 
-pytestmark = [needs_elastic, pytest.mark.usefixtures("warned")]
+pytestmark = pytest.mark.usefixtures("warned")
 
 
 class Clocks:

@@ -4,8 +4,6 @@ import pytest
 import torch
 
 from coxless._internal.trees import generators
-from coxless.savepoints.decorator import results
-from coxless.savepoints.inferred_state.script.inputs import Inputs
 
 
 class Cuda:
@@ -79,24 +77,6 @@ def test_the_one_generator_of_a_release_goes_to_the_first_device_and_the_others_
     generators.restore(states, *gpus(2, 3))
     assert second.draw(2) == first.draw(0)
     assert generators.unsaved_devices(states, *gpus(2, 3)) == gpus(3)
-
-
-def test_an_elastic_function_that_selects_its_device_draws_the_same_in_each_entry(process):
-    cuda = process()
-    cuda.draw(3, 0)
-    inputs = Inputs(print, ())
-    cuda.current, expected = 3, cuda.draw(3, 0)
-    inputs.restore()
-    assert cuda.draw(3, 0) == expected
-
-
-def test_a_rank_that_skips_an_elastic_function_gets_the_generator_of_its_device(process):
-    first = process(current=3)
-    first.draw(3)
-    kept = results.kept(None)
-    second = process()
-    results.returned(kept, "train")
-    assert second.draw(3) == first.draw(3)
 
 
 def test_a_process_without_devices_notices_that_the_saved_one_had_one(process, monkeypatch):

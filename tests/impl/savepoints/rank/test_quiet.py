@@ -6,14 +6,14 @@ import pytest
 import torch
 
 from coxless.savepoints._internal.introspection.libraries import is_machinery
-from coxless.savepoints.rank.loops.hooks import warning_of_use
+from coxless.savepoints.rank.loops.hooks import watching_use
 
 
 def test_a_compiled_model_does_not_warn_of_the_hook_that_watches_a_resume():
     model = torch.compile(torch.nn.Identity(), backend="eager")
     with warnings.catch_warnings(), torch.compiler.set_stance("force_eager"):
         warnings.simplefilter("error")
-        with warning_of_use(lambda _: False, print):
+        with watching_use(id):
             model(torch.ones(1))
         with torch.nn.modules.module.register_module_forward_pre_hook(print), pytest.raises(UserWarning):
             model(torch.ones(1))

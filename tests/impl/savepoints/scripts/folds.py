@@ -1,4 +1,4 @@
-"""Three folds with DDP, which refuse an old output folder. FORM says where `@coxless.elastic` stands."""
+"""Three folds with DDP, which refuse an old output folder. With FORM=skips a restart skips the finished ones."""
 
 import os
 import sys
@@ -13,12 +13,6 @@ FORM = "" if os.environ.get("UNMODIFIED") else os.environ.get("FORM", "")
 x = torch.randn(72, 8, generator=torch.Generator().manual_seed(0))
 
 
-def elastic(function):
-    import coxless
-
-    return coxless.elastic(function)
-
-
 def collate(rows):
     return torch.tensor(rows[:: -1 if os.environ.get("REVERSED") else 1])
 
@@ -26,7 +20,7 @@ def collate(rows):
 def fold(number):
     if not dist.is_initialized():
         dist.init_process_group("gloo")
-        _kept.append(dist.group.WORLD if not FORM else None)
+        _kept.append(dist.group.WORLD)
     torch.manual_seed(number)
     network = torch.nn.Sequential(torch.nn.Linear(8, 600), torch.nn.Tanh(), torch.nn.Linear(600, 1))
     model = torch.nn.parallel.DistributedDataParallel(network)
@@ -40,12 +34,12 @@ def fold(number):
             optimizer.step()
             print("step", step := 8 * number + 4 * epoch + count)
             strike(step)
-    return network if FORM == "models" and number == 0 else network(x[number::3]).detach().numpy()
+    return network(x[number::3]).detach().numpy()
 
 
 def remembered(number):
     if not (file := Path(os.environ["FOLDER"], f"fold{number}-{RANK}.pt")).exists():
-        torch.save(elastic(fold)(number), file)
+        torch.save(fold(number), file)
     return torch.load(file, weights_only=False)
 
 
@@ -71,10 +65,7 @@ def phases():
 def main():
     if os.environ.get("PHASES"):
         return phases()
-    if FORM == "skips":
-        return [remembered(number) for number in range(3)]
-    first, *others = [(elastic(fold) if FORM in ("each", "models") else fold)(number) for number in range(3)]
-    return [first(x[::3]).detach().numpy() if FORM == "models" else first, *others]
+    return [(remembered if FORM == "skips" else fold)(number) for number in range(3)]
 
 
 if (guard := os.environ.get("GUARD")) and RANK == 0:
@@ -83,4 +74,4 @@ if (guard := os.environ.get("GUARD")) and RANK == 0:
     if guard == "exits" and Path(os.environ["FOLDER"], "out").exists():
         sys.exit()
     Path(os.environ["FOLDER"], "out").mkdir(exist_ok=guard == "asks" and coxless.job_info().restarted)
-print("result", [float(each.sum()) for each in (elastic(main) if FORM == "all" else main)()])
+print("result", [float(each.sum()) for each in main()])

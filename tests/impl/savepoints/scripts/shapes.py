@@ -1,4 +1,4 @@
-"""Runs a loop of the elastic function's tests. SHAPE names it, and each STRIDE-th of its places has a kill."""
+"""Runs a loop of rank/tracked/shapes.py. SHAPE names it, and each STRIDE-th of its places has a kill."""
 
 import os
 import signal

@@ -99,4 +99,4 @@ def main():
     return model
 
 
-kept = main() if LAYOUT != "elastic" else coxless.elastic(lambda: bool(main()))()
+kept = main()

@@ -24,7 +24,4 @@ def train():
         print("step", step)
 
 
-if folder := os.environ.get("DECORATED"):
-    coxless.elastic(train, checkpoint=folder)()
-else:
-    train()
+train()

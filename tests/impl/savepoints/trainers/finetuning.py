@@ -18,7 +18,7 @@ from safetensors.torch import load_file
 from torch.utils.data import IterableDataset
 from transformers import EarlyStoppingCallback, GPT2Config, GPT2LMHeadModel, TrainerCallback, TrainingArguments
 
-from coxless.integrations.transformers import Trainer, elastic, protect
+from coxless.integrations.transformers import Trainer, protect
 from coxless_traces.testkit import reached
 
 PRELOAD = [
@@ -188,8 +188,8 @@ class Counted:
         return {"rows": vars(self).pop("rows")} if compute_result else None
 
 
-def with_summing_metrics(trainer, counted=Counted()):  # noqa: B008  # it outlives an entry
-    trainer.compute_metrics = counted
+def with_summing_metrics(trainer):
+    trainer.compute_metrics = Counted()
 
 
 class Schedule(TrainerCallback):
@@ -236,7 +236,6 @@ BY_EPOCHS = {"eval_strategy": "epoch", "save_strategy": "epoch", "logging_strate
 
 def finetune(
     base,
-    model=None,
     *,
     samples=18,
     dropout=0.1,
@@ -253,7 +252,7 @@ def finetune(
 ):
     """18 samples are 5 batches for each of 2 ranks, so the last of an epoch's 3 updates is incomplete."""
     multiprocessing.set_forkserver_preload([__name__])  # or each loader worker imports transformers
-    model = tiny_gpt2(dropout, lora=lora) if model is None else model
+    model = tiny_gpt2(dropout, lora=lora)
     args = TrainingArguments("out", **ARGUMENTS | arguments)
     data, held_out = Stream(samples) if stream else rows(samples, 1), rows(6, 2)
     callbacks = [Places(), *(make() for make in callbacks)]
@@ -281,7 +280,7 @@ def finetune(
     return result
 
 
-def in_folds(base, model=None, **options):
+def in_folds(base, **options):
     """The second fold is longer. Its Trainer then trains once more, for longer still."""
     results = []
     for fold in range(2):
@@ -335,11 +334,9 @@ def sharded(*, protected):
     return [timeless(line) for line in trainer.state.log_history], shards
 
 
-def ported(*, main=finetune, decorated=False, outside=False, **options):
-    print("a process begins")
+def ported(*, main=finetune, **options):
     print_warnings()
-    model = tiny_gpt2(lora=options.get("lora", False)) if outside else None
-    return (elastic(max_attempts=30)(main) if decorated else main)(Trainer, model, **options)
+    return main(Trainer, **options)
 
 
 def ported_with_places_in_saving(**options):

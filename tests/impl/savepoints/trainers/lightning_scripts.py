@@ -177,9 +177,9 @@ def loaders(samples=24, **options):
     return DataLoader(Points(samples, 0, noise=0.1), batch_size=4, **options), DataLoader(Points(8, 1), batch_size=4)
 
 
-def by_epochs(trainer_class, model=None):
+def by_epochs(trainer_class):
     """Validates and saves after each epoch, stops early, and tests the best model."""
-    model = model or Classifier()
+    model = Classifier()
     trainer = trainer_class(
         devices=2,
         max_epochs=10,
@@ -339,9 +339,9 @@ class Adversaries(L.LightningModule):
         return [making, judging], [torch.optim.lr_scheduler.ExponentialLR(making, 0.5)]
 
 
-def manual(trainer_class, model=None):
+def manual(trainer_class):
     trainer = trainer_class(devices=2, strategy="ddp_find_unused_parameters_true", max_epochs=2, logger=False, **QUIET)
-    trainer.fit(model or Adversaries(), loaders()[0])
+    trainer.fit(Adversaries(), loaders()[0])
     return outcome(trainer)
 
 
@@ -633,12 +633,3 @@ def protected(case, **options):
     protect("lightning.pytorch")
     protect("lightning.pytorch")
     return unmodified(case, **options)
-
-
-def decorated(case, *, outside=None, **options):
-    from coxless.integrations.lightning import elastic
-
-    if outside:
-        L.seed_everything(0, verbose=False)
-        options["model"] = outside()
-    return elastic(max_attempts=1000)(ported)(case, **options)

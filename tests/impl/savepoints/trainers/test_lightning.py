@@ -33,7 +33,6 @@ from coxless_traces.testkit import CrewFailed, kill_at  # noqa: E402
 from tests.impl.savepoints.rank.tracked.kit import calm, disturbed  # noqa: E402
 from tests.impl.savepoints.trainers import lightning_scripts as scripts  # noqa: E402
 from tests.impl.savepoints.trainers.lightning_scripts import BARE, PRELOAD  # noqa: E402
-from tests.project.tiers.older_torch.marks import needs_elastic  # noqa: E402
 
 pytestmark = [pytest.mark.usefixtures("loopback"), pytest.mark.filterwarnings("ignore")]
 processes = pytest.mark.processes
@@ -137,14 +136,6 @@ def test_the_last_checkpoint_may_be_overwritten_before_a_fault(compare, torchrun
         torchrun(2, partial(scripts.unmodified, scripts.from_the_last, max_epochs=1), cwd=folder, preload=PRELOAD)
     ended = compare(scripts.from_the_last, *kills("train@4", "train@7"))
     assert resumed(ended) == [1, 4]
-
-
-@processes
-@pytest.mark.long
-@needs_elastic
-def test_a_model_from_outside_of_an_elastic_function_keeps_nothing_of_a_failed_call(compare):
-    faults = [kill_at(f"place.{place}", 1) for place in ("validate@0", "train@3", "validate@6", "test@0")]
-    compare(scripts.by_epochs, *faults, way=partial(scripts.decorated, outside=scripts.Classifier))
 
 
 @processes
@@ -333,7 +324,7 @@ def test_a_subclass_trains_the_modules_and_callbacks_of_pytorch_lightning(alone,
 def test_a_checkpoint_stays_until_a_savepoint_that_does_not_name_it_is_committed(tmp_path):
     client, removed = SimpleNamespace(rank=1, tick=4, committed=lambda: 4, record=SimpleNamespace(name="job")), []
     trainer = Trainer(default_root_dir=tmp_path, logger=False)
-    running = SimpleNamespace(client=client, warn=pytest.fail, at_exit=[], trainings=["#1"])
+    running = SimpleNamespace(client=client, warn=pytest.fail, at_end=None, trainings=["#1"])
     outputs = Outputs(trainer, running, 0, None, fits=0, cuts=False)
     outputs._remove = removed.append
     for new, old in [("second", "first"), ("third", "second")]:
@@ -375,7 +366,6 @@ def test_an_argument_that_a_state_dict_holds_applies_unless_the_training_has_cha
 
 @pytest.mark.long_after_first
 @pytest.mark.slow
-@needs_elastic
 @pytest.mark.parametrize("requeues", [True, False])
 def test_slurms_warning_saves_and_requeues_unless_the_script_forbids_it(alone, monkeypatch, tmp_path, requeues):
     class Warned(L.Callback):
@@ -415,7 +405,6 @@ def edited_fit(_track, _fault, patience=9, deadline=99, fails_at=None, batch_siz
 
 @pytest.mark.long_after_first
 @pytest.mark.slow
-@needs_elastic
 @pytest.mark.parametrize(
     ("first", "second"),
     [
@@ -439,7 +428,6 @@ def test_a_second_launch_ends_as_if_the_edited_script_had_run_from_the_start(alo
 
 
 @pytest.mark.long
-@needs_elastic
 @pytest.mark.parametrize("interval", [None, timedelta(hours=1)], ids=["by epochs", "by time"])
 def test_a_new_launch_names_the_timer_of_a_model_checkpoint_only_if_it_saves_by_time(alone, tmp_path, caplog, interval):
     def script(_track, _fault, epochs):
@@ -545,7 +533,6 @@ def gives_positional_arguments(kind):
     return trainer.global_step
 
 
-@needs_elastic
 @pytest.mark.long
 @pytest.mark.parametrize(
     "script",
@@ -563,7 +550,6 @@ def test_a_script_that_runs_with_the_stock_trainer_runs_beside_the_patches(alone
     assert disturbed(lambda *_: script(Trainer), max_attempts=1) == wanted
 
 
-@needs_elastic
 @pytest.mark.long
 def test_the_protected_stock_trainer_takes_positional_arguments_and_lightnings_variables(alone, monkeypatch):
     def script(*_):

@@ -13,13 +13,8 @@ import coxless
 from coxless_traces.testkit import CrewFailed, kill_at, reached
 from tests.impl.savepoints.rank.tracked.kit import network, outcome, samples, seed, untracked, update
 from tests.impl.savepoints.trainers.programs import ddp
-from tests.project.tiers.older_torch.marks import needs_elastic
 
-pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("loopback"), needs_elastic]
-
-
-def elastic(script, *arguments):
-    return coxless.elastic(max_attempts=2)(script)(*arguments)
+pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("loopback")]
 
 
 @pytest.mark.long
@@ -29,7 +24,7 @@ def test_kills_in_an_evaluation_and_within_a_save_leave_the_same_scores_and_file
     assert (expected[0]["best"], expected[0]["epoch"], len(expected[0]["norms"])) == (90, 3, 12)
     places = [("step@1", 1), ("best@1", 0), ("trained@2", 1), ("evaluating@3", 0), ("final@0", 0)]
     kills = (kill_at(f"place.{place}", rank) for place, rank in places)
-    assert crew(3, partial(elastic, ddp.train, True), *kills, cwd=tmp_path).results == expected
+    assert crew(3, partial(ddp.train, True), *kills, cwd=tmp_path).results == expected
 
 
 def with_metrics(track):
@@ -63,7 +58,7 @@ def with_metrics(track):
 def test_each_ranks_metrics_outlive_it_and_an_accumulation_is_made_again_as_a_whole(crew, torchrun):
     faults = kill_at("place.batch@2", 1), kill_at("place.batch@13", 0)
     expected = torchrun(2, partial(with_metrics, untracked), preload=["lightning"]).results
-    assert crew(2, partial(elastic, with_metrics, coxless.track), *faults, preload=["lightning"]).results == expected
+    assert crew(2, partial(with_metrics, coxless.track), *faults, preload=["lightning"]).results == expected
 
 
 def with_a_later_group(track):
@@ -106,24 +101,36 @@ def without_dropout(track, most=6):
     return outcome(model)["weights"], made, dist.get_world_size()
 
 
+@pytest.fixture
+def fewer_ranks(crew, tmp_path, monkeypatch):
+    """A job fails for good, and goes on from its checkpoint with one rank less."""
+    monkeypatch.setenv("COXLESS_CHECKPOINT", str(tmp_path))
+
+    def run(ranks, script):
+        with pytest.raises(CrewFailed, match="no restart left"):
+            crew(ranks, script, kill_at("place.step@5", 0), restart=False)
+        return crew(ranks - 1, script, restart=False)
+
+    return run
+
+
 @pytest.mark.long
-def test_survivors_without_a_rank_make_the_same_updates(crew, torchrun):
+def test_fewer_ranks_make_the_same_updates(fewer_ranks, torchrun):
     weights, *_ = torchrun(3, partial(without_dropout, untracked)).results[0]
-    script = partial(elastic, without_dropout, coxless.track)
-    for result in crew(3, script, kill_at("place.step@5", 0), restart=False).results[1:]:
+    for result in fewer_ranks(3, partial(without_dropout, coxless.track)).results:
         torch.testing.assert_close(result, (weights, 16, 2), rtol=0, atol=1e-5)
 
 
 @pytest.mark.long
-def test_a_survivor_that_skips_all_its_larger_batches_does_not_end_well(crew):
+def test_a_rank_that_skips_all_its_larger_batches_does_not_end_well(fewer_ranks):
     with pytest.raises(CrewFailed, match=r"NoProgressError .* the loops have made no update"):
-        crew(2, partial(elastic, without_dropout, coxless.track, 3), kill_at("place.step@5", 1), restart=False)
+        fewer_ranks(2, partial(without_dropout, coxless.track, 3))
 
 
 @pytest.mark.long
-def test_no_kill_at_a_line_changes_the_result_or_the_last_checkpoint(differential):
-    assert len(differential(2, saving, points=4).tried) == 4
+def test_no_kill_at_a_line_changes_the_result(differential):
+    assert len(differential(2, tracked_without_dropout, points=4).tried) == 4
 
 
-def saving():
-    return coxless.elastic(checkpoint="saved", every=4)(without_dropout)(coxless.track)
+def tracked_without_dropout():
+    return without_dropout(coxless.track)

@@ -21,7 +21,7 @@ pytest.importorskip("peft", reason="peft is not installed")
 
 import transformers
 
-from coxless.integrations.transformers import Seq2SeqTrainer, Trainer, elastic
+from coxless.integrations.transformers import Seq2SeqTrainer, Trainer
 from coxless.savepoints.rank import session
 from coxless.savepoints.trainers.transformers.checkpoints import Rotation, last_whole
 from coxless.savepoints.trainers.transformers.requirements import check
@@ -29,7 +29,6 @@ from coxless_traces.testkit import CrewFailed, kill_at
 from tests.impl.savepoints.rank.tracked.kit import calm, disturbed
 from tests.impl.savepoints.trainers import finetuning as scripts
 from tests.impl.savepoints.trainers.finetuning import BEST, BY_EPOCHS, BY_STEPS, PRELOAD
-from tests.project.tiers.older_torch.marks import needs_elastic
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("loopback")]
 processes, long = pytest.mark.processes, pytest.mark.long
@@ -145,26 +144,12 @@ def test_callbacks_and_a_subclass_keep_their_state_and_write_weights_once(same_a
 
 @processes
 @long
-@needs_elastic
-def test_attributes_of_layers_the_config_and_sums_of_metrics_survive_in_objects_from_outside(same_as_unmodified):
+def test_attributes_of_layers_the_config_and_sums_of_metrics_survive(same_as_unmodified):
     options = {"callbacks": [scripts.Schedule], "lora": True, "eval_strategy": "epoch", "per_device_eval_batch_size": 2}
     options |= {"batch_eval_metrics": True, "prepare": scripts.with_summing_metrics, "neftune_noise_alpha": 5.0}
     kills = kill_at("place.summed@4", rank=1), *before_updates(4)
-    result = same_as_unmodified(options, *kills, decorated=True, outside=True).results[0]
+    result = same_as_unmodified(options, *kills).results[0]
     assert ([line["eval_rows"] for line in result["log"] if "eval_rows" in line], result["config"]) == ([6] * 3, 0.25)
-
-
-@processes
-@long
-@needs_elastic
-@pytest.mark.parametrize("outside", [False, True])
-def test_an_evaluation_before_train_sees_the_first_weights_in_each_call_of_a_function(crew, tmp_path, outside):
-    script = partial(scripts.ported, decorated=True, outside=outside, before=True, max_steps=3)
-    ended = crew(2, script, *before_updates(2), preload=PRELOAD, cwd=tmp_path)
-    survivor, restarted = ended.results[1], ended.results[0]
-    assert survivor["before"] == restarted["before"]
-    assert ended.output[1].count("a process begins") == 1 + outside
-    torch.testing.assert_close(survivor["weights"], restarted["weights"], rtol=0, atol=0)
 
 
 @processes
@@ -323,23 +308,21 @@ def trainer(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("OMP_NUM_THREADS", "1")  # else accelerate changes the number of threads, and so the rounding
 
-    def make(kind=Trainer, args=None):
-        args = args or transformers.TrainingArguments("out", **scripts.ARGUMENTS | {"max_steps": 2})
+    def make(kind=Trainer):
+        args = transformers.TrainingArguments("out", **scripts.ARGUMENTS | {"max_steps": 2})
         return kind(scripts.tiny_gpt2(), args, train_dataset=scripts.rows(8, 1))
 
     return make
 
 
 @pytest.mark.long
-@needs_elastic
-def test_a_subclass_of_the_original_may_come_before_or_after_and_the_arguments_from_outside(trainer):
+def test_a_subclass_of_the_original_may_come_before_or_after(trainer):
     class Theirs(transformers.Trainer):
         def compute_loss(self, *given, **named):
             return 0 * super().compute_loss(*given, **named)
 
-    args = trainer().args
     for bases in ((Trainer, Theirs), (Theirs, Trainer)):
-        assert elastic(lambda kind: trainer(kind, args).train().training_loss)(type("Mine", bases, {})) == 0
+        assert disturbed(lambda *given: trainer(given[2]).train().training_loss, type("Mine", bases, {})) == 0
 
 
 @pytest.mark.long
@@ -355,14 +338,6 @@ def test_without_a_launcher_the_seq2seq_trainer_trains_and_generates_as_the_orig
         return made.train().training_loss, made.predict(scripts.rows(2, 2)).predictions.tolist()
 
     assert train(Seq2SeqTrainer) == train(transformers.Seq2SeqTrainer)
-
-
-@needs_elastic
-def test_a_trainer_is_not_used_after_its_elastic_function(trainer):
-    returned = elastic(trainer)()
-    for method in (returned.train, returned.evaluate, returned.save_model):
-        with pytest.raises(RuntimeError, match="call it inside of that function"):
-            method()
 
 
 @pytest.mark.parametrize(
@@ -399,7 +374,6 @@ def edited_training(_track, _fault, kind=Trainer, stops_at=None, fails_at=None, 
 
 
 @pytest.mark.long
-@needs_elastic
 @pytest.mark.parametrize(
     ("first", "second"),
     [
@@ -522,7 +496,6 @@ def loads_its_best_model_as_sentence_transformers_does(kind, fault, steps=3):
     return trainer.state.global_step, trainer.state.best_global_step, trainer.model.weight.item()
 
 
-@needs_elastic
 @long
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(
@@ -557,7 +530,6 @@ class StatefulBatches(Batches):
     state_dict = load_state_dict = dict
 
 
-@needs_elastic
 @long
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("container", [list, tuple, deque, Batches, StatefulBatches])
@@ -579,7 +551,6 @@ def test_batches_that_come_from_no_dataloader_train_as_with_the_stock_trainer(tm
     assert "begins anew" not in caplog.text, "the second training keeps its savepoints"
 
 
-@needs_elastic
 @long
 @pytest.mark.filterwarnings("ignore")
 def test_a_finished_training_goes_on_with_a_subclass_that_loads_checkpoints_by_their_path_alone(tmp_path, monkeypatch):

@@ -6,10 +6,8 @@ import sys
 from pathlib import Path
 
 import pytest
-import torch
 from torch.distributed import TCPStore
 
-import coxless
 from coxless.errors import UnfitStoreError
 from coxless.stores.connect import refuse_unfit
 from coxless.stores.listening import bind, listen
@@ -28,14 +26,6 @@ def test_the_demo_keeps_its_promises_on_an_older_torch() -> None:
     )
     assert run.returncode == 0, run.stdout + run.stderr
     assert "The stores have no barrier command." in run.stderr
-
-
-def test_an_elastic_function_is_refused_before_it_joins(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(torch.distributed.distributed_c10d, "_register_pg_in_world", raising=False)
-    monkeypatch.setattr("coxless.savepoints.decorator.elastic._call", lambda *_: pytest.fail("it is about to join"))
-    with pytest.raises(RuntimeError, match=r"install torch 2\.16.*or leave out the decorator") as refusal:
-        coxless.elastic(print)()
-    assert f"torch {torch.__version__} does not have" in str(refusal.value)
 
 
 @pytest.mark.slow

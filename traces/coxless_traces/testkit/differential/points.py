@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from coxless.runtime import fault_injection
 
-_NAME = re.compile(r"rank([0-9]+):(?:(.+:[0-9]+|collective(?:\.\w+)?)#([1-9][0-9]*)|(\w+)@([0-9]+))")
+_NAME = re.compile(r"rank([0-9]+):(?:(.+:[0-9]+)#([1-9][0-9]*)|(\w+)@([0-9]+))")
 _CERTAIN_STEPS = ("take_incarnation", "sign", "arrive")
 """Every rank takes these steps of the protocol. Whether it takes another depends on who is faster."""
 
@@ -22,9 +22,9 @@ class Point(NamedTuple):
 
     rank: int
     site: str
-    """A line as `file:number`, a collective as `collective.allreduce`, an event, or a step of the protocol."""
+    """A line as `file:number`, an event, or a step of the protocol."""
     number: int
-    """Of a line or a collective: which execution, from 1. Otherwise the iteration."""
+    """Of a line: which execution, from 1. Otherwise the iteration."""
 
     def __str__(self) -> str:
         return f"rank{self.rank}:{self.in_rank}"
@@ -32,12 +32,7 @@ class Point(NamedTuple):
     @property
     def in_rank(self) -> str:
         """Its name without the rank."""
-        return f"{self.site}{'#' if self.line or self.is_collective else '@'}{self.number}"
-
-    @property
-    def is_collective(self) -> bool:
-        """Whether it is before a collective of an elastic function."""
-        return self.line is None and self.site.partition(".")[0] == fault_injection.COLLECTIVE
+        return f"{self.site}{'#' if self.line else '@'}{self.number}"
 
     @property
     def line(self) -> int | None:

@@ -12,13 +12,12 @@ from typing import Any, NamedTuple
 
 import torch
 
-from coxless.errors import CollectiveError
 from coxless.runtime import fault_injection
 from coxless.runtime.crew import Crew
 from coxless.savepoints.rank.client.client import Client
 from coxless_traces.testkit.differential.points import Point, parse
 
-KINDS = ("kill", "error", "sigterm", "kill_all", "fail")
+KINDS = ("kill", "error", "sigterm", "kill_all")
 
 
 class InjectedError(RuntimeError):
@@ -36,8 +35,8 @@ class Trial(NamedTuple):
 
     @property
     def is_possible(self) -> bool:
-        """An exception needs a line, and a failure a collective."""
-        return {"error": self.point.line is not None, "fail": self.point.is_collective}.get(self.kind, True)
+        """An exception needs a line."""
+        return self.kind != "error" or self.point.line is not None
 
 
 def passed(folder: Path, rank: int) -> list[Point]:
@@ -89,8 +88,6 @@ def _strike(trial: Trial, folder: Path) -> None:
     (folder / "struck").touch()
     if trial.kind == "error":
         raise InjectedError(f"the test raises this at {trial.point}")
-    if trial.kind == "fail":
-        raise CollectiveError(f"the test fails {trial.point}")
     # For "kill_all" it stands still until the test has killed them all.
     os.kill(os.getpid(), {"kill": signal.SIGKILL, "sigterm": signal.SIGTERM, "kill_all": signal.SIGSTOP}[trial.kind])
 
@@ -116,8 +113,7 @@ def _watch_lines(file: str, at: Callable[[str, int], None]) -> None:
 
 
 def _watch_library(at: Callable[[str, int], None]) -> None:
-    """Call `at` at each step of the protocol and each event, with its iteration, and at each collective."""
-    collectives: Counter[str] = Counter()
+    """Call `at` at each step of the protocol and each event, with its iteration."""
 
     def step(state: Any, operation: Any, reply: object) -> None:
         if operation.step in fault_injection.STEPS:
@@ -126,9 +122,6 @@ def _watch_library(at: Callable[[str, int], None]) -> None:
     def event(name: str, iteration: Any, details: Any) -> None:
         if name in fault_injection.EVENTS:
             at(name, iteration.number)
-        elif name == fault_injection.COLLECTIVE:
-            collectives[details["name"]] += 1
-            at(f"{name}.{details['name']}", collectives[details["name"]])
 
     _add_observer("observers_of_crew", step)
     fault_injection.watching.append(event)

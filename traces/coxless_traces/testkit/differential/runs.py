@@ -65,7 +65,7 @@ def run_differential(
             middle, and the last. A number: so many of these, spread over the lines. "all": every time. Or a list of
             names, as a failure prints them.
         kinds: The faults, of which each is tried at each point: "kill", "sigterm", "error" (an exception; at lines
-            only), "fail" (at the collectives of an elastic function only), and "kill_all" (the job needs a checkpoint).
+            only), and "kill_all" (the job needs a checkpoint).
         shard: `(i, n)` makes only the i-th of n parts of the runs, from 0.
         seed: The random seed for choosing the points.
         ignore: Glob patterns of files and folders that are not compared.
@@ -164,8 +164,7 @@ def _trials(points: Sequence[Point], kinds: Sequence[str], file: Path) -> list[T
     # By kind first: otherwise each of n shards would get only one of n kinds.
     trials = [trial for kind in kinds for point in points if (trial := Trial(point, kind)).is_possible]
     if not trials:
-        where = "lines" if kinds[0] == "error" else "collectives"
-        raise ValueError(f"the fault {kinds[0]!r} strikes only at {where}, and {points[0]} is none")
+        raise ValueError(f"the fault {kinds[0]!r} strikes only at lines, and {points[0]} is none")
     return trials
 
 

@@ -5,7 +5,7 @@ import sys
 import sysconfig
 import traceback
 from collections.abc import Collection, Mapping
-from itertools import dropwhile, takewhile
+from itertools import dropwhile
 from types import FrameType, TracebackType
 from typing import Any, NamedTuple
 
@@ -50,7 +50,6 @@ _DATA = frozenset(
     | {"torch.distributed.algorithms.model_averaging", "graphlib", "xml.etree.ElementTree", "email.message"}
 )
 """The parts of `_MACHINERY` whose objects hold a script's state."""
-_OF_THE_DECORATOR = "coxless.savepoints.decorator."
 _INSTALLED = (sysconfig.get_path("stdlib"), "<frozen")
 
 WRAPPERS = frozenset({"torch.nn.parallel", "torch.distributed", "torch._dynamo", "torch.jit", "torch.fx"})
@@ -121,10 +120,9 @@ def is_installed(namespace: Mapping[str, Any]) -> bool:
 
 
 def script_frames() -> list[FrameType]:
-    """The script's functions that are running, from the innermost; within the elastic function if there is one."""
+    """The script's functions that are running, from the innermost."""
     callers = dropwhile(lambda each: package_of(each.f_globals) == "coxless", stack())
-    within = takewhile(lambda each: not str(each.f_globals.get("__name__")).startswith(_OF_THE_DECORATOR), callers)
-    found = [each for each in within if is_script(each.f_globals, "__main__")]
+    found = [each for each in callers if is_script(each.f_globals, "__main__")]
     # Beyond its top level lies only what has started it, such as a profiler.
     is_top = [each.f_code.co_name == "<module>" and each.f_globals.get("__name__") == "__main__" for each in found]
     return found[: is_top.index(True) + 1] if any(is_top) else found

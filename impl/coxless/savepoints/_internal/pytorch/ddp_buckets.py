@@ -1,4 +1,4 @@
-"""Lets a `DistributedDataParallel` of a new entry go on where that of the last entry was.
+"""Lets a `DistributedDataParallel` go on after a restart where that of the savepoint was.
 
 DDP sums its first gradients in one layout of buckets, and then rebuilds them in the order in which the gradients
 came. With three ranks or more the layout decides the order of summation. So a new DDP would round otherwise than the
@@ -45,7 +45,7 @@ class _Record(NamedTuple):
     """What a DDP has learned."""
 
     shapes: int
-    """A checksum of the shapes of the parameters, by which the next entry knows the DDP."""
+    """A checksum of the shapes of the parameters, by which a restart knows the DDP."""
     layout: str = ""
     """That of the next backward pass, as in `3,2;1,0`; empty if it is still the first one."""
     has_traced: bool = False
@@ -69,7 +69,7 @@ class Buckets:
     def state_dict(self) -> dict[str, Any]:
         """A small tree of the present moment, so take it at the savepoint. It makes no collective.
 
-        Each rank needs one in the next entry. Rank 0 should get its own; for the others, that of any rank will do.
+        Each rank needs one after a restart. Rank 0 should get its own; for the others, that of any rank will do.
         """
         self._earlier = []  # the script is past the savepoint, so any further DDP is new
         return {"ddp": [list(each.record()) for each in self._followed]}
@@ -81,7 +81,7 @@ class Buckets:
             each.restore()
 
     def follow(self, existing: Sequence[DistributedDataParallel]) -> None:
-        """Follow these, which have made no backward pass, and all later ones until `close`.
+        """Follow these, which have made no backward pass, and all later ones until `stop`.
 
         After a resume it is a collective. Raises RuntimeError if this torch lacks a private function.
         """
@@ -108,12 +108,6 @@ class Buckets:
         self._installed.close()
         for each in self._followed:
             each.stop()
-
-    def close(self) -> None:
-        """Have the DDP instances let go of their parameters, which a later call of the function may train."""
-        self.stop()
-        for each in self._followed:
-            each.detach()
 
     def _registered(self, parent: nn.Module, name: str, child: nn.Module) -> None:
         if isinstance(parent, DistributedDataParallel) and name == "module" and not hasattr(parent, "reducer"):
@@ -144,7 +138,7 @@ class Buckets:
 
 
 class _Followed:
-    """One DDP of the entry. It keeps neither that nor its parameters alive."""
+    """One DDP of the training. It keeps neither that nor its parameters alive."""
 
     def __init__(
         self, ddp: DistributedDataParallel, parameters: list[Tensor], sparse: list[bool], at: _Record, resumes: bool
@@ -194,19 +188,6 @@ class _Followed:
     def stop(self) -> None:
         self._stop_watching()
         self._views = {}
-
-    def detach(self) -> None:
-        """Its hooks must not fire in a later entry, which may train the same parameters."""
-        if (ddp := self._ddp()) is None:
-            return
-        ddp.reducer._remove_autograd_hooks()
-        ddp.register_forward_pre_hook(_refuse)
-        for hook in getattr(ddp, "_accum_grad_hooks", ()):
-            hook.remove()
-        for parameter in ddp.module.parameters():  # `delay_all_reduce_named_params` keeps no handle of its hook
-            for key, hook in list((parameter._backward_hooks or {}).items()):
-                if getattr(hook, "__self__", None) is ddp:
-                    del parameter._backward_hooks[key]
 
     def _came(self, index: int, *gradients: object) -> None:
         self._order.pop(index, None)
@@ -277,18 +258,10 @@ class _Dictating(dist.ProcessGroup):  # type: ignore[misc]
         return self._group.broadcast(tensors, options)
 
 
-def _refuse(ddp: nn.Module, arguments: object) -> None:
-    if dist.is_initialized() and torch.is_grad_enabled():
-        raise RuntimeError(
-            "this DistributedDataParallel is from an earlier call of the elastic function, and its process group is "
-            "closed: wrap the model anew in each call. The model itself may live outside"
-        )
-
-
 def _check_torch() -> None:
     if missing := [name for owner, names in _PRIVATE.items() for name in names if not hasattr(owner, name)]:
         raise RuntimeError(
-            f"the DistributedDataParallel of torch {torch.__version__} has no {missing[0]}, which coxless.elastic "
+            f"the DistributedDataParallel of torch {torch.__version__} has no {missing[0]}, which coxless "
             f"needs: install torch {TESTED}, with which it is tested"
         )
 

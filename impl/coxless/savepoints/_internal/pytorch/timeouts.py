@@ -23,12 +23,8 @@ class Timeouts:
         self._seen: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()
         self._longest: timedelta | None = None
 
-    def apply(self) -> tuple[float, bool] | None:
-        """Look at the groups that are new.
-
-        Returns:
-            The longest timeout (s), and whether torch enforces it; None if there is nothing new to tell.
-        """
+    def apply(self) -> float | None:
+        """Set the timeouts of the new groups. Returns the longest (s), or None if there is nothing new to tell."""
         if self._wanted is None:
             return None
         new = {each: max(_timeouts(each), default=None) for each in _groups() if each not in self._seen}
@@ -37,11 +33,9 @@ class Timeouts:
         self._seen.update(new)
         chosen = {group: own for group, own in new.items() if own is not None and own not in _DEFAULTS}
         self._longest = max([self._longest or self._wanted, *chosen.values()])
-        # An older torch takes a new timeout for Gloo, and goes on with the old one.
-        can_set = hasattr(dist.ProcessGroup, "set_timeout")
-        for group in new if can_set else ():
+        for group in new:
             group.set_timeout(max(chosen[group], self._wanted) if group in chosen else self._longest)
-        return self._longest.total_seconds(), can_set or not self._seen
+        return self._longest.total_seconds()
 
 
 def _groups() -> list[dist.ProcessGroup]:

@@ -44,19 +44,13 @@ class Deletion(NamedTuple):
     """The last tick at which the script did not find the file, or -1. A stop file must not come earlier again."""
 
 
-_of_process: list[Deletion] = []
-"""The journal of an elastic function without `coxless run`."""
-
-
 class Journal:
     """The latest deletions of one rank in one launch."""
 
     def __init__(self, rank: int, *, restarted: bool) -> None:
         beside = path_variable(MEMBER_FILE, os.environ)  # the launcher removes that folder at its end
         self._file = Path(beside).with_name(f"rank{rank}.deletions") if beside else None
-        if not restarted:
-            _of_process.clear()
-        self.entries = [] if self._file else _of_process
+        self.entries: list[Deletion] = []
         with suppress(OSError):
             for line in self._file.read_text().splitlines() if self._file and restarted else ():
                 with suppress(ValueError):  # a full disk has cut it

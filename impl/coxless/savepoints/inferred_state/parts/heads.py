@@ -208,10 +208,6 @@ class Heads(Part, HeadEdits):
         ]
         if saved:
             self._hooked |= {path: each for path, each in saved["hooked"].items() if path not in resume.amendments}
-        self.rewind()
-
-    def rewind(self) -> None:
-        """Let go of the savepoint."""
         self._watching.close()
         self._resume, self._opening, self._edits = None, None, {}
 

@@ -19,19 +19,12 @@ from coxless.savepoints.rank.state.tensors import Tensors
 class VariablesPart(Part):
     """The variables and attributes. The loops put them into the savepoint, together with their position."""
 
-    def __init__(self, *, reenters: bool) -> None:
-        """reenters: after a fault this process calls the training's function again."""
-        self._reenters = reenters
+    def __init__(self) -> None:
         self._copied: list[Carrier] = []
-        self.stale: list[Callable[[], object]] = []
-        """Weak references to the objects that the loops cannot put back."""
 
     def begin_loop(self, loop: LoopStart, resume: Resume | None) -> None:
-        """Note what may outlive an elastic function. Copy the numbers that it or a resume may have to put back."""
-        self.stale += carrier_of(loop.variables).stale * (not loop.depth)
-        if self._reenters and not loop.depth:
-            carrier_of(loop.variables).baseline.keep_copies(on_host=False)
-        elif resume is not None:
+        """Copy the numbers that a resume may have to put back."""
+        if resume is not None:
             carrier_of(loop.variables).baseline.keep_copies()
             self._copied.append(carrier_of(loop.variables))
 
@@ -60,7 +53,6 @@ class InPlacePart(Part):
         self._warn, self._tells_costs = warn, not client.rank
         self._in_place = InPlace(self._tracked_tensors, uncarried)
         self._lists_by_rank: dict[tuple[int, str], list[str]] = {}
-        self.stale = self._in_place.stale
 
     def _tracked_tensors(self) -> list[Tensor]:
         found: list[Tensor] = []

@@ -4,7 +4,7 @@ frame_variables.py  reads and writes the variables of a frame, and places.py nam
 flow.py             the control flow graph of a code object, and liveness.py which variables it can still read
 callers.py          how the script drives an iterator, and counting.py the `enumerate` around it
 sites.py            tells apart several trainings in one script
-constants.py, lengths.py, inputs.py   what the set-up has computed, and what it reads from outside
+constants.py, lengths.py              what the set-up has computed
 restored.py         which attributes a `load_state_dict` restores
 timers.py           which variables hold the time
 """

@@ -93,7 +93,7 @@ def _derived(frame: FrameType, loaders: set[int]) -> Iterator[_Number]:
     return ((prefix + name, value_of(node), functools.partial(assign, node)) for name, node in derived.items())
 
 
-@functools.lru_cache(maxsize=32)  # each entry of an elastic function has the same callers
+@functools.lru_cache(maxsize=32)  # each training of a script has the same callers
 def _parsed(source: str) -> tuple[ast.Assign | ast.AnnAssign | ast.AugAssign, ...]:
     """The assignments of a file."""
     try:

@@ -36,16 +36,16 @@ class InferredSite(Site):
     """A site that is known by the script's loops and calls."""
 
     @classmethod
-    def here(cls, function: int = 0, number: int = 0) -> Self:
+    def here(cls, number: int) -> Self:
         """That of the caller."""
         label = _label(loop_targets())
         calls = [(each.f_code.co_qualname, _calls(each.f_code).get(_index(each), "")) for each in script_frames()]
-        return cls(label, calls[::-1], function, number)
+        return cls(label, calls[::-1], 0, number)
 
     def is_at(self, address: str) -> bool:
         """Whether a savepoint's training is this one. Call it from where this was made."""
         saved = self.at(address)
-        if saved.function != self.function or not self._has_calls_of(saved):
+        if not self._has_calls_of(saved):
             return False
         if saved.label != self.label:
             if saved.label not in _legacy_labels(saved):

@@ -46,7 +46,3 @@ class Attributes(CarriedVariables):
         """Makes the changes of a tree in place, and takes back all others."""
         self.carrier.load(tree, reuse=True, exactly=True)
         self.carrier.uncarried.tell()
-
-    def rewind(self) -> None:
-        """Puts back what the objects held, but for tensors and arrays above 1 MiB and bulk data. It ends the watch."""
-        self.carrier.rewind()

@@ -1,6 +1,6 @@
 """The objects that a loop could reach when it began.
 
-Each has a path, which names its counterpart when the function is entered again. So a change is restored in place, and
+Each has a path, which names its counterpart after a restart. So a change is restored in place, and
 only what changed is restored.
 """
 
@@ -82,7 +82,7 @@ class Baseline:
         objects: All that were reached, by path.
         bulk: The `contents` of the containers whose items have no paths and no copies, by path.
         unordered: The same for sets, whose items have no place that another process could find.
-        outliving: The ids of those that may have been made before the function was entered.
+        outliving: The ids of those that the roots, the globals or the arguments reach, and not only local variables.
     """
 
     def __init__(self, home: str, left_alone: Iterable[object]) -> None:
@@ -170,10 +170,10 @@ class Baseline:
         for path, value, outlives in deferred:
             self.add(path, value, outlives=outlives)
 
-    def keep_copies(self, *, on_host: bool = True) -> None:
+    def keep_copies(self) -> None:
         """Copies the arrays and the small tensors, so that they can be rewound too. Call it before any changes."""
         for each in self.watched.values():
-            each.keep_copy(on_host=on_host)
+            each.keep_copy()
 
     def drop_copies(self) -> None:
         """Undoes `keep_copies`."""
@@ -224,7 +224,7 @@ class Baseline:
         return watched and self._changed.setdefault(id(value), watched)
 
     def to_rewind(self) -> list[Watched]:
-        """The objects that have changed, and that another entry may meet again."""
+        """The `outliving` objects that may have changed."""
         watched = self.watched.values()
         return [each for each in watched if each.outlives and each.may_have_changed() and self._is_ours(each)]
 

@@ -105,7 +105,7 @@ class Carried(CarriedVariables):
         return self._last
 
     def load_state_dict(self, tree: Mapping[str, Any], *, only_carried: bool = False) -> None:
-        """Writes what `state_dict()` returned in an earlier entry into the frame, and into the objects that it reaches.
+        """Writes what `state_dict()` returned in an earlier start into the frame, and into the objects that it reaches.
 
         only_carried: for a tree from the middle of the loop's body, leave the variables that are made anew in each
         iteration. They may follow from the number of ranks.
@@ -139,17 +139,9 @@ class Carried(CarriedVariables):
         self.carrier.uncarried.tell()
 
     def close(self) -> None:
-        """Lets go of the loop's objects, except for what `rewind()` needs."""
+        """Lets go of the loop's objects."""
         self.carrier.close()
         self._scopes = []
-
-    def rewind(self) -> None:
-        """Closes, and puts back what the loop changed in globals, closures and arguments.
-
-        These outlive an entry. Without this, a survivor would keep what it did after the last savepoint.
-        """
-        self.close()
-        self.carrier.rewind()
 
     def _begin(self, frame: FrameType, prefix: str) -> _Scope:
         code, baseline = frame.f_code, self.carrier.baseline

@@ -1,23 +1,19 @@
-"""Saves, restores and undoes the changes of the objects in a baseline. `Carried` and `Attributes` fill that."""
+"""Saves and restores the changes of the objects in a baseline. `Carried` and `Attributes` fill that."""
 
 from collections.abc import Callable, Iterable, Mapping
-from contextvars import ContextVar
-from functools import partial
 from itertools import chain, islice
 from typing import Any, override
 
 from torch import Tensor, nn
 
-from coxless._internal.garbage import Reference
 from coxless._internal.pytorch.dtensors import local
-from coxless.savepoints._internal.introspection.kinds import NotCarriedError, fields
+from coxless.savepoints._internal.introspection.kinds import NotCarriedError
 from coxless.savepoints.inferred_state.variables.baseline import Baseline
 from coxless.savepoints.inferred_state.variables.changes import apply, change_of, declared, undeclared, undo
 from coxless.savepoints.inferred_state.variables.decoding import Decoder
 from coxless.savepoints.inferred_state.variables.encoding import Encoder
 from coxless.savepoints.inferred_state.variables.in_place import InPlace, shows_position
 from coxless.savepoints.inferred_state.variables.uncarried import Uncarried, has_position
-from coxless.savepoints.inferred_state.variables.watched import Watched
 from coxless.savepoints.rank.extensions.variables import Variables
 
 _IN_PLACE, _DECLARED = "in place", "declared"
@@ -40,13 +36,10 @@ class Carrier:
         self.baseline.defer_insides()
         self.objects: Mapping[str, Any] = {}
         """What the roots reach outside of modules, loaders and the objects of libraries, by path."""
-        self.stale: list[Callable[[], object]] = []
-        """Each gives an object that may outlive the function and that `rewind` cannot put back, or else None."""
         self.restored: Mapping[int, Any] = {}
         """From a `load` to the next `tree`: the objects that it has made, by their saved ids."""
         self._encoder = Encoder(self.baseline, self.uncarried.resumes)
         self._in_place: InPlace | None = None
-        self._undo: list[Watched] = []
 
     def complete(self, roots: Mapping[str, object], *, alone: bool, lasting: bool = False) -> None:
         """Adds the last roots. alone, lasting: as for `Attributes`."""
@@ -60,8 +53,6 @@ class Carrier:
         for path, value in islice(baseline.objects.items(), len(self.objects), None):
             if not shows_position(value):
                 self.note_position(path, value)
-        unset = [each for each in baseline.objects.values() if type(each) is ContextVar and not fields(each)]
-        self.stale += [partial(_if_set, each) for each in unset if id(each) in baseline.outliving]
         if alone or lasting:
             baseline.keep_copies()
         if alone:
@@ -76,8 +67,6 @@ class Carrier:
         """Names the value if it is an iterator that does not resume."""
         if has_position(value) and id(value) not in self.baseline.left_alone and not self.uncarried.resumes(value):
             self.uncarried.add(path, "", value)
-            if id(value) in self.baseline.outliving and not shows_position(value):
-                self.stale.append(Reference(value).get)
 
     def encoded(self, value: Any) -> Any:
         """The tree of a value, whose parts the next `tree` has. Raises NotCarriedError."""
@@ -136,16 +125,9 @@ class Carrier:
         return decoder
 
     def close(self) -> None:
-        """Lets go of the objects, except for what `rewind` needs."""
-        self._undo += self.baseline.to_rewind()
+        """Lets go of the objects."""
         self.baseline, self.objects, self.restored, self._in_place = Baseline("", ()), {}, {}, None
         self._encoder = Encoder(self.baseline, self.uncarried.resumes)
-
-    def rewind(self) -> None:
-        """Closes, and puts back what has changed in the objects that may outlive the function."""
-        self.close()
-        while self._undo:
-            self._undo.pop().rewind()
 
 
 class CarriedVariables(Variables):
@@ -174,11 +156,6 @@ def carrier_of(variables: Variables) -> Carrier:
     """Return the carrier of a loop that the inference watches."""
     assert isinstance(variables, CarriedVariables)
     return variables.carrier
-
-
-def _if_set(variable: ContextVar[Any]) -> object:
-    """Only the token of its first `set` could take that back."""
-    return variable if fields(variable) else None
 
 
 def is_complete(tree: Mapping[str, Any]) -> bool:

@@ -9,7 +9,6 @@ import io
 import itertools
 import sys
 import weakref
-from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from operator import attrgetter
@@ -44,45 +43,34 @@ _GONE = "changed in place before the fault, and not there this time"
 _TOO_LARGE = f"a writable mapping of a file above {checksums.MAPPED_BYTES >> 30} GiB: open it read-only"
 
 
-class _Seen(Reference, ABC):
-    def __init__(self, value: Any, *, outlives: bool) -> None:
+class _Seen(Reference):
+    def __init__(self, value: Any) -> None:
         super().__init__(value)
-        self.outlives, self.identity = outlives, id(value)
-
-    @abstractmethod
-    def differs(self, value: Any) -> bool:
-        """Whether it is not as it was, or does not show that."""
+        self.identity = id(value)
 
 
 class _Numbers(_Seen):
-    def __init__(self, value: Any, tensor: Tensor, *, outlives: bool) -> None:
-        super().__init__(value, outlives=outlives)
+    def __init__(self, value: Any, tensor: Tensor) -> None:
+        super().__init__(value)
         self.first, self._version = checksums.of_tensor(tensor), version_of(tensor)
         self.changed = False
-        self.had_gradient = self._began_with_gradient = _gradient_of(value) is not None
+        self.had_gradient = _gradient_of(value) is not None
 
     def has_changed(self, tensor: Tensor) -> bool:
         """Whether it has at any time: the head of an iteration may write it again before a resume."""
         self.changed = self.changed or version_of(tensor) != self._version or checksums.of_tensor(tensor) != self.first
         return self.changed
 
-    def differs(self, value: Any) -> bool:
-        now = None if (tensor := _as_tensor(value)) is None else checksums.of_tensor(tensor)
-        return now is None or now != self.first or (_gradient_of(value) is not None and not self._began_with_gradient)
-
 
 class _Items(_Seen):
-    def __init__(self, container: Any, items: list[Any], known: Baseline, graph: Graph, *, outlives: bool) -> None:
-        super().__init__(container, outlives=outlives)
+    def __init__(self, container: Any, items: list[Any], known: Baseline, graph: Graph) -> None:
+        super().__init__(container)
         self.items, self.known, self.graph, self.changed = items, known, graph, set[int]()
-
-    def differs(self, value: Any) -> bool:
-        return bool(self.graph.changed(object()))
 
 
 class _Native(_Seen):
-    def __init__(self, value: Any, *, outlives: bool) -> None:
-        super().__init__(value, outlives=outlives)
+    def __init__(self, value: Any) -> None:
+        super().__init__(value)
         self.first = checksums.of_native(value)
 
     def differs(self, value: Any) -> bool:
@@ -110,17 +98,17 @@ class InPlace:
         known = {each.identity: each for each in self._seen.values()}
         others: set[int] | None = None
         for identity, path in baseline.paths.items():
-            value, outlives = baseline.objects[path], not depth and identity in baseline.outliving
+            value = baseline.objects[path]
             if identity in known or identity in baseline.left_alone:
                 continue
             if (tensor := _as_tensor(value, baseline)) is not None:
                 others = set(map(storage_of, self._saved_otherwise())) if others is None else others
                 if storage_of(tensor) not in others:
                     with self.costs.of_first_look(path):
-                        self._seen[depth, name, path] = _Numbers(value, tensor, outlives=outlives)
+                        self._seen[depth, name, path] = _Numbers(value, tensor)
             elif _is_native(value, baseline) and not self._uncarried.resumes(value):
                 with self.costs.of_first_look(path):
-                    self._seen[depth, name, path] = _Native(value, outlives=outlives)
+                    self._seen[depth, name, path] = _Native(value)
         self._watch_items(depth, name, baseline)
 
     def _watch_items(self, depth: int, name: str, baseline: Baseline) -> None:
@@ -139,11 +127,10 @@ class InPlace:
         known, graphs = Known(around.paths), [each.graph for each in ordered]
         for path, items in unseen.items():
             container, graphs = baseline.objects[path], heapq.nlargest(_SHARED, graphs, attrgetter("size"))
-            outlives = not depth and id(container) in baseline.outliving
             with self.costs.of_first_look(path):
                 graphs.append(graph := (Graph if memory.IS_READABLE else PlainGraph)(items, known, graphs))
             self._keys[graph] = depth, name, path
-            self._seen[depth, name, path] = _Items(container, items, around, graph, outlives=outlives)
+            self._seen[depth, name, path] = _Items(container, items, around, graph)
 
     def _alive(self, loops: int) -> Iterator[tuple[Key, _Seen, Any]]:
         for key, each in list(self._seen.items()):
@@ -254,10 +241,6 @@ class InPlace:
         for number, tree in trees.items():
             if not _is_filled(each.items[number], decoder.value(tree, each.items[number])):
                 raise NotCarriedError(f"its item {number} is of another type or shape this time")
-
-    def stale(self) -> list[Callable[[], object]]:
-        """What may outlive the function and differs from what it was, or does not show that: as weak references."""
-        return [each.get for _, each, value in self._alive(1) if each.outlives and each.differs(value)]
 
 
 def _as_tensor(value: Any, baseline: Baseline | None = None) -> Tensor | None:

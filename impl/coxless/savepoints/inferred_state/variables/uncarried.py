@@ -59,7 +59,7 @@ class Uncarried:
         """The saved variables and attributes that the script no longer has, with their trees."""
 
     def resumes(self, value: Any) -> bool:
-        """Whether it is an iterator whose position another entry finds again."""
+        """Whether it is an iterator whose position a restart finds again."""
         return has_position(value) and resumes(value, self._tracked)
 
     def add(self, path: str, reason: object, value: Any = None) -> None:
@@ -90,7 +90,7 @@ def describe(iterator: Any) -> str:
 
 
 def resumes(iterator: Any, tracked: Collection[int]) -> bool:
-    """Whether another entry finds the position again: it is the end of a file, or that of a tracked loader.
+    """Whether a restart finds the position again: it is the end of a file, or that of a tracked loader.
 
     tracked: the `id` of each object that resumes by itself.
     """

@@ -33,8 +33,8 @@ class Watched:
     """An object whose changes are carried.
 
     Attributes:
-        path: Such as `self.history['loss']`. It names the object's counterpart in another entry.
-        outlives: It may have been made before the function was entered.
+        path: Such as `self.history['loss']`. It names the object's counterpart after a restart.
+        outlives: See `Baseline.outliving`.
         ignored: Attributes that are not watched: see `is_among`.
         keys: The fields that have changed at some time.
         whole: It is restored as a whole, not field by field.
@@ -55,13 +55,13 @@ class Watched:
         else:
             self.before = list(contents(value))
 
-    def keep_copy(self, *, on_host: bool) -> None:
+    def keep_copy(self) -> None:
         """Lets `rewind` put back an array or a small tensor. Call it before the object changes."""
         value = self.value
         if self.kind is Kind.ARRAY:
             self._copy = value.copy()
         elif self.kind is Kind.TENSOR and self.outlives and value.nbytes <= LARGE_BYTES and storage_of(value):
-            self._copy = value.detach().to("cpu" if on_host else value.device, copy=True)
+            self._copy = value.detach().to("cpu", copy=True)
 
     def drop_copy(self) -> None:
         """Undoes `keep_copy`."""

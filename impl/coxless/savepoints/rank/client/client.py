@@ -7,7 +7,7 @@ import re
 import socket
 import threading
 import time
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from importlib import import_module
 from typing import Any
@@ -54,14 +54,7 @@ class NotProtectedError(Exception):
     """No launcher keeps savepoints for this process. The text says why, and what to do."""
 
 
-def parts_of(address: str | None) -> tuple[str, str, int]:
-    """The socket, the start and the process in a value of `messages.ADDRESS`. Raises NotProtectedError."""
-    if (found := re.fullmatch(r"([^/]+)/(\d+)/(\d{1,9})", address or "")) is None:
-        raise NotProtectedError("start it with 'coxless run', which takes torchrun's flags")
-    return found[1], found[2], int(found[3])
-
-
-def connected(name: str) -> socket.socket:
+def _connected(name: str) -> socket.socket:
     """A new connection to a launcher. Raises NotProtectedError."""
     connection = socket.socket(socket.AF_UNIX)
     connection.settimeout(None)  # whatever default the script has set
@@ -78,18 +71,20 @@ def connected(name: str) -> socket.socket:
 class Client:
     """For one start. Its methods are the training thread's, and raise CoxlessError if the launcher is gone."""
 
-    def __init__(self, address: str | None = None, *, only_asks: bool = False) -> None:
-        """Connect to the launcher. address: by default that of `messages.ADDRESS`. only_asks: it does not train.
+    def __init__(self, *, only_asks: bool = False) -> None:
+        """Connect to the launcher. only_asks: it does not train.
 
         Raises:
             NotProtectedError: There is none that keeps savepoints.
         """
-        name, start, process = parts_of(address or variable(messages.ADDRESS, os.environ))
-        self._socket, self._sent = connected(name), 0
+        found = re.fullmatch(r"([^/]+)/(\d+)/(\d{1,9})", variable(messages.ADDRESS, os.environ) or "")
+        if found is None:
+            raise NotProtectedError("start it with 'coxless run', which takes torchrun's flags")
+        self._socket, self._sent = _connected(found[1]), 0
         rank, size = (variable(key, os.environ) for key in ("RANK", "WORLD_SIZE"))
         with ExitStack() as unless_welcome:
             unless_welcome.callback(self._socket.close)
-            hello = calls.Hello(start, process, rank, size, only_asks, seeding.is_seeded())
+            hello = calls.Hello(found[2], int(found[3]), rank, size, only_asks, seeding.is_seeded())
             welcome, descriptors = self.exchange(hello)
             if welcome.refusal:
                 raise NotProtectedError(welcome.refusal)
@@ -164,13 +159,18 @@ class Client:
     @functools.cached_property
     def record(self) -> Record:
         """That of the savepoint which this start resumes. Raises OSError if its machine is lost."""
-        found = Record.of(self._latest[self.rank % len(self._latest)]) if self._latest else Record()
+        found = Record.of(self.latest) if self.latest else Record()
         return found._replace(name=found.name or self._welcome.launch)
 
     @property
     def is_new_launch(self) -> bool:
         """Whether another run of the command has written that savepoint, so that the user may have changed things."""
         return bool(self.record.launch != self._welcome.launch)
+
+    @property
+    def latest(self) -> Reader | None:
+        """This rank's slot of that savepoint, or that of an old rank in its place, until the script trains."""
+        return self._latest[self.rank % len(self._latest)] if self._latest else None
 
     @property
     def saved_trainings(self) -> list[str]:
@@ -187,11 +187,14 @@ class Client:
             raise CoxlessError(f"{argument} asks for a rollback, but the job's checkpoints cannot be kept: {failure}")
         self.discard()
         self.step = max(self.step, self._weights_step)
-        self.earlier.drop([self.training or ""])
+        self.earlier.drop(self.training or "")
         self._first_tick = self.tick + 1
 
-    def begin_training(self, address: str, saved: str | None) -> None:
-        """Keep the last savepoint of the training before, and choose `resume`. saved: one of `saved_trainings`."""
+    def begin_training(self, address: str, saved: str | None, *, repeats: bool = False) -> None:
+        """Keep the last savepoint of the training before, and choose `resume`.
+
+        saved: one of `saved_trainings`. repeats: it was over at the savepoint, which has nothing of it.
+        """
         with observing(SAMPLING):
             self._sampler = self._sampler or Sampler(self.row, *self.exchange(calls.Watch())[1])
             self._sampler.follow()
@@ -208,16 +211,16 @@ class Client:
                 self.training, resumed(self.exchange, last) if last and last.tick >= self._first_tick else ()
             )
             self._prepared, self._prepare_at = False, self.step + _SETTLED
-        self.training, self.replays, self.is_over = address, saved in record.earlier, False
+        self.training, self.replays, self.is_over = address, repeats or saved in record.earlier, False
         self.resume, self._first_tick = self._latest, self.tick + (not self._latest)
-        if saved is not None and self.replays:
-            self.resume = within(self._latest, saved, record.earlier[saved])
+        if self.replays:
+            self.resume = () if saved is None else within(self._latest, saved, record.earlier[saved])
             self.earlier.keep(address, self.resume)
 
-    def forget_trainings(self, addresses: Container[str]) -> None:
-        """These are over, and no fault runs them again."""
-        self.earlier.drop(addresses)
-        if self.training in addresses:
+    def forget_training(self, address: str) -> None:
+        """No savepoint needs this one."""
+        self.earlier.drop(address)
+        if self.training == address:
             self.training, self._prepared, self._prepare_at = None, False, self.step + _SETTLED
 
     def running(self) -> None:

@@ -3,9 +3,9 @@
 A loop that the script has left cannot resume at that place, and only the script can tell an early stop from a time
 limit. So a resume takes the earlier state and repeats the last steps, while the files for users get the last weights.
 
-The last weights are not saved, with a warning, after `os._exit`, a `sys.exit` within an elastic function, or a change
-of the world size that no savepoint has followed. They are also copied after `sys.exit(1)`, since `atexit` does not
-learn the code. That can delay the restart by 10 s and their copy. The launcher learns the code, and drops them then.
+The last weights are not saved, with a warning, after `os._exit`, or a change of the world size that no savepoint has
+followed. They are also copied after `sys.exit(1)`, since `atexit` does not learn the code. That can delay the restart
+by 10 s and their copy. The launcher learns the code, and drops them then.
 """
 
 from collections.abc import Mapping, Sequence

@@ -16,7 +16,6 @@ import threading
 import time
 from collections import deque
 from collections.abc import Sequence
-from itertools import dropwhile
 
 from coxless._internal.stacks import SAMPLE_SIGNAL
 from coxless.runtime.config import Settings
@@ -43,8 +42,7 @@ _BUDGET = 0.005
 _PER_SNAPSHOT = 5
 _TOP, _WHOLE = 8, 200
 """The frames that tell the activity, and those of a snapshot."""
-_GUARD = "coxless.savepoints.decorator.guard."
-_COLLECTIVES = ("torch.distributed.", "torch.nn.parallel.distributed", _GUARD)
+_COLLECTIVES = ("torch.distributed.", "torch.nn.parallel.distributed")
 _NEUTRAL = ("threading", "queue", "socket", *DISPATCHERS)
 _WAIT = re.compile(r"\.wait\(|\.wait_tensor\b")
 """`Work.wait` and `Future.wait` have no Python frame."""
@@ -128,8 +126,6 @@ class Sampler:
 
     def _write_snapshot(self, activity: Activity) -> None:
         stack = sample_stack(self._ident, _WHOLE)
-        if activity is Activity.COLLECTIVE:  # the groups of an elastic function poll, which is no progress
-            stack = list(dropwhile(lambda each: each.module in _NEUTRAL or each.module.startswith("coxless."), stack))
         snapshot = Snapshot(activity, tuple(sequence_numbers().items()), tuple(map(str, stack)))
         os.pwrite(self._snapshots, json.dumps(snapshot).encode() + b"\n", 0)
 

@@ -32,8 +32,6 @@ class Training(NamedTuple):
     warn: Callable[..., None]
     installed: ExitStack
     """Is closed at the end of the training."""
-    reenters: bool
-    """Whether this process calls the training's function again after a fault."""
 
 
 class Layer:
@@ -75,10 +73,6 @@ class Layer:
     def ended_at_once(self, *, has_stepped: bool) -> bool:
         """Log the restored values that may have ended a resumed training, and return whether there are any."""
         return False
-
-    def stale(self) -> list[Callable[[], object]]:
-        """Return weak references to what a loop has changed and what cannot be put back."""
-        return []
 
 
 class InitialNumbers(Part):

@@ -6,21 +6,21 @@ from typing import NamedTuple, Self
 
 
 class Site(NamedTuple):
-    """Where the script has begun a training, or called an elastic function."""
+    """Where the script has begun a training."""
 
     label: str
     """The variables of the loops, as a message prints them."""
     calls: Sequence[tuple[str, str]]
     """From the outermost: the function, and a name for its call that other edits leave alone."""
     function: int = 0
-    """The number of the elastic function around it."""
+    """The number of the function with `@coxless.elastic` around it, in a checkpoint of a release that had that."""
     number: int = 0
-    """Among the trainings there, so that each address is unique."""
+    """Among the trainings of the script, so that each address is unique."""
 
     @classmethod
-    def here(cls, function: int = 0, number: int = 0) -> Self:
+    def here(cls, number: int) -> Self:
         """Return the site of the caller."""
-        return cls("", [], function, number)
+        return cls("", [], 0, number)
 
     @classmethod
     def at(cls, address: str) -> Self:

@@ -47,9 +47,6 @@ class Variables:
     def close(self) -> None:
         """Release the objects, since the loop has ended."""
 
-    def rewind(self) -> None:
-        """Undo the changes of the objects that outlive an elastic function."""
-
 
 class NamedNumbers(Variables):
     """The numbers among the named values, as a loop leaves them.

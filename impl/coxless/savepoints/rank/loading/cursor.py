@@ -101,8 +101,6 @@ class Cursor:
         """A wrapper's copy of `state_dict`, to be taken again when the open pass has been abandoned."""
         self._open: Callable[[], Pass | None] = lambda: None
         self._contents = extended(Contents)(parts, self.left_alone())
-        self._first_contents = self._contents.state_dict() if parts.is_opaque else None
-        self._first_generators = self._own, self._own.get()
         if parts.workers and not getattr(parts.base, "in_order", True):
             parts.put(in_order=True)
             warn("A DataLoader with in_order=False cannot be resumed, so it gives its batches in order.")
@@ -268,12 +266,6 @@ class Cursor:
         self._keep_layout(self._own_layout)
         for cursor in self.inner.values():
             cursor.close()
-
-    def rewind(self) -> None:
-        """Put the counters and the generators back to where the script has made them."""
-        set_numbers(self._counters, self._first_numbers)
-        Generators.set(*self._first_generators)
-        self._contents.load_state_dict(self._first_contents)
 
     def _inner_states(self, *, for_next_pass: bool = False) -> list[State]:
         states = [cursor.state_dict() for cursor in self.inner.values()]

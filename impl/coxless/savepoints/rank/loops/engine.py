@@ -32,7 +32,7 @@ class Updates(Protocol):
     """Follows the steps of the tracked optimizers."""
 
     steps: int
-    """Of all optimizers, in this process or entry."""
+    """Of all optimizers, in this process."""
 
     @property
     def pending(self) -> bool:

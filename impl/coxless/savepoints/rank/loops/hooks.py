@@ -1,4 +1,4 @@
-"""What is watched in torch during an entry.
+"""What is watched in torch during a training.
 
 The hooks are on torch's classes and not on the script's objects. So a copy or a pickle of a model has none, and
 objects that the script has forgotten to track are seen.
@@ -16,7 +16,7 @@ Patches:
 
 import functools
 import weakref
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -44,14 +44,18 @@ LONG = 200
 """Updates without a savepoint, after which the user is told."""
 _ONE_PASS = ("deepspeed.runtime.dataloader",)
 """The modules of wrappers that make a DataLoader for each pass, which resumes with that pass."""
+_LATER_WEIGHTS = (
+    "The script uses, copies or saves its model before the loop that resumes. After a fault that code runs again on "
+    "later weights, so its results can differ from the first time. Move it to where the model is built, or behind the "
+    "training loop of the epoch."
+)
 _SCHEDULERS = (lr_scheduler.LRScheduler, lr_scheduler.ReduceLROnPlateau, lr_scheduler.CosineAnnealingWarmRestarts)
 
 
 class Hooks:
     """Installed when it is made, until `close`."""
 
-    def __init__(self, things: Things, loops: Loops, link: Link, outlived: Container[int] = ()) -> None:
-        """outlived: the ids of the modules that an earlier call of the elastic function has trained."""
+    def __init__(self, things: Things, loops: Loops, link: Link) -> None:
         self._loops, self._link, self._savepoints, self._warn = loops, link, loops.savepoints, loops.warn
         self._optimizers = set(map(id, things.optimizers.values()))
         containers = [each for each in things.others.values() if id(each) in self._optimizers]
@@ -81,7 +85,7 @@ class Hooks:
             install(replaced(kind, "__next__", self._next_of(kind)))
         loops.before_savepoint, loops.at_resume_point = self._check_untracked, self._replay.close
         if loops.replays:
-            self._watch_replay(things, outlived)
+            self._watch_replay(things)
         else:
             self._find_earlier_iterators()
 
@@ -196,18 +200,15 @@ class Hooks:
                         "than coxless.track(). It begins anew after a fault: name it in track(), before iter()."
                     )
 
-    def _watch_replay(self, things: Things, outlived: Container[int]) -> None:
+    def _watch_replay(self, things: Things) -> None:
         roots, install = set(map(id, things.modules.values())), self._replay.enter_context
 
-        def has_later_weights(module: nn.Module) -> bool:
-            is_later = id(module) in roots and (self._savepoints.has_later_weights or id(module) in outlived)
-            return is_later and not self._link.callers.is_carrying()
+        def used(module: nn.Module, *_: object) -> None:
+            if id(module) in roots and self._savepoints.has_later_weights and not self._link.callers.is_carrying():
+                self._savepoints.heads.has_used_later_weights = True
+                self._warn(_LATER_WEIGHTS)
 
-        def warn(text: str) -> None:
-            self._savepoints.heads.has_used_later_weights = True
-            self._warn(text)
-
-        install(warning_of_use(has_later_weights, warn))
+        install(watching_use(used))
         install(self._link.callers.counting_from(self))
         assert self._savepoints.resumed is not None
         kinds = [kind for loop in self._savepoints.resumed["loops"][-1:] for kind in loop["address"]]
@@ -217,17 +218,8 @@ class Hooks:
 
 
 @contextmanager
-def warning_of_use(has_later_weights: Callable[[nn.Module], bool], warn: Callable[..., None]) -> Iterator[None]:
-    """Within the block, warn if such a module is called, copied or saved."""
-
-    def used(module: nn.Module, *_: object) -> None:
-        if has_later_weights(module):
-            warn(
-                "The script uses, copies or saves its model before the loop that resumes. After a fault that code runs "
-                "again on later weights, so its results can differ from the first time. Move it to where the model is "
-                "built, or behind the training loop of the epoch."
-            )
-
+def watching_use(used: Callable[..., None]) -> Iterator[None]:
+    """Within the block, `used` gets each module that is called, copied or saved."""
     with (
         global_hooks_expected(),
         register_module_forward_pre_hook(unbroken_forward_hook(used)),

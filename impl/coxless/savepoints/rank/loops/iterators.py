@@ -40,7 +40,7 @@ _ENUMERATES = (
 
 
 class Link:
-    """The way from an iterator to its entry. The script may keep the iterator, which must not keep the model."""
+    """The way from an iterator to its training. The script may keep the iterator, which must not keep the model."""
 
     def __init__(self, loops: Loops) -> None:
         self._loops: Loops | None = loops
@@ -55,12 +55,12 @@ class Link:
         """See `Pass._after_skipped_passes`."""
 
     def get(self) -> Loops | None:
-        """None after the entry, and in another thread or a loader's worker."""
+        """None after the training, and in another thread or a loader's worker."""
         return self._loops if self._owner == (os.getpid(), threading.get_ident()) else None
 
     @property
     def is_open(self) -> bool:
-        """Whether the entry lasts, and this is its process."""
+        """Whether the training lasts, and this is its process."""
         return self._loops is not None and self._owner[0] == os.getpid()
 
     def loses_count(self, iterator: object, where: str) -> bool:
@@ -72,7 +72,7 @@ class Link:
         return self._enumerates[where]
 
     def cut(self) -> None:
-        """The entry is over."""
+        """The training is over."""
         self._loops = None
 
 
@@ -80,7 +80,7 @@ class Counted[T]:
     """What `State.range`, `count` and `iterate` return. Each `for` statement over it is a tracked loop."""
 
     def __init__(self, link: Link | None, items: Iterable[T], start: int = 0, step: int = 1) -> None:
-        """start, step: of the numbers by which a later entry finds an iteration. Without a link nothing is tracked."""
+        """start, step: of the numbers by which a restart finds an iteration. Without a link nothing is tracked."""
         self._link, self._items, self._start, self._step = link, items, start, step
 
     def __iter__(self) -> Iterator[T]:
@@ -118,8 +118,8 @@ class _Counting:
     def __next__(self) -> Any:
         if (loops := self._link.get()) is None:
             raise RuntimeError(
-                "a loop of coxless.track's state runs outside of the call or the thread that has made it: call track() "
-                "and run the loop inside of the elastic function"
+                "a loop of coxless.track's state runs after its training, or in another thread: run it in the thread "
+                "that has called track(), before the next call of track()"
             )
         if not self._begun:
             self._begin(loops)

@@ -1,4 +1,4 @@
-"""The tracked loops that are active, and the replay that leads a new entry back into them.
+"""The tracked loops that are active, and the replay that leads a restarted script back into them.
 
 The replay skips the loops that were completed. Of each loop around the resume point it runs the head of one iteration
 again, from the small state that this iteration began with. At the resume point all state is restored.
@@ -53,7 +53,7 @@ class Loop:
 
 
 class Loops:
-    """The stack of one entry."""
+    """The stack of one training."""
 
     def __init__(self, savepoints: Engine, left_alone: Iterable[object], warn: Callable[..., None]) -> None:
         self.savepoints, self.warn = savepoints, warn
@@ -61,11 +61,9 @@ class Loops:
         """What the loops' variables need not carry."""
         self._function = Loop({}, (0, 0), "", False, 0, 0)
         self.stack: list[Loop] = []
-        self._outermost: list[Variables] = []
-        """Of the loops that lie within no other. They have seen all that may outlive the function."""
         self.steps_at_savepoint = 0
         self.resumed_training = False
-        """Whether the entry has resumed in a loop that had made updates."""
+        """Whether the script has resumed in a loop that had made updates."""
         self.has_begun = False
         """Whether any loop has."""
         self.is_marked = bool(savepoints.resumed and not savepoints.resumed["loops"])
@@ -91,7 +89,7 @@ class Loops:
         return self.savepoints.gradients.steps
 
     def has_trained(self, loop: Loop) -> bool:
-        """Whether an optimizer has stepped in it, in this entry or before."""
+        """Whether an optimizer has stepped in it, in this start or before."""
         return self._steps > loop.steps_at_start
 
     def can_begin(self, frame: FrameType) -> bool:
@@ -146,7 +144,6 @@ class Loops:
             outer.entered = entered["rare"] | {f"entered {depth}": without_parts(entered)}
         warn = (lambda *words: loop.held_back.append(words)) if loop.is_pass else self.warn
         loop.carried = self.savepoints.carried(frame, (depth, f"{kind} {address[kind]}"), self.left_alone, warn)
-        self._outermost += [loop.carried] * (not depth)
         if loop.replay is Replay.SKIP:
             self._skip(loop, outer, variables, body["generators"], quietly=goes_on)
             return loop
@@ -291,25 +288,23 @@ class Loops:
             self.end(self.stack[-1], exhausted=False)
 
     def check_return(self) -> None:
-        """The function has returned. Raises StateMismatchError if it has not come to the resume point."""
+        """The training is over. Raises StateMismatchError if it has not come to the resume point."""
         if self.replays:
-            raise self.lost("it has returned without coming to that loop")
+            raise self.lost("it has ended without coming to that loop")
 
     def lost(self, reason: str) -> StateMismatchError:
         """The error for a replay that does not lead to the resume point."""
         assert self.savepoints.resumed is not None
         where = [each["where"] for each in self.savepoints.resumed["loops"]] or ["coxless.savepoint()"]
         return StateMismatchError(
-            f"the function cannot resume in the loop that was at {where[-1]}: "
-            f"{reason}. Each call must come to the same tracked loops in the same order. If the script has changed, "
+            f"the script cannot resume in the loop that was at {where[-1]}: "
+            f"{reason}. Each start must come to the same tracked loops in the same order. If the script has changed, "
             "start with an empty checkpoint folder"
         )
 
-    def close(self, *, completed: bool) -> None:
-        """The entry is over. Unless it is completed, undo what the loops did to variables that outlive it."""
+    def close(self) -> None:
+        """The training is over, so let go of the loops' objects."""
         for loop in self.stack:
             if loop.carried is not None:
                 loop.carried.close()
-        while self._outermost and not completed:
-            self._outermost.pop().rewind()
-        self.stack, self._outermost, self.left_alone = [], [], []
+        self.stack, self.left_alone = [], []

@@ -1,6 +1,6 @@
-"""How a later entry finds the loops of a savepoint again.
+"""How a restarted script finds the loops of a savepoint again.
 
-A body is the function, or one iteration of a tracked loop. A loop is known by its site, and by how many loops have
+A body is the training, or one iteration of a tracked loop. A loop is known by its site, and by how many loops have
 begun there in the same body. If the script was edited since a checkpoint, it is known by its kind instead.
 """
 

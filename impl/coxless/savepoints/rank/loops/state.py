@@ -35,8 +35,6 @@ class State:
     - The data and the paths that the set-up computes are not compared, except for the fingerprints of datasets.
     - Trainings are known by their order, so a script that skips finished ones restores the wrong state. Make the same
       calls of `track` in each start.
-    - A warm restart misses a patch before an import, and an environment variable or an entry of `sys.path` that only
-      some starts set there.
     """
 
     __slots__ = ("__weakref__", "_link", "_things", "_values")

@@ -118,6 +118,3 @@ class Part:
 
     def save(self, draft: Draft) -> None:
         """Add the state to a savepoint."""
-
-    def rewind(self) -> None:
-        """After a failed call of an elastic function: leave the objects as the set-up has built them."""

@@ -2,11 +2,10 @@
 
 from collections.abc import Callable
 
-from coxless._internal.garbage import Reference
 from coxless._internal.pytorch.private import mark_stepped
 from coxless._internal.trees.generators import is_accelerator_gone, unsaved_devices
 from coxless.savepoints.rank.client.client import Client
-from coxless.savepoints.rank.loops.engine import OTHER_HOOKS, Moment
+from coxless.savepoints.rank.loops.engine import OTHER_HOOKS
 from coxless.savepoints.rank.parts.part import Draft, LoopStart, Part, Resume
 from coxless.savepoints.rank.resizing.streams import Streams
 from coxless.savepoints.rank.state.ddp import Wrappers
@@ -84,19 +83,12 @@ class ModelPart(Part):
             self._warn(OTHER_HOOKS, now, then)
             resume.context.suspect(f"the model has {now} hooks, and had {then}. Register them where it is built.")
 
-    def rewind(self) -> None:
-        """Take back added groups and frozen parameters."""
-        self._settings.as_built()
-
 
 class ObjectsPart(Part):
     """The named values, the metrics, and the objects with a `state_dict`."""
 
-    def __init__(self, things: Things, objects: Objects, settings: Settings, built: Moment) -> None:
-        self._things, self._objects, self._settings = things, objects, settings
-        self._built = built._replace(large={})
-        self.stale: list[Callable[[], object]] = []
-        """Weak references to the objects that `rewind` could not put back."""
+    def __init__(self, things: Things, objects: Objects) -> None:
+        self._things, self._objects = things, objects
 
     def save(self, draft: Draft) -> None:
         """Add the states."""
@@ -145,14 +137,6 @@ class ObjectsPart(Part):
                 resume.context.lost = f"`{name}` has a state for {now} parameters, and had one for {then}. Track it."
         if not resume.resized and (name := self._objects.unrestored(resume.own["objects"], resume.shared["objects"])):
             resume.context.lost = f"the state_dict of `{name}` is not the one that its load_state_dict has got."
-
-    def rewind(self) -> None:
-        """Put back the schedulers and the small objects."""
-        try:
-            self._settings.load_numbers(self._built.settings)
-            self._objects.rewind(self._built.objects, self._built.generators)
-        except Exception:  # noqa: BLE001  A `load_state_dict` of the script's may need the groups, which are gone.
-            self.stale = [Reference(each).get for each in self._things.stateful.values()]
 
 
 class GradientsPart(Part):

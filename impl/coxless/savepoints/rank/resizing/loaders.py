@@ -137,11 +137,6 @@ class Loaders(Part):
         self._consumed = {feed.name: _consumed(feed) for feed in self.feeds.values()}
         self._resumed_at = dict(self._consumed)
 
-    def rewind(self) -> None:
-        """Put back the counters and generators of the samplers."""
-        for feed in self.feeds.values():
-            feed.cursor.rewind()
-
     def check_accumulation(self) -> bool:
         """Count the batches since the last boundary.
 

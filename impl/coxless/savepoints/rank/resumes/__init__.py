@@ -5,6 +5,7 @@ fingerprint.py  what is recorded, and how two records differ
 edits.py        applies what the user has edited; with groups.py, names.py and lambdas.py for three kinds
 unplaced.py     reports saved state that matches nothing in the script, as after a renaming
 copies.py       keeps a copied run from overwriting the original's files
+decorated.py    finds the trainings in a checkpoint of `@coxless.elastic`, which earlier releases had
 job.py          `coxless.job_info`
 files.py        makes the script's own `torch.save` atomic
 """

@@ -346,10 +346,6 @@ class Edits(Part):
             return "since this is a restart"
         return "since it is a part of the training's state" if self._is_fresh else "since the script loads a state too"
 
-    def rewind(self) -> None:
-        """Let go of the loop's frame."""
-        self._read_constants = None
-
 
 def _observed(then: Tree, now: Tree, restored: Tree) -> list[Change]:
     """Compare values that the loops carry. Those restore only what they change, so the result tells what was saved."""

@@ -30,7 +30,7 @@ class JobInfo(NamedTuple):
 def job_info() -> JobInfo:
     """Return the job's name, and whether it is restarting or resuming, in a script with `track` or a Trainer.
 
-    Call it in the set-up (the code before the training loop); with `elastic`, inside the function.
+    Call it in the set-up (the code before the training loop).
 
     Without `coxless run`, the name is torchrun's `--rdzv-id` or the job of SLURM, and else each process makes one up.
 

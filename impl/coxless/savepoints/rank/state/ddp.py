@@ -10,7 +10,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 from coxless._internal.introspection.heap import instances
 from coxless._internal.pytorch.private import allows_uneven_inputs, communication_hooks_of
-from coxless.errors import DivergedError
 from coxless.savepoints._internal.pytorch.ddp_buckets import Buckets
 from coxless.savepoints.rank.process import is_of_a_collective
 from coxless.savepoints.rank.state.fields import Fields
@@ -21,18 +20,14 @@ _DIVERGED = (
     "The ranks of a DistributedDataParallel hold different values of %r. Each resumes with its own. Unless the script "
     "means that, look for an update that only some ranks make, or for a faulty device."
 )
-_ERROR = (
-    "the ranks of a DistributedDataParallel hold different values of %r. Look for an update that only some ranks make, "
-    "or for a faulty device. If the script means it, leave out @coxless.elastic"
-)
 
 
 class Wrappers:
     """Those around or within the tracked modules, also if the script has named only the module inside."""
 
-    def __init__(self, things: Things, warn: Callable[..., None], *, strict: bool = False) -> None:
-        """Add the state of their communication hooks to the things. strict: divergence is an error."""
-        self._warn, self._buckets, self._strict = warn, Buckets(None), strict
+    def __init__(self, things: Things, warn: Callable[..., None]) -> None:
+        """Add the state of their communication hooks to the things."""
+        self._warn, self._buckets = warn, Buckets(None)
         self._watched: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
         order = {id(module): number for number, (_, module) in enumerate(things.named_modules())}
         found = {id(each): each for each in (*things.given, *(module for _, module in things.named_modules()))}
@@ -70,14 +65,12 @@ class Wrappers:
     def warn_of_divergence(self, differing: Iterable[Tensor], names: Mapping[int, str]) -> None:
         """Say so if a parameter that DDP has to keep equal is among these. names: those of the parameters, by id."""
         ids = set(map(id, differing))
-        if ids and not self._strict:
+        if ids:
             ids &= {id(each) for model in self.replicas.replicated() for each in model.parameters}
         for ddp in list(self._watched) if ids else ():
             # A communication hook, as for local SGD, and `join()` let the replicas part on purpose.
             if ddp.process_group.size() > 1 and not communication_hooks_of(ddp) and not allows_uneven_inputs(ddp):
                 for parameter in ddp.parameters():
-                    if id(parameter) in ids and parameter.requires_grad and self._strict:
-                        raise DivergedError(_ERROR % names[id(parameter)])
                     if id(parameter) in ids and parameter.requires_grad and ddp.process_group.rank() == 0:
                         self._warn(_DIVERGED, names[id(parameter)])
                         self._watched.discard(ddp)
@@ -94,7 +87,3 @@ class Wrappers:
     def stop(self) -> None:
         """The training is over."""
         self._buckets.stop()
-
-    def close(self) -> None:
-        """The call of an elastic function is over."""
-        self._buckets.close()

@@ -96,7 +96,7 @@ class Objects:
             if missing := [name for name in live if name not in own[kind]]:
                 raise StateMismatchError(
                     f"the state does not fit the tracked objects: it has nothing for {missing[0]!r}. Track the same "
-                    "objects in each call and on all ranks, or start with an empty checkpoint folder"
+                    "objects in each start and on all ranks, or start with an empty checkpoint folder"
                 )
         for name, thing in self._others.items():
             if not (
@@ -114,11 +114,6 @@ class Objects:
         adapters = {name: each for name, each in self._others.items() if type(each) is AdapterState}
         return next((name for name, each in adapters.items() if not same_trees(read_state(each), saved[name])), "")
 
-    def rewind(self, private: Mapping[str, Any], streams: Mapping[str, Any]) -> None:
-        """Put the small objects and the tracked generators back to an earlier `state_dicts` and `generators`."""
-        self.load(private)
-        self._load_tracked_generators(streams)
-
     def load_large(self, large: Mapping[str, Any]) -> None:
         """Restore the large objects."""
         for name, state in large.items():
@@ -128,9 +123,6 @@ class Objects:
     def load_generators(self, private: Mapping[str, Any]) -> None:
         """Restore the generators."""
         generators.restore(private["process"], *self.devices)
-        self._load_tracked_generators(private)
-
-    def _load_tracked_generators(self, private: Mapping[str, Any]) -> None:
         for name in self._generators.keys() & private["generators"].keys():
             generators.set_state(self._generators[name], private["generators"][name])
 

@@ -26,9 +26,6 @@ class Settings:
         self._hooks = ScriptHooks()
         self.find()
         self.note_options()
-        self._built_groups = [(each, len(each.param_groups)) for each in things.optimizers.values()]
-        self._built_trained = [(each, each.requires_grad) for each in weights.parameters.values()]
-        self._built_modes = [(each, each.training) for each in self.modules.values()]
         self.edited: set[str] = set()
         """The parameters and modules whose flag the user has changed. A load leaves it as it is."""
 
@@ -115,7 +112,7 @@ class Settings:
         if missing := [each for group in saved for each in group["params"] if each and each not in parameters]:
             raise StateMismatchError(
                 f"the state does not fit the tracked objects: {name!r} optimizes {missing[0]!r}, which the script has "
-                "not made in this call. Make all parameters before the training loop"
+                "not made yet. Make all parameters before the training loop"
             )
         del groups[len(saved) :]
         for number, then in enumerate(saved):
@@ -124,16 +121,6 @@ class Settings:
                 optimizer.add_param_group({"params": named})  # a ZeroRedundancyOptimizer partitions it there
             elif len(named) == len(then["params"]):
                 groups[number]["params"][:] = named
-
-    def as_built(self) -> None:
-        """Undo what changes the next entry's set-up of objects that outlive this one: DDP skips frozen parameters."""
-        for optimizer, count in self._built_groups:
-            del optimizer.param_groups[count:]
-        for parameter, trained in self._built_trained:
-            parameter.requires_grad_(trained)
-        for module, training in self._built_modes:
-            if module.training != training:
-                module.train(training)
 
 
 def _without_code(state: Any) -> Any:

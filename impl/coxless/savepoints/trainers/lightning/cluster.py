@@ -7,13 +7,13 @@ from typing import Any
 
 from coxless.protocol.variables import variable
 from coxless.savepoints.messages import ADDRESS
-from coxless.savepoints.rank.session import Session, is_attached, warn_once
+from coxless.savepoints.rank.session import Session, warn_once
 from coxless.savepoints.trainers.lightning.packages import stock
 
 
 def is_launched() -> bool:
-    """Whether coxless has started this process, or runs it in an elastic function."""
-    return is_attached() or bool(variable(ADDRESS, os.environ))
+    """Whether coxless has started this process."""
+    return bool(variable(ADDRESS, os.environ))
 
 
 def number(name: str, default: int) -> int:

@@ -115,7 +115,7 @@ class Fit:
         loop = self._trainer.fit_loop
         with self._stage as stack:
             stack.enter_context(self._outputs.watching_checkpoints())
-            if self._session.reenters or self._trainer.ckpt_path:
+            if self._trainer.ckpt_path:
                 self._watch_prelude()
             stack.enter_context(wrapped(loop, "run", self._run))
             stack.enter_context(wrapped(loop, "on_advance_start", self._before_epoch))
@@ -131,14 +131,10 @@ class Fit:
     def _watch_prelude(self) -> None:
         """Save what the sanity check and `on_train_start` leave in attributes, as far as that is possible.
 
-        The next time they may see later weights: of a module from outside of an elastic function, or of a checkpoint
-        that has been overwritten.
+        The next time they may see later weights, of a checkpoint that has been overwritten.
         """
         roots = owners.with_attributes(self._trainer) | {"model": self._trainer.lightning_module}
-        prelude = self._prelude = extended(Variables)(
-            roots, left_alone=owners.tracked(self._trainer), warn=lambda *_: None
-        )
-        self._session.at_exit.append(lambda completed: None if completed else prelude.rewind())
+        self._prelude = extended(Variables)(roots, left_alone=owners.tracked(self._trainer), warn=lambda *_: None)
 
     def _begin(self) -> None:
         """The set-up is over, and all that changes from here on is state."""

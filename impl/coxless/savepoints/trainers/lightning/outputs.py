@@ -41,7 +41,7 @@ class Outputs:
         """
         self._trainer, self._warn, self._ordinal, self._saved = trainer, session.warn, ordinal, saved
         self._client, self._writes = session.client, session.client.rank == 0
-        self._at_exit, self._cuts = session.at_exit, cuts
+        self._at_end, self._cuts = session.at_end, cuts
         self._replays = cuts and self._client.replays
         """A later training has a savepoint, and may have gone on with the same files. They stay as they are."""
         name = repr([self._client.record.name, session.trainings[0], ordinal, fits])
@@ -94,7 +94,7 @@ class Outputs:
             csv_rows.reopen(self._trainer)
             if self._replays:
                 self._unmute = csv_rows.mute(self._trainer)
-                self._at_exit.append(lambda _: self._unmute())
+                self._at_end.callback(lambda: self._unmute())
             elif self._saved is None and self._cuts:
                 csv_rows.cut(self._trainer, None, self._warn)
             for path in folders["configs"] if any(not each.already_saved for each in self._config_savers()) else ():

@@ -24,10 +24,6 @@ _NESTED = (
     "This fit() has no savepoints, since it runs within another training. After a fault it begins anew, if that "
     "training comes to it again."
 )
-_TRAINED = (
-    "%s() before fit() sees the weights that the module has got before the fault, so its result differs from the first "
-    "time. Build the module inside of the elastic function."
-)
 
 
 @dataclass
@@ -118,8 +114,6 @@ def _adopt_copy(trainer: Any) -> None:
 
 def _enlist(trainer: Any, made: _Made, session: Session) -> None:
     made.session = weakref.ref(session)
-    if session.reenters:  # this process may have had another rank
-        stock(trainer, "utilities").rank_zero_only.rank = session.client.rank
     if not session.is_running():
         made.ordinal = _trainers[session] = _trainers.get(session, -1) + 1
         _outputs(trainer, made, session, is_next=session.owner is None)  # the script may ask for the log folder now
@@ -174,17 +168,14 @@ def protected_run(
             cluster.warn_if_alone(trainer, made.asked_ranks)
         if (session := made.session()) is None:
             return run(model, ckpt_path, *more, **named)
-        if fits:  # a survivor whose module the set-up has changed cannot begin anew without a savepoint
-            session.trained.add(model)
-        elif session.owner is None and model in session.trained:
-            session.warn(_TRAINED, trainer.state.fn.value)
         # SIGTERM is the launcher's: Lightning's handler would make a collective in the middle of a step.
         stack.enter_context(skipped(trainer._signal_connector, "register_signal_handlers"))
         stack.enter_context(requeueing(trainer, made.requeue_signal))
         try:
             return run(model, ckpt_path, *more, **named)
-        except BaseException as error:
-            _prepare_unwinding(trainer, session, error)
+        except BaseException:
+            if trainer.world_size > 1:
+                _skip_savers(trainer, session)
             raise
 
 
@@ -198,8 +189,8 @@ def _claim(made: _Made | None) -> Session | None:
     if session is not None and (made is None or made.session() is not session):
         session.owner = None
         raise RuntimeError(
-            "this Trainer was not made in this call of the elastic function, so it has the ranks of another moment: "
-            "make the Trainer, its strategy and its loggers inside of the function"
+            "this Trainer was constructed without coxless, or in another process: construct it in this script, after "
+            "protect()"
         )
     return session
 
@@ -213,22 +204,16 @@ def _release(session: Session, made: _Made, fit: Fit, error: type[BaseException]
         made.fits += 1
 
 
-def _prepare_unwinding(trainer: Any, session: Session, error: BaseException) -> None:
-    """Lightning now calls the hooks `on_exception`, and then `_teardown`."""
+def _skip_savers(trainer: Any, session: Session) -> None:
+    """Lightning now calls the hooks `on_exception`, and then `_teardown`. A checkpoint there would be a collective."""
     kinds, callbacks, stack = stock(trainer, "callbacks"), trainer.callbacks, ExitStack()
-    if not isinstance(error, Exception | KeyboardInterrupt | SystemExit):  # the function is entered again
-        stack.enter_context(replaced(trainer, "callbacks", [c for c in callbacks if isinstance(c, kinds.ProgressBar)]))
-        stack.enter_context(replaced(trainer, "datamodule", None))
-        stack.enter_context(skipped(trainer.lightning_module, "cpu"))
-        stack.enter_context(replaced(trainer.strategy, "_optimizers", []))
-    elif trainer.world_size > 1:
-        savers = [c for c in callbacks if isinstance(c, kinds.Checkpoint)]
-        stack.enter_context(replaced(trainer, "callbacks", [c for c in callbacks if c not in savers]))
-        if any(isinstance(c, kinds.OnExceptionCheckpoint) or getattr(c, "save_on_exception", False) for c in savers):
-            session.warn(
-                "No checkpoint is saved on this exception, since the other ranks would not take part. The job goes on "
-                "from its last savepoint, or saves that when it ends."
-            )
+    savers = [c for c in callbacks if isinstance(c, kinds.Checkpoint)]
+    stack.enter_context(replaced(trainer, "callbacks", [c for c in callbacks if c not in savers]))
+    if any(isinstance(c, kinds.OnExceptionCheckpoint) or getattr(c, "save_on_exception", False) for c in savers):
+        session.warn(
+            "No checkpoint is saved on this exception, since the other ranks would not take part. The job goes on "
+            "from its last savepoint, or saves that when it ends."
+        )
 
     def tear_down(own: Callable[[], None]) -> None:
         with stack:

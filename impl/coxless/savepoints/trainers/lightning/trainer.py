@@ -19,9 +19,8 @@ _Stock: Any = import_module(_DEFAULT).Trainer
 class Trainer(_Stock):  # type: ignore[misc]  # Lightning's types are not followed
     """Lightning's Trainer, with its arguments. Under `coxless run`, `fit` goes on from a savepoint after a fault.
 
-    It works in an ordinary script, and within `coxless.elastic`. Under another launcher, or none, it trains as
-    Lightning's does, and says once that it is not protected. It takes the modules and callbacks of either `lightning`
-    or `pytorch_lightning`.
+    Under another launcher, or none, it trains as Lightning's does, and says once that it is not protected. It takes the
+    modules and callbacks of either `lightning` or `pytorch_lightning`.
 
     Each `fit` has savepoints. After a fault its set-up runs again, up to `on_train_start`, and so do `validate`, `test`
     and `predict`. A `fit` that was over restores its result.

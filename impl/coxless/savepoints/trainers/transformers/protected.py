@@ -6,8 +6,6 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
-from torch.nn.parallel import DistributedDataParallel
-
 from coxless.savepoints.rank.session import Session, attach, current_session
 from coxless.savepoints.trainers import rollback
 from coxless.savepoints.trainers.transformers import checkpoints
@@ -22,8 +20,6 @@ _NESTED = (
 )
 _running: weakref.WeakSet[Any] = weakref.WeakSet()
 """After `protect`, a call on our own Trainer comes here twice."""
-used: weakref.WeakSet[Any] = weakref.WeakSet()
-"""The models that a Trainer has evaluated or saved, other than within a training."""
 
 
 def train(
@@ -47,19 +43,9 @@ def train(
     training = _training_of(trainer, session, rollback.named(resume_from_checkpoint))
     if resume_from_checkpoint is True and type(training) is Training:
         resume_from_checkpoint = checkpoints.last_whole(str(trainer.args.output_dir)) or True
-    if session.reenters:
-        _unprepare(trainer)
-        if trainer.model in used:  # if it outlives this call, the next would evaluate trained weights before `train`
-            session.stale.append(weakref.ref(trainer.model))
     _running.add(trainer)
     try:
         return training.run(stock, resume_from_checkpoint)
-    except BaseException:
-        if session.reenters:  # the model may outlive this call of the function
-            if (noise := getattr(trainer, "neftune_hook_handle", None)) is not None:
-                noise.remove()
-            _unprepare(trainer)
-        raise
     finally:
         _running.remove(trainer)
         session.is_running = lambda: False  # a sweep may catch an exception, and go on
@@ -89,12 +75,3 @@ def _training_of(trainer: Any, session: Session, checkpoint: str) -> Training:
     return Training(
         trainer, session, Progress(client.size, trainer.args.gradient_accumulation_steps, checkpoint=checkpoint)
     )
-
-
-def _unprepare(trainer: Any) -> None:
-    """Take off the model what Accelerate has put on. A model that is marked as prepared gets no DDP."""
-    if not isinstance(model := trainer.model, DistributedDataParallel):  # else the script has prepared it
-        trainer.accelerator.unwrap_model(model, keep_fp32_wrapper=False)
-        vars(model).pop("_is_accelerate_prepared", None)
-        trainer.model_wrapped = model
-        trainer.accelerator._models.clear()

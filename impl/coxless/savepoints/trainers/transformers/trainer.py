@@ -3,14 +3,12 @@
 from typing import Any, ClassVar
 
 import transformers
-from accelerate.state import PartialState
 
-from coxless.savepoints.rank.session import is_attached
 from coxless.savepoints.trainers.transformers import protected
 
 
 class Trainer(transformers.Trainer):  # type: ignore[misc]
-    """`transformers.Trainer` with savepoints. It takes the same arguments, and works with and without `@elastic`.
+    """`transformers.Trainer` with savepoints. It takes the same arguments.
 
     Under `coxless run`, a fault changes only timings: not the weights, the best model, the checkpoints that stay, the
     metrics or `log_history`. Under another launcher, or none, it trains as the original, and a warning says so.
@@ -37,15 +35,6 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     not_carried: ClassVar[tuple[str, ...]] = ()
     """Attributes of a subclass that a savepoint leaves out. A callback or a layer may have such a tuple, too."""
 
-    def __init__(self, *arguments: Any, **named: Any) -> None:
-        for each in (*arguments, *named.values()):
-            # An elastic function resets Accelerate, so arguments from outside of it have to find their device again.
-            if isinstance(each, transformers.TrainingArguments) and not PartialState._shared_state:
-                vars(each).pop("_setup_devices", None)
-                _ = each.device
-        self._is_in_a_session = is_attached()
-        super().__init__(*arguments, **named)
-
     def train(self, resume_from_checkpoint: str | bool | None = None, *arguments: Any, **named: Any) -> Any:
         """Train, from the last savepoint if there is one. `resume_from_checkpoint` counts only if there is none.
 
@@ -56,36 +45,11 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             ValueError: The arguments ask for something that cannot be resumed, such as `auto_find_batch_size`.
             StateMismatchError: The savepoint is that of another training.
         """
-        self._enter("train")
         return protected.train(self, super().train, resume_from_checkpoint, *arguments, **named)
-
-    def evaluate(self, *arguments: Any, **named: Any) -> Any:
-        """As the original. Raises RuntimeError after the elastic function that has made this Trainer."""
-        self._enter("evaluate")
-        return super().evaluate(*arguments, **named)
-
-    def predict(self, *arguments: Any, **named: Any) -> Any:
-        """As the original. Raises RuntimeError after the elastic function that has made this Trainer."""
-        self._enter("predict")
-        return super().predict(*arguments, **named)
-
-    def save_model(self, *arguments: Any, **named: Any) -> None:
-        """As the original. Raises RuntimeError after the elastic function that has made this Trainer."""
-        self._enter("save_model")
-        super().save_model(*arguments, **named)
 
     def set_initial_training_values(self, args: Any, dataloader: Any, *arguments: Any, **named: Any) -> Any:
         """As the original. With another number of ranks, the number of updates stays that of the training's start."""
         return super().set_initial_training_values(args, dataloader, *arguments, **named)
-
-    def _enter(self, method: str) -> None:
-        if self._is_in_a_session and not is_attached():
-            raise RuntimeError(
-                f"{method}() is called after the elastic function that made this {type(self).__name__} was left, and "
-                "its process group is closed: call it inside of that function"
-            )
-        if method != "train" and not self.is_in_train:
-            protected.used.add(self.model)
 
 
 class Seq2SeqTrainer(Trainer, transformers.Seq2SeqTrainer):  # type: ignore[misc]

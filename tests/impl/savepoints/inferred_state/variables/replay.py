@@ -1,5 +1,7 @@
 """Tracked loops in one process, with nothing to save but their variables."""
 
+from collections import defaultdict
+
 from coxless._internal.introspection.frames import loop_frame
 from coxless._internal.trees.packing import pack, unpack
 from coxless.savepoints.inferred_state.variables.carried import Carried
@@ -18,6 +20,7 @@ class Entry:
         self.fault_at, self.ticks = fault_at, 0
         self.left_alone = [self, *left_alone]
         self.warnings, self.trees, self.carried = [], [], []
+        self.changed = defaultdict(list)
         self.loops, self.begun, self.place = {}, {}, ()
 
     def range(self, count):
@@ -34,9 +37,16 @@ class Entry:
     def warn(self, message, *arguments):
         self.warnings.append(message % arguments)
 
+    def close(self, carried):
+        self.changed[carried] += carried.carrier.baseline.to_rewind()
+        carried.close()
+
     def rewind(self):
+        """Put back what the loops have changed outside the function, as a new process would find it."""
         for carried in reversed(self.carried):
-            carried.rewind()
+            self.close(carried)
+            while self.changed[carried]:
+                self.changed[carried].pop().rewind()
 
 
 class Loop:
@@ -80,7 +90,7 @@ class Loop:
 
     def _end(self):
         self._save(self.count)
-        self.carried.close()
+        self.entry.close(self.carried)
         self.entry.place, self.carried = self.outer, None
 
     def __del__(self):  # `break`

@@ -411,29 +411,11 @@ def script():
     return namespace["main"]
 
 
-@pytest.mark.parametrize("survives", [True, False])
-def test_globals_are_those_of_the_savepoint_in_a_survivor_and_in_a_new_process(survives):
+def test_globals_are_those_of_the_savepoint_in_a_new_process():
     for fault in range(1, 9):
         main = script()
         savepoint = failed(main, fault).savepoint
-        assert (main if survives else script())(Entry(savepoint)) == (4, [2, 3], 2, 2)
-
-
-def test_an_argument_that_outlives_the_entry_loses_what_the_failed_attempt_did():
-    def fit(entry, total, array, rng):
-        for step in entry.range(3):
-            if step:
-                total += rng.random()
-                array += 1
-            entry.tick()
-        return total.item(), array.tolist()
-
-    def made():
-        return torch.zeros(()), np.zeros(2), random.Random(0)
-
-    arguments = made()
-    savepoint = failed(lambda entry: fit(entry, *arguments), 3).savepoint
-    assert fit(Entry(savepoint), *arguments) == fit(Plain(), *made())
+        assert script()(Entry(savepoint)) == (4, [2, 3], 2, 2)
 
 
 def test_a_tree_from_the_middle_of_the_body_fills_what_a_running_function_was_given():

@@ -18,7 +18,6 @@ from tests.impl.savepoints.rank.resumes.conftest import launch  # noqa: F401
 from tests.impl.savepoints.rank.resumes.tables import rows
 from tests.impl.savepoints.rank.tracked.conftest import warned  # noqa: F401
 from tests.impl.savepoints.rank.tracked.kit import calm, disturbed
-from tests.project.tiers.older_torch.marks import needs_elastic
 
 
 class Copies(TorchDispatchMode):
@@ -29,19 +28,18 @@ class Copies(TorchDispatchMode):
         return function(*arguments, **options or {})
 
 
-@pytest.mark.parametrize(("reenters", "resume", "copied"), [(False, None, 0), (True, None, 1), (False, "a resume", 1)])
-def test_a_tensor_is_copied_only_if_its_changes_may_have_to_be_taken_back(reenters, resume, copied):
+@pytest.mark.parametrize(("resume", "copied"), [(None, 0), ("a resume", 1)])
+def test_a_tensor_is_copied_only_if_its_changes_may_have_to_be_taken_back(resume, copied):
     table = torch.zeros(1000)
     with Copies() as copies:
         attributes = Attributes({"table": table}, alone=False)
-        VariablesPart(reenters=reenters).begin_loop(LoopStart(0, "", attributes, None), resume)
+        VariablesPart().begin_loop(LoopStart(0, "", attributes, None), resume)
     unchanged = attributes.state_dict()
     table += 1
     attributes.load_state_dict(unchanged)
     assert (copies.count, table[0]) == (copied, 1 - copied)
 
 
-@needs_elastic
 def test_an_output_that_a_cuda_graph_has_overwritten_is_named_and_fails_no_savepoint(warned):  # noqa: F811
     def overwrite(tensor):
         torch._C._set_throw_on_mutable_data_ptr(tensor)  # what a build without CUDA has for that
@@ -66,7 +64,6 @@ def test_an_output_that_a_cuda_graph_has_overwritten_is_named_and_fails_no_savep
         assert f"`kept.{name}` (an output that its CUDA graph has overwritten" in " ".join(warned())
 
 
-@needs_elastic
 @pytest.mark.parametrize("not_carried", [(), ("rows",)])
 def test_slow_comparisons_are_named_once_with_the_option_that_ends_them(not_carried, warned, monkeypatch):  # noqa: F811
     def script(track, fault):
@@ -93,7 +90,6 @@ def test_one_slow_look_is_no_reason_for_a_warning():
     assert said == [False, False, False, True]
 
 
-@needs_elastic
 def test_a_short_tensor_that_the_user_has_edited_is_an_edit_and_not_other_data(launch, warned):  # noqa: F811
     def script(track, fault, steps, second):
         weights, total = torch.tensor([1, second]), 0

@@ -90,7 +90,7 @@ def test_a_training_in_a_comprehension_resumes_its_checkpoint_of_0_4_0_and_warns
     matches = []
 
     def train():
-        site = InferredSite.here()
+        site = InferredSite.here(0)
         matches.append(site._replace(calls=[]).is_at(site._replace(label=released).address))
         matches.append(site._replace(calls=[]).is_at(site._replace(label="seed=7, fold=0").address))
 

@@ -344,16 +344,17 @@ def test_a_dictionary_keyed_by_the_memory_of_weights_is_named_wherever_malloc_ha
         "torch.backends.cudnn.conv.fp32_precision = 'ieee'",
     ],
 )
-def test_the_switches_of_torch_that_have_changed_are_carried_and_rewound(change):
+def test_the_switches_of_torch_that_have_changed_are_carried_and_taken_back(change):
     def values():
         return {name: each.value for name, each in switches().items()}
 
     first, attributes = values(), Attributes(switches(), warn=pytest.fail)
+    unchanged = attributes.state_dict()
     try:
         exec(change)
         changed, tree = values(), unpack(*pack(attributes.state_dict()))
     finally:
-        attributes.rewind()
+        attributes.load_state_dict(unchanged)
     assert values() == first != changed
     assert set(tree["changes"]) == {name for name in first if first[name] != changed[name]}
     attributes = Attributes(switches(), warn=pytest.fail)
@@ -361,7 +362,7 @@ def test_the_switches_of_torch_that_have_changed_are_carried_and_rewound(change)
         attributes.load_state_dict(tree)
         assert values() == changed
     finally:
-        attributes.rewind()
+        attributes.load_state_dict(unchanged)
 
 
 def test_a_process_names_each_thing_once_with_the_advice_that_fits(caplog, monkeypatch):
@@ -492,8 +493,6 @@ def test_attributes_carry_the_changes_of_their_roots_and_take_back_all_others():
     restored.load_state_dict(unpack(*pack(attributes.state_dict())))
     assert (second.own, second.stock, second.skipped, second.state, second.began) == (1, 0, 0, {"step": 0}, 0)
     assert (second.callback.losses, second.callback.average.mean()) == ([0.5], 2)
-    attributes.rewind()
-    assert (first.own, first.stock, first.callback.losses) == (0, 1, [])
 
 
 @pytest.mark.parametrize("make", [lambda: typing.TypeVar("T"), lambda: asyncio.Future(loop=Mock())])

@@ -165,43 +165,6 @@ def test_what_a_sampler_a_stream_and_a_collate_function_keep_is_carried(options,
     assert "a fault at" in caplog.text and "cannot carry" not in caplog.text and "other batches" not in caplog.text
 
 
-def with_objects_from_outside(track, fault, history, generator, stopper):
-    model, optimizer, _ = parts()
-    loader = DataLoader(samples(), 8, shuffle=True, generator=generator)
-    history["entered"] = len(history["losses"]), torch.rand((), generator=generator).item(), stopper.last_epoch
-    entered = history.pop("entered")
-    for epoch in track(model, optimizer, loader, stopper).range(2):
-        for batch in loader:
-            history["losses"].append(update(model, optimizer, batch))
-            history["counts"].data += 1
-        stopper.step(1.0)
-        fault(epoch)
-    return outcome(model, losses=history["losses"], counts=history["counts"].tolist(), entered=entered[::2])
-
-
-@pytest.mark.long
-def test_a_survivor_finds_the_objects_from_outside_as_a_new_process_does():
-    def outside():
-        stopper = torch.optim.lr_scheduler.ReduceLROnPlateau(parts()[1])
-        return {"losses": [], "counts": torch.zeros(400)}, torch.Generator().manual_seed(1), stopper
-
-    assert disturbed(with_objects_from_outside, *outside()) == with_objects_from_outside(untracked, calm, *outside())
-
-
-def with_an_average(track, fault, average):
-    model, optimizer, _ = parts()
-    for step in track(model, optimizer).range(2):
-        average.data += update(model, optimizer, samples()[:])
-        if step:
-            fault()
-
-
-@pytest.mark.slow
-def test_a_survivor_that_has_changed_a_large_tensor_from_outside_is_not_used_again():
-    with pytest.raises(OSError, match="only 'coxless run' could restart it"):
-        disturbed(with_an_average, torch.zeros(300_000))
-
-
 class Counted(Noisy):
     calls = 0
 

@@ -5,7 +5,6 @@ import copy
 import json
 import warnings
 
-import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -13,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import coxless
 from coxless.savepoints._internal.pytorch.ddp_buckets import Buckets, bucketed_parameters
-from coxless.savepoints.decorator.guard import broadcasts
+from coxless_traces.testkit import reached
 
 STEPS = 5
 SMALL = {"bucket_cap_mb": 0.001}
@@ -64,9 +63,9 @@ def step(ddp, optimizer, number, case):
 
 @contextlib.contextmanager
 def following(resumed):
-    with contextlib.closing(Buckets(resumed)) as buckets:
-        buckets.follow([])
-        yield buckets
+    (buckets := Buckets(resumed)).follow([])
+    yield buckets
+    buckets.stop()
 
 
 def train(case, stops, *, follow=True):
@@ -99,7 +98,7 @@ def all_cases():
         plain = train(case, (), follow=False)
         same[name] = {stops: train(case, stops).equal(plain) for stops in [(), (1,), (2,), (1, 2, 3, 4)]}
         same[name]["unaided"] = train(case, (2,), follow=False).equal(plain)
-    return same, old_ddp(), constructed()
+    return same
 
 
 def layouts_and_bytes():
@@ -116,74 +115,16 @@ def layouts_and_bytes():
     return of_torch, measured(lambda: bucketed_parameters(ddp))
 
 
-def script(case, *, elastic):
-    if not dist.is_initialized():
-        dist.init_process_group("gloo")
+def script(name, *, tracked):
+    case = CASES[name]
+    dist.init_process_group("gloo")
     torch.manual_seed(0)
     model = Model(case)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     ddp = None if case.get("wrap_last") else DistributedDataParallel(model, **case.get("ddp", {}))
-    steps = coxless.track(model, optimizer).range if elastic else range
+    steps = coxless.track(model, optimizer).range if tracked else range
     ddp = ddp or DistributedDataParallel(model, **case.get("ddp", {}))
     for number in steps(STEPS):
+        reached("step", number)
         step(ddp, optimizer, number, case)
     return {name: each.tolist() for name, each in model.state_dict().items()}
-
-
-def scripts(names, *, elastic):
-    """What a script leaves in each of these cases."""
-    function = coxless.elastic(max_attempts=100)(script) if elastic else script
-    return {name: function(CASES[name], elastic=elastic) for name in names}
-
-
-def scripts_in_one_process(names):
-    print("a new process", flush=True)
-    return scripts(names, elastic=True)
-
-
-def constructed():
-    """Whether the constructor leaves the bits of torch's in a re-entry, and the sizes of the tensors that it sends."""
-
-    def made():
-        torch.manual_seed(0)
-        model = nn.ParameterList(torch.randn(size, 2) for size in (1, 100, 200, 300))
-        model.append(nn.Parameter(torch.randn(2, 400).t(), requires_grad=False))
-        model.register_buffer("table", torch.randn(500, 2))
-        model[2].data[-1, -1] += dist.get_rank() == 2
-        model[3].requires_grad_(False).data[0, 0] += dist.get_rank() == 0
-        model[4].data[7, 1] += dist.get_rank()
-        return DistributedDataParallel(model).state_dict()
-
-    plain, in_place, by_torch = made(), [], []
-    bytes_of, coalesced = broadcasts.bytes_of, dist._broadcast_coalesced
-    with pytest.MonkeyPatch.context() as patch, broadcasts.sparing_broadcasts():
-        patch.setattr(broadcasts, "LARGE", 64)
-        patch.setattr(broadcasts, "bytes_of", lambda each: in_place.append(len(each)) or bytes_of(each))
-        patch.setattr(dist, "_broadcast_coalesced", lambda *all: by_torch.extend(map(len, all[1])) or coalesced(*all))
-        sparing = made()
-    return all(sparing[name].equal(each) for name, each in plain.items()), in_place, by_torch
-
-
-def old_ddp():
-    """A model lives through two entries. The first ends between a forward and a backward pass, and its DDP stays."""
-    torch.manual_seed(0)
-    model, x = nn.Linear(3, 1), torch.full((1, 3), float(dist.get_rank()))
-    sums = []
-
-    def noted(state, bucket):
-        sums.append(bucket.index())
-        return dist.all_reduce(bucket.buffer(), async_op=True).get_future().then(lambda done: done.value()[0])
-
-    with following(None):
-        old = DistributedDataParallel(model)
-        old.register_comm_hook(None, noted)
-        old(x)
-    with following(None):
-        new = DistributedDataParallel(model)
-        new(x).sum().backward()
-        try:
-            old(x)
-            refusal = ""
-        except RuntimeError as error:
-            refusal = str(error)
-    return sums, model.weight.grad.tolist(), refusal

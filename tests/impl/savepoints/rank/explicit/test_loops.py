@@ -294,11 +294,6 @@ def test_a_reset_that_finds_no_value_is_named(monkeypatch, tmp_path, warned):
     assert [each.split()[1] for each in warned() if "changes nothing" in each] == ["step"]
 
 
-def test_the_decorator_is_refused():
-    with pytest.raises(RuntimeError, match="Remove the decorator, or --state explicit"):
-        coxless.elastic(calm)()
-
-
 def test_a_value_may_still_be_named_enumerate():
     state = coxless.track(enumerate=1)
     state.enumerate += 1

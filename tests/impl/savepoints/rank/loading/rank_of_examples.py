@@ -1,4 +1,4 @@
-"""Runs a script of examples/elastic as it is, with places at which the testkit can kill."""
+"""Runs a script of examples/existing as it is, with places at which the testkit can kill."""
 
 import runpy
 import sys

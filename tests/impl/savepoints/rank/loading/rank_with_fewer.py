@@ -1,12 +1,9 @@
 """A script whose learning rate follows the number of the batch, with and without coxless."""
 
-from datetime import timedelta
-
 import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
-import coxless
 from coxless_traces.testkit import reached
 
 EPOCHS = 3
@@ -29,8 +26,3 @@ def train(track=None):
             (model(x) - y).square().mean().backward()
             optimizer.step()
     return dist.get_world_size(), net.weight.tolist()
-
-
-@coxless.elastic(wait=timedelta(0))
-def train_with_coxless():
-    return train(coxless.track)

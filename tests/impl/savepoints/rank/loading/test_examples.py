@@ -1,11 +1,8 @@
-"""examples/elastic: two scripts of well-known shapes, and their ports."""
+"""examples/existing: two scripts of well-known shapes, and their ports."""
 
 import ast
 import difflib
-import os
 import re
-import subprocess
-import sys
 from functools import partial
 from pathlib import Path
 
@@ -15,12 +12,12 @@ import torch
 from coxless_traces.testkit import kill_at
 from tests.impl.savepoints.rank.loading.rank_of_examples import run
 
-EXAMPLES = Path(__file__).parents[5] / "examples/elastic"
+EXAMPLES = Path(__file__).parents[5] / "examples/existing"
 FILES = {"images": ["checkpoint.pth.tar", "model_best.pth.tar"], "gpt": ["out/ckpt.pt"]}
 
 
 def scripts(name):
-    return str(EXAMPLES / f"{name}.py"), str(EXAMPLES / f"{name}_elastic.py")
+    return str(EXAMPLES / f"{name}.py"), str(EXAMPLES / f"{name}_tracked.py")
 
 
 def code_of(script):
@@ -72,31 +69,3 @@ def test_a_port_whose_ranks_are_killed_leaves_and_logs_what_the_original_does(na
     assert_same_files(name, *folders)
     assert len(lines_of(usual.output[0])) > 10
     assert lines_of(killed.output[0]) == lines_of(usual.output[0])
-
-
-@pytest.mark.processes
-@pytest.mark.long
-@pytest.mark.parametrize("name", FILES)
-def test_plain_python_trains_a_port_as_one_rank_of_the_original(name, torchrun, folders):
-    original, port = scripts(name)
-    usual = torchrun(1, original, cwd=folders[0])
-    environment = {key: value for key, value in os.environ.items() if not key.startswith("COXLESS_")}
-    environment["OMP_NUM_THREADS"] = "1"
-    alone = subprocess.run(
-        [sys.executable, port],
-        cwd=folders[1],
-        env=environment,
-        capture_output=True,
-        text=True,
-        timeout=250,
-        check=False,
-    )
-    assert alone.returncode == 0, alone.stderr
-    assert_same_files(name, *folders)
-    assert lines_of(alone.stdout) == lines_of(usual.output[0])
-
-
-@pytest.mark.parametrize("name", FILES)
-def test_the_page_shows_the_whole_difference(name):
-    changed = [line[0] + line[2:] for line in difflib.ndiff(*map(code_of, scripts(name))) if line[0] in "+-"]
-    assert "\n".join(["```diff", *changed, "```"]) in (EXAMPLES.parents[1] / "docs/scripts.md").read_text()

@@ -1,11 +1,14 @@
 """With another number of ranks, each update has the samples that it has with all of them."""
 
+from functools import partial
+
 import pytest
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
+import coxless
 from coxless.savepoints.rank.loading.resplit import Resplit, layout_of
-from coxless_traces.testkit import kill_at
+from coxless_traces.testkit import CrewFailed, kill_at
 from tests.impl.savepoints.rank.loading import rank_with_fewer
 from tests.impl.savepoints.rank.loading import scripts as s
 
@@ -213,9 +216,13 @@ def test_a_loader_of_accelerate_keeps_its_global_batch():
 
 @pytest.mark.processes
 @pytest.mark.long
-def test_a_job_that_loses_ranks_for_good_ends_with_the_weights_of_all_ranks(crew, torchrun):
+def test_a_job_that_loses_ranks_for_good_ends_with_the_weights_of_all_ranks(crew, torchrun, tmp_path, monkeypatch):
     _, usual = torchrun(3, rank_with_fewer.train).results[0]
-    kills = kill_at("place.batch@2", rank=0), kill_at("place.batch@13", rank=1)
-    size, weights = crew(3, rank_with_fewer.train_with_coxless, *kills, restart=False).results[2]
+    monkeypatch.setenv("COXLESS_CHECKPOINT", str(tmp_path))
+    script = partial(rank_with_fewer.train, coxless.track)
+    for ranks, batch in ((3, 2), (2, 13)):
+        with pytest.raises(CrewFailed, match="no restart left"):
+            crew(ranks, script, kill_at(f"place.batch@{batch}", rank=0), restart=False)
+    [(size, weights)] = crew(1, script).results
     assert size == 1
     torch.testing.assert_close(weights, usual, rtol=0, atol=1e-12)

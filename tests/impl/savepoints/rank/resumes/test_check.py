@@ -19,9 +19,8 @@ from coxless.savepoints.messages import Result
 from coxless.savepoints.rank.resumes import fingerprint
 from coxless.savepoints.rank.resumes.check import Context, verdict
 from tests.impl.savepoints.rank.tracked.kit import _visits, calm, disturbed, loss_of, outcome, parts, untracked, update
-from tests.project.tiers.older_torch.marks import needs_elastic
 
-pytestmark = [needs_elastic, pytest.mark.usefixtures("warned")]
+pytestmark = pytest.mark.usefixtures("warned")
 
 
 def entry():

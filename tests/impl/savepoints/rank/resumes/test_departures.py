@@ -15,9 +15,8 @@ from torch.utils.data import DataLoader
 from coxless.errors import CoxlessError
 from coxless.savepoints.rank.resumes.copies import Location, is_of_original
 from tests.impl.savepoints.rank.tracked.kit import calm, disturbed
-from tests.project.tiers.older_torch.marks import needs_elastic
 
-pytestmark = [needs_elastic, pytest.mark.usefixtures("warned")]
+pytestmark = pytest.mark.usefixtures("warned")
 
 
 def test_a_script_that_only_times_its_epochs_decays_its_rate_once(launch, verdicts, warned):

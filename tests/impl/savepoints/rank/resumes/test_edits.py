@@ -13,9 +13,8 @@ from coxless.errors import StateMismatchError
 from coxless.savepoints.rank.resumes.edits import Edits
 from tests.impl.savepoints.rank.resumes.tables import rows
 from tests.impl.savepoints.rank.tracked.kit import calm, disturbed, network, outcome, seed, untracked, update
-from tests.project.tiers.older_torch.marks import needs_elastic
 
-pytestmark = [needs_elastic, pytest.mark.usefixtures("warned")]
+pytestmark = pytest.mark.usefixtures("warned")
 
 
 def batch():

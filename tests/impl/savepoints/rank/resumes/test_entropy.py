@@ -14,7 +14,6 @@ from coxless.savepoints.machine import Saved
 from coxless.savepoints.records import Copy, Part, Past, Report
 from tests.impl.savepoints.jobs import Job
 from tests.impl.savepoints.launcher.machines.conftest import machines  # noqa: F401
-from tests.project.tiers.older_torch.marks import needs_elastic
 
 LIMITS, SAVED = Limits(4, 4, 0, 0, 0), Saved(1, 1, 1, 4)
 
@@ -109,14 +108,6 @@ def test_a_fork_of_the_standby_and_a_resume_of_the_rescue_folder_draw_the_same(r
     assert not any("generator" in each for each in first.told("standby_ready", "detail"))
     second = run(checkpoint=first.supervisor.rescued, STEPS=12)
     assert (drawn(second), second.told("rank_restarted")) == (drawn(first), [])
-
-
-@pytest.mark.processes
-@pytest.mark.long
-@needs_elastic
-def test_a_folder_that_only_the_decorator_names_gives_its_entropy_too(run, tmp_path):
-    first, second = run(DECORATED=tmp_path / "c", FAULTS="raise:0:1"), run(DECORATED=tmp_path / "c", STEPS=5)
-    assert (drawn(second), second.steps()) == (drawn(first), [3, 4])
 
 
 @pytest.mark.processes

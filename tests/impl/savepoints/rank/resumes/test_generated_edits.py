@@ -27,9 +27,8 @@ import coxless
 from coxless.savepoints.rank import session
 from tests.impl.savepoints.rank.resumes.tables import rows
 from tests.impl.savepoints.rank.tracked.kit import disturbed, samples
-from tests.project.tiers.older_torch.marks import needs_elastic
 
-pytestmark = [needs_elastic, pytest.mark.slow, pytest.mark.filterwarnings("ignore:Detected call of")]
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:Detected call of")]
 
 GLOBAL_BATCH, UPDATES, EPOCHS = 4, 3, 3
 OPTIMIZERS = {"sgd": lambda *given, **named: torch.optim.SGD(*given, momentum=0.5, **named), "adam": torch.optim.AdamW}

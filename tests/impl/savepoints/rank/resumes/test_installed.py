@@ -74,7 +74,7 @@ def test_the_trainings_of_an_installed_sweep_are_told_apart_and_an_old_checkpoin
     saved = []
 
     def ask():
-        site = InferredSite.here()
+        site = InferredSite.here(0)
         saved.append(site.address)
         old = Site("", [each for each in site.calls if each[0] != "sweep"]).address
         return site.label, site.is_at(saved[0]), site.is_at(old)

@@ -8,16 +8,12 @@ import sys
 import pytest
 
 from tests.impl.savepoints.jobs import Job, real_jobs, unmodified
-from tests.project.tiers.older_torch.marks import needs_elastic
 
 pytestmark = real_jobs
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "form",
-    ["", *(pytest.param(each, marks=[needs_elastic, pytest.mark.long]) for each in ("each", "models", "all", "skips"))],
-)
+@pytest.mark.parametrize("form", ["", "skips"])
 def test_folds_end_as_without_faults_and_no_finished_one_trains_again(tmp_path, form):
     job = Job("folds.py", 2, tmp_path, every=2, FORM=form, FAULTS="kill:0:11,kill:1:21", COXLESS_EXACT=1).run()
     assert (job.code, job.results) == (0, unmodified("folds.py", 2)), job.errors
@@ -65,23 +61,11 @@ def test_a_drill_finds_a_set_up_that_refuses_its_own_folder(tmp_path, caplog, gu
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("decorator", "attempts"), [("", 2), pytest.param("@coxless.elastic", 5, marks=[needs_elastic, pytest.mark.long])]
-)
-def test_an_error_in_the_set_up_has_one_traceback(tmp_path, decorator, attempts):
-    lines = [
-        "import coxless",
-        decorator,
-        "def main():",
-        " print('call')",
-        " import absent",
-        " coxless.track()",
-        "main()",
-    ]
-    (tmp_path / "train.py").write_text("\n".join(lines))
+def test_an_error_in_the_set_up_has_one_traceback(tmp_path):
+    (tmp_path / "train.py").write_text("import coxless\nprint('call')\nimport absent\ncoxless.track()")
     command = [sys.executable, "-m", "coxless", "run", "--ranks", "2", "--backoff", "0", "train.py"]
     ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=200)
-    assert ended.returncode == 1 and max(ended.stdout.count(f"{rank}] call") for rank in (0, 1)) == attempts
+    assert ended.returncode == 1 and max(ended.stdout.count(f"{rank}] call") for rank in (0, 1)) == 2
     assert ended.stderr.count("Traceback (most recent call last)") == 1, ended.stderr
     assert (
         "No module named 'absent'" in ended.stderr.splitlines()[-1] and "restart" not in ended.stderr.splitlines()[-1]

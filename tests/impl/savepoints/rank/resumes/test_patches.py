@@ -29,9 +29,8 @@ from tests.impl.savepoints.rank.tracked.kit import (
     untracked,
     update,
 )
-from tests.project.tiers.older_torch.marks import needs_elastic
 
-pytestmark = [needs_elastic, pytest.mark.usefixtures("warned")]
+pytestmark = pytest.mark.usefixtures("warned")
 
 
 class Container(torch.optim.Optimizer):

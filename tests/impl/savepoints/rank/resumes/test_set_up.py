@@ -1,4 +1,4 @@
-"""The set-up runs again: with changed settings, with its own files, and with configs that it has changed."""
+"""The set-up runs again: with changed settings and with its own files."""
 
 import os
 import signal
@@ -10,18 +10,15 @@ from pathlib import Path
 
 import pytest
 import torch
-from coxless.savepoints.decorator.unwinding import Reenter
 from torch.optim import lr_scheduler
 
 import coxless
 from coxless._internal.state.hyperparameters import listed, merged
-from coxless.savepoints.decorator import elastic as decorator
 from coxless.savepoints.rank.resumes.files import atomic_saves
 from tests.impl.savepoints.rank.resumes.tables import rows
 from tests.impl.savepoints.rank.tracked.kit import _visits, calm, disturbed, network, outcome, seed, untracked, update
-from tests.project.tiers.older_torch.marks import needs_elastic
 
-pytestmark = [needs_elastic, pytest.mark.usefixtures("warned")]
+pytestmark = pytest.mark.usefixtures("warned")
 
 
 def scheduled(track, fault, steps, lr, decay, change_at=None):
@@ -234,56 +231,6 @@ def test_without_a_launcher_the_job_has_the_name_of_torchruns_run(monkeypatch):
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "sweep/7")
     monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", "2")
     assert coxless.job_info() == ("sweep_7", True, False)
-
-
-CONFIG, CACHE = {}, {}
-
-
-def divide():
-    CONFIG["data"]["workers"] //= 2
-
-
-@pytest.mark.parametrize("library", ["dict", "omegaconf"])
-def test_each_entry_finds_nested_configs_as_the_first_one_did(monkeypatch, caplog, library):
-    make = (
-        dict
-        if library == "dict"
-        else pytest.importorskip("omegaconf", reason="omegaconf is not installed").OmegaConf.create
-    )
-    monkeypatch.setitem(globals(), "CONFIG", make({"data": {"workers": 8}}))
-    monkeypatch.setitem(globals(), "CACHE", {})
-    seen = []
-
-    @coxless.elastic
-    def main(config):
-        config["data"]["batch_size"] //= 2
-        config["milestones"].append(30)
-        name = config["optimizer"].pop("name")
-        divide()
-        loaded = CACHE.setdefault("data", len(seen))
-        seen.append((config["data"]["batch_size"], [*config["milestones"]], name, CONFIG["data"]["workers"], loaded))
-        if len(seen) < 3:
-            raise Reenter
-
-    monkeypatch.setattr(decorator, "_calls", [])
-    monkeypatch.setenv("RANK", "0")
-    monkeypatch.setenv("WORLD_SIZE", "1")
-    main(make({"data": {"batch_size": 16}, "milestones": [10], "optimizer": {"name": "sgd"}}))
-    assert seen == [(8, [10, 30], "sgd", 4, 0)] * 3
-    assert "`seen` keeps what an earlier call of the elastic function has added" in caplog.text
-
-
-@pytest.mark.parametrize("given", [{}, {"rank": 1, "world_size": 2}])
-@pytest.mark.usefixtures("loopback")
-def test_a_worker_of_mp_spawn_is_refused_where_it_makes_its_group(monkeypatch, given):
-    @coxless.elastic
-    def worker():
-        if not given:
-            os.environ.update(RANK="1", WORLD_SIZE="2")
-        torch.distributed.init_process_group("gloo", **given)
-
-    with pytest.raises(ValueError, match=r"world size of 2.*In place of mp\.spawn"):
-        worker()
 
 
 KILLED_IN_A_SAVE = """

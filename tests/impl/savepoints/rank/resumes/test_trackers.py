@@ -46,7 +46,6 @@ def start(monkeypatch):
 
     def start(seed, init=lambda **given: given):
         monkeypatch.setattr(sys, "meta_path", sys.meta_path[:])
-        monkeypatch.setattr(trackers, "opened", [])
         monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(init=init))
         trackers.Trackers(seed).install()
         return sys.modules["wandb"].init

@@ -6,11 +6,9 @@ import torch
 
 import coxless
 from coxless.errors import StateMismatchError
-from coxless.savepoints.decorator import results
 from tests.impl.savepoints.rank.tracked.kit import _visits, calm, disturbed, loss_of, outcome, parts, untracked, update
-from tests.project.tiers.older_torch.marks import needs_elastic
 
-pytestmark = [needs_elastic, pytest.mark.usefixtures("warned")]
+pytestmark = pytest.mark.usefixtures("warned")
 
 
 def fold(track, fault, number):
@@ -127,15 +125,6 @@ def test_a_training_within_a_tracked_loop_is_refused_with_the_way_out():
         disturbed(script, max_attempts=1)
 
 
-def test_the_result_of_a_function_is_kept_at_any_size_unless_no_savepoint_can_hold_it():
-    value = {"predictions": np.arange(300_000.0), "score": np.float32(0.5), "rows": (torch.ones(2), "a")}
-    kept, draw = results.kept(value), torch.rand(())
-    again = results.returned(kept, "fold()")
-    assert np.array_equal(again["predictions"], value["predictions"]) and type(again["score"]) is np.float32
-    assert (again["rows"][0].tolist(), torch.rand(())) == ([1.0, 1.0], draw)
-    assert results.kept(iter([1])) == []
-
-
 class Engine:
     """As in a library: it takes the batches with `next`, and calls handlers."""
 
@@ -183,7 +172,7 @@ def test_a_marked_loop_resumes_at_each_iteration(warned, verdicts):
     expected = in_a_library(untracked, calm)
     assert disturbed(in_a_library) == expected
     assert next(_visits("updates")) == 4 + 4
-    assert warned() == [] and verdicts.count("exact") == 4
+    assert warned() == [] and verdicts == ["exact"] * 8
 
 
 def test_a_mark_after_the_update_is_refused_without_any_fault():
@@ -208,7 +197,7 @@ def after_its_own_load(track, fault, rate=0.0, gradient=torch.zeros_like):
 @pytest.mark.long
 def test_a_step_that_only_makes_the_state_for_a_load_is_no_update(warned, verdicts):
     assert disturbed(after_its_own_load) == after_its_own_load(untracked, calm)
-    assert warned() == [] and verdicts.count("exact") == 4
+    assert warned() == [] and verdicts == ["exact"] * 8
 
 
 @pytest.mark.parametrize(("rate", "gradient"), [(0.1, torch.zeros_like), (0.0, torch.ones_like)])

@@ -1,21 +1,17 @@
 """What the scripts share. Each takes `track` as an argument, so that it can also run without coxless."""
 
 import itertools
-import os
 import random
-import tempfile
 from functools import cache
 from types import SimpleNamespace
 
 import numpy as np
 import torch
-from coxless.savepoints.decorator.calls import Calls
-from coxless.savepoints.decorator.options import Options
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import coxless
-from coxless.protocol.variables import set_within
+from tests.impl.savepoints.rank.tracked import restarts
 
 
 def untracked(*_, **named):
@@ -41,13 +37,13 @@ def calm(*_place):
     pass
 
 
-def disturbed(script, *arguments, fault=fail_once, savepoint_every=1, **options):
+def disturbed(script, *arguments, fault=fail_once, savepoint_every=1, checkpoint=None, max_attempts=20):
     """Runs a script in this process, with a fault at each place that it names."""
     _visits.cache_clear()
-    calls = Calls(Options(**{"max_attempts": 20} | options))  # with plain `python`, no attempt is made again
-    variables = {"RANK": "0", "WORLD_SIZE": "1", "COXLESS_SAVEPOINT_EVERY": str(savepoint_every)}
-    with tempfile.TemporaryDirectory() as rescue, set_within(os.environ, variables | {"COXLESS_RESCUE": rescue}):
-        return calls.call_with_own_launcher(lambda: script(coxless.track, fault, *arguments), "script()")
+    variables = {"COXLESS_SAVEPOINT_EVERY": str(savepoint_every)}
+    if checkpoint is not None:
+        variables["COXLESS_CHECKPOINT"] = str(checkpoint)
+    return restarts.run(lambda: script(coxless.track, fault, *arguments), variables, max_attempts)
 
 
 def seed(number=0):

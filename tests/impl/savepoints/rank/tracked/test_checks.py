@@ -2,7 +2,6 @@
 
 import logging.handlers
 import math
-from functools import partial
 
 import pytest
 import torch
@@ -49,16 +48,11 @@ def split_by_each_rank():
     return len(losses), [each.getMessage() for each in handler.buffer]
 
 
-def elastic(script):
-    return coxless.elastic(max_attempts=1)(script)()
-
-
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("loopback")
-@pytest.mark.parametrize("script", [split_by_each_rank, partial(elastic, split_by_each_rank)], ids=["plain", "elastic"])
-def test_ranks_that_split_without_a_common_seed_are_warned_and_train_on(script, crew):
-    (steps, told), (other_steps, other_told) = crew(2, script).results
+def test_ranks_that_split_without_a_common_seed_are_warned_and_train_on(crew):
+    (steps, told), (other_steps, other_told) = crew(2, split_by_each_rank).results
     assert (steps, other_steps) == (3, 3)
     assert sum("has other samples, or another order, on each rank" in each for each in told + other_told) == 1
 

@@ -59,14 +59,14 @@ def test_what_cannot_be_restored_is_refused_at_once(things, named, error, words)
 
 
 @pytest.mark.slow
-def test_track_works_once_in_an_elastic_function_and_its_loops_only_there():
+def test_track_works_once_in_a_training_and_its_loops_only_there():
     with pytest.raises(RuntimeError, match="name all state in one call"):
         alone(lambda: (coxless.track(), coxless.track()))
     state = alone(lambda: coxless.track(best=3))
     assert state.best == 3
     with pytest.raises(AttributeError, match="no value 'worst' is tracked"):
         _ = state.worst
-    with pytest.raises(RuntimeError, match="outside of the call"):
+    with pytest.raises(RuntimeError, match="after its training"):
         next(iter(state.range(3)))
 
 
@@ -133,8 +133,8 @@ def test_an_evaluation_that_runs_again_on_later_weights_is_told(warned):
     assert ["uses, copies or saves its model before the loop" in each for each in warned()] == [True]
 
 
-def with_a_teacher(track, fault, built=None, *, copies_first=False):
-    model, optimizer, _ = built or parts()
+def with_a_teacher(track, fault, *, copies_first=False):
+    model, optimizer, _ = parts()
     teacher = copy.deepcopy(model) if copies_first else None
     state, (x, y) = track(model, optimizer), samples()[:]
     teacher, baseline = (teacher or copy.deepcopy(model)).eval(), model[0].weight.sum().item()
@@ -147,12 +147,10 @@ def with_a_teacher(track, fault, built=None, *, copies_first=False):
 @pytest.mark.slow
 @pytest.mark.long_after_first
 @pytest.mark.parametrize("copies_first", [False, True])
-def test_code_before_the_first_loop_sees_the_first_weights_again_or_is_told(warned, copies_first):
+def test_code_before_the_first_loop_sees_the_first_weights_again(warned, copies_first):
     script = partial(with_a_teacher, copies_first=copies_first)
     assert disturbed(script) == script(untracked, calm)
     assert warned() == []
-    disturbed(script, parts())
-    assert ["copies or saves its model" in each for each in warned()] == [True]
 
 
 @pytest.mark.slow
@@ -182,10 +180,10 @@ def resumable(width=1, optimizer=True, loops=1, steps=2):
     [
         ({"width": 2}, r"the parameter 'bias' is float32 \[1\] there and float32 \[2\] here"),
         ({"optimizer": False}, "it has the optimizer 'optimizer', and the script tracks no optimizer"),
-        ({"loops": 0}, "it has returned without coming to that loop"),
+        ({"loops": 0}, "it has ended without coming to that loop"),
     ],
 )
-def test_a_state_that_does_not_fit_the_next_call_ends_the_job(change, words):
+def test_a_state_that_does_not_fit_the_next_start_ends_the_job(change, words):
     calls = itertools.chain([{}], itertools.repeat(change))
     with pytest.raises(StateMismatchError, match=words):
         disturbed(lambda *_: resumable(**next(calls)), max_attempts=2)
@@ -226,22 +224,6 @@ def test_a_head_and_a_handler_that_write_weights_and_moments_leave_the_savepoint
     assert disturbed(script) == script(untracked, calm)
 
 
-@pytest.mark.long
-def test_objects_from_outside_of_the_function_resume():
-    def script(track, fault, model, optimizer, loader):
-        torch.manual_seed(1)
-        for epoch in track(model, optimizer, loader).range(2):
-            for number, batch in enumerate(loader):
-                loss_of(model, batch).backward()
-                fault(epoch, number, "with gradients")
-                optimizer.step()
-                optimizer.zero_grad()
-                fault(epoch, number)
-        return outcome(model)
-
-    assert disturbed(script, *parts()) == script(untracked, calm, *parts())
-
-
 @pytest.mark.slow
 def test_a_thread_that_reads_a_tracked_loader_gets_its_batches_and_a_warning(warned):
     def script():
@@ -254,12 +236,11 @@ def test_a_thread_that_reads_a_tracked_loader_gets_its_batches_and_a_warning(war
 
 
 @pytest.mark.slow
-def test_no_entry_leaves_its_model_or_a_hook_behind():
+def test_a_closed_session_leaves_no_model_or_hook_behind():
     loader, seen = DataLoader(samples(), 8), weakref.WeakSet()
     before = DataLoader.__iter__, nn.Module.load_state_dict, nn.Module.state_dict, lr_scheduler.LRScheduler.step
 
     def script(track, fault):
-        assert not seen
         model, optimizer, _ = parts()
         seen.update([model, optimizer, *model.modules()])
         state = track(model, optimizer, loader)

@@ -6,9 +6,6 @@ import pytest
 import torch
 
 from tests.impl.savepoints.rank.tracked.kit import _visits, calm, disturbed, loss_of, outcome, parts, untracked, update
-from tests.project.tiers.older_torch.marks import needs_elastic
-
-pytestmark = needs_elastic
 
 
 def schedule(track, fault):

@@ -16,9 +16,8 @@ from torch.utils.data import DataLoader
 from coxless.savepoints.adapters.accelerate import CheckpointNumbers
 from coxless.savepoints.inferred_state.variables.baseline import Baseline
 from tests.impl.savepoints.rank.tracked.kit import calm, disturbed, outcome, parts, untracked, update
-from tests.project.tiers.older_torch.marks import needs_elastic
 
-pytestmark = [needs_elastic, pytest.mark.slow, pytest.mark.usefixtures("warned")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("warned")]
 
 
 def in_a_step(function):

@@ -1,7 +1,6 @@
 """Objects with a partial `state_dict`, and that of a library. The reference is the unmodified script."""
 
 import collections
-import contextvars
 import importlib
 import random
 import sys
@@ -153,24 +152,6 @@ def test_what_load_state_dict_uses_and_does_not_restore_is_named(warned):
     assert [each.partition(" is not what")[0] for each in warned()] == [
         "After load_state_dict, `helper.count`, `helper.seen`"
     ]
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("warned")
-def test_a_survivor_does_not_go_on_with_a_context_variable_that_it_cannot_unset():
-    phase = contextvars.ContextVar("phase")
-
-    def sets_it_late(track, fault):
-        seen = []
-        for step in track().range(4):
-            seen.append(phase.get("early"))
-            if step == 2:
-                phase.set("late")
-                fault()
-        return seen
-
-    with pytest.raises(OSError, match="objects that no savepoint restores"):
-        disturbed(sets_it_late)
 
 
 @pytest.fixture

@@ -1,7 +1,6 @@
 """The Python calls that coxless adds to a step between two savepoints. Unlike its time, their number is exact."""
 
 import sys
-import traceback
 from collections import Counter
 
 import pytest
@@ -11,11 +10,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 from coxless._internal.garbage import no_garbage_collection
+from tests.impl.savepoints.rank.tracked import restarts
 from tests.impl.savepoints.rank.tracked.kit import disturbed, samples, untracked, update
 
 FIRST, COUNTED = 10, 5
-OF_THE_DECORATOR = "coxless.savepoints.decorator.guard.", "coxless.training.group."
-"""`disturbed` runs an elastic function. The calls of its process groups depend on how long a collective takes."""
 
 
 class Calls:
@@ -25,8 +23,7 @@ class Calls:
         self.made = Counter()
 
     def note(self, frame, event, _):
-        callers = (each.f_globals.get("__name__", "") for each, _ in traceback.walk_stack(frame))
-        if event == "call" and not any(name.startswith(OF_THE_DECORATOR) for name in callers):
+        if event == "call" and frame.f_globals.get("__name__") != restarts.__name__:
             self.made[f"{frame.f_globals.get('__name__')}.{frame.f_code.co_qualname}"] += 1
 
 

@@ -1,7 +1,7 @@
 # ruff: noqa: SIM113
 """`gpt.py`, ported: it survives the loss of ranks.
 
-coxless run --ranks 2 examples/elastic/gpt_elastic.py
+coxless run --ranks 2 examples/existing/gpt_tracked.py
 """
 
 import math
@@ -70,7 +70,6 @@ def estimate_loss(model: nn.Module) -> dict[str, Tensor]:
     return out
 
 
-@coxless.elastic
 def main() -> None:
     ddp = int(os.environ.get("RANK", "-1")) != -1
     if ddp:

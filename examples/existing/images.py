@@ -1,6 +1,6 @@
-"""`images.py`, ported: it survives the loss of ranks.
+"""A classifier of made-up images, laid out as PyTorch's ImageNet example. `images_tracked.py` is its port.
 
-coxless run --ranks 3 examples/elastic/images_elastic.py
+torchrun --nproc-per-node 3 examples/existing/images.py
 """
 
 import argparse
@@ -8,8 +8,6 @@ import os
 import random
 import shutil
 from typing import Any
-
-import coxless
 
 import torch
 import torch.distributed as dist
@@ -32,7 +30,6 @@ CLASSES = 4
 best_acc1 = 0.0
 
 
-@coxless.elastic
 def main() -> None:
     args = parser.parse_args()
     random.seed(args.seed)
@@ -75,8 +72,7 @@ def main_worker(args: argparse.Namespace) -> None:
     )
     val_loader = DataLoader(val_dataset, args.batch_size, sampler=val_sampler)
 
-    state = coxless.track(model, optimizer, scheduler, train_loader)
-    for epoch in state.range(args.start_epoch, args.epochs):
+    for epoch in range(args.start_epoch, args.epochs):
         if train_sampler is not None:
             train_sampler.set_epoch(epoch)
         train(train_loader, model, criterion, optimizer, epoch, args)

@@ -1,6 +1,6 @@
-"""A classifier of made-up images, laid out as PyTorch's ImageNet example. `images_elastic.py` is its port.
+"""`images.py`, ported: it survives the loss of ranks.
 
-torchrun --nproc-per-node 3 examples/elastic/images.py
+coxless run --ranks 3 examples/existing/images_tracked.py
 """
 
 import argparse
@@ -8,6 +8,8 @@ import os
 import random
 import shutil
 from typing import Any
+
+import coxless
 
 import torch
 import torch.distributed as dist
@@ -72,7 +74,8 @@ def main_worker(args: argparse.Namespace) -> None:
     )
     val_loader = DataLoader(val_dataset, args.batch_size, sampler=val_sampler)
 
-    for epoch in range(args.start_epoch, args.epochs):
+    state = coxless.track(model, optimizer, scheduler, train_loader)
+    for epoch in state.range(args.start_epoch, args.epochs):
         if train_sampler is not None:
             train_sampler.set_epoch(epoch)
         train(train_loader, model, criterion, optimizer, epoch, args)

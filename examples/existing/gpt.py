@@ -1,6 +1,6 @@
-"""A language model on made-up text, laid out as nanoGPT's train.py, but in a function. `gpt_elastic.py` is its port.
+"""A language model on made-up text, laid out as nanoGPT's train.py, but in a function. `gpt_tracked.py` is its port.
 
-torchrun --nproc-per-node 2 examples/elastic/gpt.py
+torchrun --nproc-per-node 2 examples/existing/gpt.py
 """
 
 import math
