@@ -65,6 +65,8 @@ class CrewOfHosts:
         hosts = membership.hosts
         self.world = World(self.rank, hosts.world_size * self._size, hosts.min_ranks * self._size)
         """This rank, the world size and `min_ranks` of the whole job, counted in ranks."""
+        self.timing = local.timing
+        """The timeouts, which apply within a host and between hosts."""
         self.iteration: Iteration | None = None
         """The latest iteration that this rank takes part in; None before the first."""
         self._stopped: tuple[steps.Steps, steps.Request] | None = None  # an advance that timed out, to be continued
@@ -125,7 +127,7 @@ class CrewOfHosts:
         if self.iteration is not None:
             raise CoxlessError("this crew has advanced already: shard the model and make its DataParallel before that")
         watch_deaths(self._local)
-        deadline = time.monotonic() + self._local.timing.timeout.total_seconds()
+        deadline = time.monotonic() + self.timing.timeout.total_seconds()
         self._resign(deadline)
         while self._perform(steps.Round(True), deadline) is None:  # a process may have died after it had voted
             self._resign(deadline)
@@ -159,7 +161,7 @@ class CrewOfHosts:
         if self._over is not None:
             raise self._over
         self._before_leave.user = threading.current_thread()
-        deadline, last = time.monotonic() + self._local.timing.timeout.total_seconds(), self.iteration
+        deadline, last = time.monotonic() + self.timing.timeout.total_seconds(), self.iteration
         # After an exception from a signal handler, it is unknown which vote of the local crew comes next. A repeated
         # call could take part in the wrong one.
         self._over = CoxlessError(f"an advance of rank {self.rank} was interrupted: leave the crew, and join again")
@@ -360,6 +362,11 @@ class CrewOfHosts:
         for crew in filter(None, (self._membership.crew, self._local)):
             crew.send_heartbeat()
 
+    def expect_no_update(self) -> None:
+        """Declare that this iteration is not meant to update the model: see `coxless.Crew.expect_no_update`."""
+        if self._membership.crew is not None:
+            self._membership.crew.expect_no_update()
+
     def evict_after(self, timeout: timedelta | None) -> None:
         """Set how long a hung rank or host may keep the others waiting in `advance` before they evict it.
 
@@ -367,7 +374,7 @@ class CrewOfHosts:
         capped at half the timeout of `advance`, so that the eviction comes before that timeout. With None, the initial
         setting, nobody is evicted.
         """
-        seconds = math.inf if timeout is None else min(timeout, self._local.timing.timeout / 2).total_seconds()
+        seconds = math.inf if timeout is None else min(timeout, self.timing.timeout / 2).total_seconds()
         self._membership.evict_after(seconds)
         evict_after(self._local, seconds)
 

@@ -27,11 +27,12 @@ class Lane:
         current processes share. Local rank 0 calls `relay(reason)` to tell them why the iteration cannot complete.
         """
         self._crew, self._membership, self.meeting, self.relay = crew, membership, meeting, relay
-        self.local, self.store, self.run_id, self.timing = crew.local, crew.store, crew.run_id, crew.local.timing
+        self.local, self.store, self.run_id, self.timing = crew.local, crew.store, crew.run_id, crew.timing
         self.world, self.rank = membership.hosts, membership.hosts.rank
-        self.lane, self._lanes = crew.local.rank, crew.local.world.world_size
+        self._lanes = crew.local.world.world_size
         self.trouble, self.waited, self.published = crew.trouble, crew.waited, crew.published
         self.send_heartbeat, self.before_leave = crew.send_heartbeat, crew.before_leave
+        self.expect_no_update = crew.expect_no_update
         self._last: tuple[Iteration | None, Iteration | None] = None, None
 
     @property
@@ -71,15 +72,7 @@ class Lane:
         away = self._crew.await_return([each * self._lanes for each in replicas], timeout)
         return frozenset(rank // self._lanes for rank in away)
 
-    def expect_no_update(self) -> None:
-        """Declare that this iteration is not meant to update the model, as when a `break` ends the loop.
-
-        The log and `coxless status` then do not count it as a failed update. Does nothing except on local rank 0.
-        """
-        if self.leader is not None:
-            self.leader.expect_no_update()
-
     def publish(self, name: str, value: str) -> None:
         """Publish the text `value` under `name` in the job's store. Does nothing except on local rank 0."""
-        if self.lane == 0:
+        if self.local.rank == 0:
             self._crew.publish(name, value)

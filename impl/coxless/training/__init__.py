@@ -61,7 +61,7 @@ from coxless.training.group.gradients import average_gradients
 from coxless.training.group.pending_work import Background
 from coxless.training.reports import Reported
 from coxless.training.sharded.clipping import clip_grad_norm_
-from coxless.training.sharded.saver import whole_weights
+from coxless.training.sharded.export import whole_weights
 from coxless.training.state.transfer import broadcast_state
 from coxless.training.trainer import DataParallel, Step
 

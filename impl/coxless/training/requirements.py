@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from coxless._internal.pytorch.dtensors import is_dtensor, local
 from coxless._internal.pytorch.gradient_hooks import GradientHook
 from coxless._internal.pytorch.private import has_scheduler, notes_of, tree_leaves
+from coxless.runtime.crew import Crew
 
 _WRAPPERS = {
     "FullyShardedDataParallel": "its flat parameters cannot be sent to another replica. Shard the model with "
@@ -70,8 +71,8 @@ def check_trainable(model: nn.Module, optimizers: Iterable[Optimizer]) -> None:
 
 
 def check_sharded(crew: object, scaler: GradScaler | None) -> None:
-    """Raise TypeError if a sharded model cannot be trained: `crew` has no `device_mesh`, or `scaler` is enabled."""
-    if not hasattr(crew, "device_mesh"):
+    """Raise TypeError if a sharded model cannot be trained: `crew` is not one of hosts, or `scaler` is enabled."""
+    if isinstance(crew, Crew):
         raise TypeError(
             "the model is sharded over ranks (it has DTensors), and each rank of this crew needs a whole one. Start "
             "each replica with `coxless run --sharded`, call coxless.hosts.join_from_env(), and shard over "

@@ -18,21 +18,23 @@ from torch.optim.lr_scheduler import LRScheduler
 from coxless._internal.state.scaler import Scaler
 from coxless._internal.state.values import Values
 from coxless.errors import TrainingFinishedError
-from coxless.runtime.config import COLLECTIVE_TIMEOUT, REJOIN_TIMEOUT, Settings, check_duration, duration_from_env
+from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings, check_duration, duration_from_env
 from coxless.runtime.fault_injection import observers_of_training
 from coxless.training.driver.attempt import OnError
-from coxless.training.driver.context import REJOIN_PATIENCE, Policy
+from coxless.training.driver.context import Policy
 from coxless.training.driver.driver import Driver
 from coxless.training.driver.evaluation import Evaluation
 from coxless.training.driver.loop import Loop
 from coxless.training.driver.participants import Transport, barrier, sum_of
-from coxless.training.driver.shard_storage import ShardStorage
+from coxless.training.driver.replica import Replica
 from coxless.training.driver.storage import Storage
+from coxless.training.driver.whole_replica import WholeReplica
 from coxless.training.group.bucket import BUCKET_BYTES
 from coxless.training.group.crew_interface import CrewLike, IterationLike
 from coxless.training.group.epoch_group import MakeBackend
 from coxless.training.group.nccl import default_backend
 from coxless.training.group.recovery_times import RecoveryTimes
+from coxless.training.health.monitor import Monitor
 from coxless.training.machine.state import Kind
 from coxless.training.recorded_steps import RecordedSteps
 from coxless.training.reports import Reported
@@ -46,10 +48,8 @@ from coxless.training.requirements import (
 )
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.saver import Saver
-from coxless.training.sharded.layout import Layout, is_sharded
-from coxless.training.sharded.saver import ShardCheckpoints, ShardSaver
-from coxless.training.sharded.siblings import Siblings
-from coxless.training.sharded.state import ShardedState, refuse_dtensors
+from coxless.training.sharded.layout import is_sharded
+from coxless.training.sharded.replica import ShardedReplica
 from coxless.training.state.several import Optimizers, Schedulers, optimizers_of, schedulers_of
 from coxless.training.state.training_state import Stateful, TrainingState
 from coxless.training.step import Observer, Step, all_observers
@@ -206,24 +206,28 @@ class DataParallel:
             {"bucket_bytes": bucket_bytes, "reduce_dtype": reduce_dtype, "compare_every": compare_every},
         )
         timeout, folder = duration_from_env(COLLECTIVE_TIMEOUT, timeout), Settings().checkpoint() or checkpoint
-        patience = timeout.total_seconds() / 2  # for the disk; the other ranks wait in a collective meanwhile
+        backend, seconds = default_backend(whole) if backend is None else backend, timeout.total_seconds()
+        monitor_of = partial(Monitor, gloo=backend == "gloo", timeout=seconds, max_attempts=max_attempts)
+        replica: Replica
         if is_sharded(whole):
             check_sharded(crew, scaler)
-            crew, self._state, storage = _as_shard(crew, parts, timeout, folder, keep, every)
+            replica = ShardedReplica(crew, parts, monitor_of, timeout=timeout, folder=folder, keep=keep, every=every)
+            replica.state.check()
+            on_error = "leave"  # an error leaves the replica's other ranks in FSDP's collectives
         else:
-            self._state = TrainingState(*parts)
-            saver = None if folder is None else Saver(Checkpoints(folder, keep=keep), every, patience=patience)
-            storage = Storage(self._state, saver, crew)
-        self._state.check()
+            state = TrainingState(*parts)
+            # The other ranks wait in a collective while this one waits for the disk.
+            saver = None if folder is None else Saver(Checkpoints(folder, keep=keep), every, patience=seconds / 2)
+            state.check()
+            replica = WholeReplica(crew, state, Storage(state, saver, crew), monitor_of)
+        self._state = replica.state
         _trainers[self.crew] = weakref.ref(self)
         until = math.inf if start_over else 0 if folder is None else every  # the first checkpoint may still be due
         recorded = RecordedSteps()
         self._driver = Driver(
-            crew,
-            self._state,
-            Transport(default_backend(whole) if backend is None else backend, timeout, bucket_bytes, reduce_dtype),
+            replica,
+            Transport(backend, timeout, bucket_bytes, reduce_dtype),
             Policy(max_attempts, compare_every, until, on_error, check_finite, seed_generators),
-            storage,
             LoopBodyGuard(optimizers, schedulers, scaler),
             all_observers(
                 RecoveryTimes(), recorded, *([] if observer is None else [observer]), *observers_of_training()
@@ -335,7 +339,7 @@ class DataParallel:
             RuntimeError: The call comes between a backward pass and `step.average()`.
         """
         driver, participants = self._driver, self._driver.participants
-        evaluation = Evaluation(self._state, function, dataset, batch_size, partial(driver.seed, "batch"), options)
+        evaluation = Evaluation(driver.replica, function, dataset, batch_size, partial(driver.seed, "batch"), options)
         result = driver.together(Kind.EVALUATE, lambda: evaluation.total(participants.group, participants.device))
         return evaluation.total(None, participants.device) if result is None else result
 
@@ -351,11 +355,11 @@ class DataParallel:
         """
         driver = self._driver
         done: list[object] = []
-        if self._state.siblings.is_sharded:
+        if driver.replica.is_sharded:
             refuse_shards(arguments, named)
 
         def work() -> bool:
-            if driver.machine.first and driver.siblings.index == 0 and not done:
+            if driver.machine.first and driver.replica.index == 0 and not done:
                 done.append(function(*arguments, **named))
             return driver.in_body() is None or barrier(driver.participants)  # outside a loop, the vote is the barrier
 
@@ -436,8 +440,6 @@ class DataParallel:
         Raises:
             TypeError: A value cannot be serialized for other ranks.
         """
-        if self._state.siblings.is_sharded:
-            refuse_dtensors(initial, "values")
         self._state.keep(initial)
         return self._state.values
 
@@ -488,24 +490,3 @@ class DataParallel:
         """
         machine = self._driver.machine
         self._driver.load(state, holds=machine.holds, resumes=machine.rank < 0)
-
-
-def _as_shard(
-    crew: Any, parts: tuple[Any, ...], timeout: timedelta, folder: Any, keep: int, every: int
-) -> tuple[CrewLike, TrainingState, Storage]:
-    """Returns the crew, the training state and the checkpoint storage for this rank's shard of a sharded model.
-
-    That crew has the ranks with the same local rank on all hosts. `parts` are the arguments of `TrainingState`.
-    `timeout`, `folder` (`checkpoint`), `keep` and `every` are those of `DataParallel`.
-    """
-    layout, index, size = Layout(parts[0]), crew.local.rank, crew.local.world.world_size
-    layout.check(optimizers_of(parts[1]), index, size)
-    checkpoints = None if folder is None else ShardCheckpoints(folder, index, size, keep=keep)
-    lane = crew._lane()
-    # Another rank of this replica may be in a collective, in quarantine, or wait for another replica to restart.
-    longest = 2 * timeout + lane.timing.timeout + duration_from_env(REJOIN_TIMEOUT, REJOIN_PATIENCE, zero=True)
-    siblings = Siblings(lane, layout.data_ranks, timeout, longest)
-    state = ShardedState(layout, siblings, *parts)
-    patience = timeout.total_seconds() / 2
-    saver = None if checkpoints is None else ShardSaver(checkpoints, every, siblings, patience=patience)
-    return lane, state, ShardStorage(state, saver, lane)

@@ -13,10 +13,12 @@ import torch
 from torch import nn
 
 import coxless
+from coxless.runtime.config import Timing, World
 from coxless.stores.torch_stores import fresh_clone
 from coxless.training import Background, DataParallel, EpochGroup, Step, batch_at, open_group, shard
 
 TIMEOUT = timedelta(seconds=20)
+TIMING = Timing(*(timedelta(seconds=each) for each in (5, 10, 0.5, 60, 120)))
 OVERHEAD = 2
 """The iterations of a loop that are no attempts: the one in which the ranks join, and the vote on its end."""
 seeding = threading.Lock()  # the ranks are threads, and torch's default generator is one for all
@@ -81,10 +83,10 @@ class Harbour:
 
 
 class Crew:
-    run_id = "test"
+    run_id, timing = "test", TIMING
 
     def __init__(self, harbour: Harbour, rank: int, number: int = 1) -> None:
-        self.harbour = harbour
+        self.harbour, self.world = harbour, World(rank, max(harbour.size, rank + 1), 1)
         self.waits: list[float] = []
         self.store = fresh_clone(harbour.store)
         self.member = Member(rank, number, "x")
@@ -130,6 +132,11 @@ class Crew:
 
     def published(self, name: str) -> str | None:
         return self.harbour.published.get(name)
+
+    def await_return(self, ranks: Any, timeout: timedelta) -> frozenset[int]:
+        return frozenset(ranks)
+
+    send_heartbeat = expect_no_update = before_leave = lambda *_: None
 
 
 def break_connection(trainer: DataParallel) -> None:

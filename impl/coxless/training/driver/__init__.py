@@ -5,16 +5,15 @@ training loop, `evaluate`, `once`, or a sum outside a loop.
 
 driver.py           reports what the script does to the state machine, and performs the effects
 context.py          the objects that the effects share
+replica.py          the interface to this rank's copy of the model, whole (whole_replica.py) or sharded
 crew_effects.py     vote, rendezvous, wait, sync
 step_effects.py     an optimizer update, and the end of a trainer call
 recovery.py         the effects that bring a restarted rank back
 attempt.py          the collectives of a loop body, and their retry after a failure
-shard_attempt.py    the same on a rank of a sharded replica
 gather.py           the differentiable all-gather of a loop body
 participants.py     the process group: rendezvous and state transfer
 journal.py          the trainer calls that the script has completed, for a restarted rank
 storage.py          checkpoints, and the rescue of a state that would be lost
-shard_storage.py    the same for one shard
 unsaved.py          marker files that tell the launcher of a final checkpoint that is not saved
 progress.py         the job's progress, published for ranks that come later
 retry_budget.py     limits failed attempts and skipped updates

@@ -29,6 +29,7 @@ from coxless.protocol.text import encode_text
 from coxless.training.data.micro_batches import MicroBatches
 from coxless.training.driver.gather import Gathers
 from coxless.training.driver.participants import Participants, sum_of
+from coxless.training.driver.replica import Replica, place_of
 from coxless.training.driver.retry_budget import first_line
 from coxless.training.group.agreement import exchange_rows
 from coxless.training.group.bucket import with_strides_of
@@ -36,7 +37,7 @@ from coxless.training.group.crew_interface import CrewLike
 from coxless.training.group.streams import record_events, sticky_error
 from coxless.training.health.quarantine import SumCadence
 from coxless.training.machine.state import Need, Plan, Verdict
-from coxless.training.reports import Names, Number, OwnReport
+from coxless.training.reports import Names, OwnReport
 from coxless.training.state.buffers import Snapshot, put_buffers
 from coxless.training.state.pending_buffers import PendingBuffers
 from coxless.training.state.rollback import StepSnapshot
@@ -53,6 +54,7 @@ AVERAGE, SUM = "an average of the gradients", "a sum"
 class Host(Protocol):
     """The interface through which an `Attempt` uses the driver. `Context` implements it."""
 
+    replica: Replica
     crew: CrewLike
     state: TrainingState
     participants: Participants
@@ -115,13 +117,12 @@ class Attempt:
                 None for a new attempt. The method `parcel` returns them.
         """
         self._host, self._digest, self._on_error = host, digest, on_error
-        iteration = host.crew.iteration
-        self.rank: int = iteration.participants[iteration.index].rank
+        self._replica, self.rank = host.replica, host.crew.world.rank
         self.roster: list[int] = parcel["roster"] if parcel else [row.rank for row in host.participants.rows]
         """The ranks that share the batch. A rank that joined during the attempt takes part with weight 0."""
         self.first: int = parcel["first"] if parcel else host.plan.first
         self._index = self.roster.index(self.rank) if self.rank in self.roster else 0
-        self.step = Step(host.state.position, iteration, _work=self)
+        self.step = Step(host.state.position, host.crew.iteration, _work=self)
         self.unwinds = False
         self.unwound = False
         """Whether an exception has exited `with step:`."""
@@ -149,19 +150,23 @@ class Attempt:
         self._parcel: dict[str, Any] = {"log": []}
         self._waited_before = host.participants.waited
         self._begun: Averager | None = host.participants.averager
-        self._sent = self._averaged_step()
+        self._sent, overlaps = host.replica.begin_step(self.step, self._share)
         self._begun.begin(self._sent, digest, host.snapshot.buffers.kept)
+        if not overlaps:
+            self._begun.stop_overlap()
         if parcel:
             self.resume(parcel)
 
-    def _averaged_step(self) -> Step:
-        """Return the `Step` whose `weight` and `metric` go into the gradient average. `ShardAttempt` overrides it."""
-        return self.step
+    def _share(self) -> float | None:
+        """Return the fraction of `step.weight` in the present micro-batch, or 1; None outside of the loop body."""
+        if self.has_ended or not self._host.is_in_call:
+            return None
+        return 1.0 if self._pieces is None or self._pieces.share is None else self._pieces.share
 
     @property
     def place(self) -> tuple[int, int, bool]:
         """This rank's index among the step's ranks, their number, and whether it is the one that writes logs."""
-        return self._host.state.siblings.among(self._index, len(self.roster), self.first == self.rank)
+        return place_of(self._replica, self._index, len(self.roster), self.first == self.rank)
 
     @property
     def collectives(self) -> int:
@@ -223,7 +228,7 @@ class Attempt:
             need: Which ranks a retry needs: all that share the batch (ROSTER), or any survivors (ANYBODY). There is
                 no retry with None, or if `Host.can_suspend` is false.
         """
-        self._host.state.reshard()
+        self._replica.reshard()
         while len(self._log) >= len(self._parcel["log"]):
             try:
                 if not self._connected or (need is Need.ROSTER and self.failure and self._missing()):
@@ -248,7 +253,7 @@ class Attempt:
         return self._replayed(name)
 
     def _can_suspend(self) -> bool:
-        return self._host.state.siblings.all("a failed collective", self._host.can_suspend())
+        return all(self._replica.gather("a failed collective", self._host.can_suspend()))
 
     def _replayed(self, name: str) -> Any:
         logged, result = self._parcel["log"][len(self._log)]
@@ -326,7 +331,8 @@ class Attempt:
     def _average(self, *, early: bool) -> tuple[Update, Mapping[str, Any], int | None]:
         if self.failure is not None:
             raise self.failure
-        host, group, report = self._host, self._host.participants.group, self._before_average()
+        host, group = self._host, self._host.participants.group
+        report = self._replica.before_average(self._report.row() if self.rank in self.roster else [])
         first = host.state.optimized()[0]
         # The time of this rank's own backward pass must not count as waiting for the others.
         backward = [record_events([first.device])] if group.size > 1 and not first.is_cpu else []
@@ -343,7 +349,7 @@ class Attempt:
             averager.begin(self._sent, self._digest, host.snapshot.buffers.kept)
         try:
             settings = host.snapshot.settings_digest()
-            with host.state.siblings.together(AVERAGE) as agree:
+            with self._replica.together(AVERAGE) as agree:
                 update = averager.average(early=early, settings=settings, report=report, drain=drain, agree=agree)
         finally:  # also after a failure, which is when ranks wait longest
             host.crew.waited(group.waited - waited)
@@ -355,11 +361,10 @@ class Attempt:
         elif early:
             self._postpone({})
         host.averaged(time.monotonic() - started)
-        return update, averager.reported, averager.buffers_from
-
-    def _before_average(self) -> list[Number]:
-        """Return this rank's `step.report()` numbers, to send with the gradients; empty if it has no batch share."""
-        return self._report.row() if self.rank in self.roster else []
+        # A `break` writes the pending buffers into the model, and cannot run a collective to align them.
+        if early and (came := self._replica.aligned_buffers(host.snapshot.buffers.kept, self.pending_buffers.values)):
+            self._postpone(came)
+        return update, self._replica.reported(averager.reported), averager.buffers_from
 
     def all_reduce(self, tensor: Tensor, need: Need | None) -> Tensor | None:
         """Return the sum of `tensor` over the ranks that share the batch, as a new tensor; None on failure.
@@ -416,6 +421,7 @@ class Attempt:
         own, replaced = Snapshot(self._host.state.contents), set[str]()
         try:
             self._sync_buffers()
+            put_buffers(self._host.state.model, self._replica.aligned_buffers(self._host.snapshot.buffers.kept, {}))
             replaced = own.changed()
             return perform()
         finally:
@@ -430,13 +436,17 @@ class Attempt:
         ranks = [row.rank for row in participants.rows]
         index = next((ranks.index(rank) for rank in (source, *self.roster) if rank in ranks), 0)
         settings = snapshot.settings_digest()
-        with participants.siblings.together("a broadcast of the buffers") as agree:
+        with self._replica.together("a broadcast of the buffers") as agree:
             return agree(
                 participants.averager.sync_buffers(self.step.iteration, snapshot.buffers.kept, index, settings)
             )
 
     def all_gather(self, tensor: Tensor) -> Tensor:
         """Concatenate the tensors of all ranks along dimension 0, differentiably. See `Step.all_gather`."""
+        if self._replica.is_sharded:  # a failure would leave the replica's ranks in mid forward pass
+            raise TypeError(
+                "step.all_gather() cannot be used with a sharded model: compute the loss of each rank's rows"
+            )
         if self._pieces is not None and self._pieces.share is not None:
             raise RuntimeError(
                 "step.all_gather() is called within a micro-batch, and the ranks can have different numbers of those: "
@@ -485,22 +495,26 @@ class Attempt:
 
         def perform() -> bool:
             participants = host.participants
-            with participants.siblings.together("a comparison of the settings"):
+            with self._replica.together("a comparison of the settings"):
                 digest = host.snapshot.settings_digest()
                 rows, _ = exchange_rows(participants.group, [digest], device=participants.device)
                 differs = rows.count(rows[0]) < len(rows)
                 settings = participants.broadcast(host.snapshot.settings, host.plan.first) if differs else None
-            if settings is not None:
-                host.snapshot.take_settings(settings)
-                host.warn_once(
-                    "position %d: the ranks have set other hyperparameters or kept values, and all take those of rank "
-                    "%d. Set them by the position, by kept values or by sums over all ranks: a counter of the script, "
-                    "such as that of enumerate(), begins anew on a rank that comes back",
-                    *(self.step.position, host.plan.first),
-                )
+            self._adopt(settings, f"rank {host.plan.first}")
             return True
 
         self.collective("a comparison of the settings", perform, None)
+
+    def _adopt(self, settings: dict[str, Any] | None, source: str) -> None:
+        """Take the hyperparameters and `DataParallel.keep` values of `source`, with a warning. None changes nothing."""
+        if settings is not None:
+            self._host.snapshot.take_settings(settings)
+            self._host.warn_once(
+                "position %d: the ranks have set other hyperparameters or kept values, and all take those of %s. Set "
+                "them by the position, by kept values or by sums over all ranks: a counter of the script, such as "
+                "that of enumerate(), begins anew on a rank that comes back",
+                *(self.step.position, source),
+            )
 
     # -- the other methods of `Step`
 
@@ -508,13 +522,14 @@ class Attempt:
         """Split this rank's batch into micro-batches of at most `max_samples` samples, for gradient accumulation.
 
         `weight` returns the number of terms in a micro-batch's mean loss, such as its tokens; with None its rows count.
-        See `Step.micro_batches`.
+        All ranks of a replica get equally many, by padding, since FSDP's passes are collectives.
         """
         self._pieces = pieces = MicroBatches(batch, max_samples, weight)
         if weight is None:
             self._rows.append(pieces.weight)
         else:
             self.step.weight, self.step._cut = pieces.weight, (pieces.weight, 0.0)  # the others' weights are unknown
+        pieces.pad(max(self._replica.gather("micro_batches()", len(pieces))))
         return pieces.scaled(self._host.state.optimized())
 
     def report(self, numbers: Mapping[str, Any]) -> None:
@@ -582,8 +597,10 @@ class Attempt:
     def conclude(self, is_finite: bool) -> bool:
         """Return whether the gradients of the whole replica are finite, given `is_finite` for this rank's.
 
-        Call it after `finish`. Without sharding this rank is the whole replica; `ShardAttempt` overrides it.
+        Call it after `finish`. It also makes the buffers and the settings equal within the replica.
         """
+        is_finite, settings = self._replica.conclude(self.step, self._host.snapshot, is_finite)
+        self._adopt(settings, "the first rank of their replica")
         return is_finite
 
 

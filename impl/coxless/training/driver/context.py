@@ -38,11 +38,10 @@ from coxless.training.driver.journal import FinalState, Journal
 from coxless.training.driver.participants import Participants, Transport
 from coxless.training.driver.progress import Progress
 from coxless.training.driver.recorded_events import RecordedEvents
+from coxless.training.driver.replica import Replica
 from coxless.training.driver.retry_budget import RetryBudget
-from coxless.training.driver.storage import Storage
-from coxless.training.group.crew_interface import CrewLike, IterationLike
+from coxless.training.group.crew_interface import IterationLike
 from coxless.training.health.keep_alive import KeepAlive
-from coxless.training.health.monitor import Monitor
 from coxless.training.health.quarantine import SumCadence
 from coxless.training.health.waits import Waits
 from coxless.training.machine import state as machine
@@ -54,13 +53,10 @@ from coxless.training.recorded_steps import RecordedSteps
 from coxless.training.reports import Names, without_flags
 from coxless.training.requirements import LoopBodyGuard
 from coxless.training.restart.termination import Terminated
-from coxless.training.sharded.health import ReplicaHealth
-from coxless.training.sharded.siblings import Siblings
 from coxless.training.state.delta import Base
 from coxless.training.state.delta.replica import SizeHints, base_of
 from coxless.training.state.rollback import StepSnapshot
 from coxless.training.state.several import states_of
-from coxless.training.state.training_state import TrainingState
 from coxless.training.step import Observer
 from coxless.training.update import Update
 
@@ -103,36 +99,22 @@ class Context(ABC):
 
     def __init__(
         self,
-        crew: CrewLike,
-        state: TrainingState,
+        replica: Replica,
         transport: Transport,
         policy: Policy,
-        storage: Storage,
         body_guard: LoopBodyGuard,
         observer: Observer,
         recorded_steps: RecordedSteps,
     ) -> None:
-        self.crew, self.state, self.policy = crew, state, policy
-        self.storage, self.body_guard, self.observer = storage, body_guard, observer
+        crew, state, storage = replica.crew, replica.state, replica.storage
+        self.replica, self.crew, self.state, self.storage = replica, crew, state, storage
+        self.policy, self.body_guard, self.observer = policy, body_guard, observer
         self.termination = storage.termination
-        self.health: Monitor | None = None
+        self.health = replica.monitor()
         """Evicts hung or unreachable ranks. None in a crew of hosts, except on the leader of a sharded replica."""
-        self.siblings = state.siblings
-        self.replica_health: ReplicaHealth | None = None
-        gloo, seconds = transport.backend == "gloo", transport.timeout.total_seconds()
-        monitor_of = partial(Monitor, gloo=gloo, timeout=seconds, max_attempts=policy.max_attempts)
-        if isinstance(crew, Crew):
-            self.health = monitor_of(crew)
-        elif isinstance(self.siblings, Siblings):
-            self.replica_health = ReplicaHealth(crew, monitor_of)
-            self.siblings.poll = self.replica_health.trouble
-        health = self.health or self.replica_health
-        self.watch = self.termination.or_trouble((health or crew).trouble)
-        """Returns the reason to abort the present collective, or None."""
-        waits = Waits(crew, self.watch, partial(getattr, self.termination, "asked"))
-        self.participants = Participants(crew, state, transport, observer, waits)
-        links_work = health.links_work if health else lambda: None
-        self.keep_alive = KeepAlive(crew, self.termination.or_trouble(lambda: None), links_work)
+        waits = Waits(crew, self.termination.or_trouble(replica.trouble), partial(getattr, self.termination, "asked"))
+        self.participants = Participants(replica, transport, observer, waits)
+        self.keep_alive = KeepAlive(crew, self.termination.or_trouble(lambda: None), replica.monitor)
         self.size_hints = SizeHints(crew)
         self.prepared: Base | None = None
         """Checksums of this rank's state, computed before it joined. Dropped once that state may have changed."""
@@ -149,7 +131,7 @@ class Context(ABC):
         self.recorded_events: RecordedEvents | None = None
         self.rejoin_timeout = duration_from_env(REJOIN_TIMEOUT, REJOIN_PATIENCE, zero=True)
         self.budget = RetryBudget(policy.max_attempts, transport.timeout)
-        self.progress = Progress(crew, self.siblings)
+        self.progress = Progress(replica)
         self.generators: Generators | None = None
         self.iteration: IterationLike | None = None  # the last one that the state machine was told of
         self.broke = False  # whether a `break` has left the loop, whose iterator is still alive
@@ -317,7 +299,7 @@ class Context(ABC):
         A rank that stays out of the crew for a while after its eviction (quarantine) counts as absent at once, unless a
         sum needs its input, or it has to write the files at the end of the script.
         """
-        return frozenset(self.siblings.decide("a wait for replicas", lambda: sorted(self._await_ranks(ranks))))
+        return frozenset(self.replica.decide("a wait for replicas", lambda: sorted(self._await_ranks(ranks))))
 
     def _await_ranks(self, ranks: frozenset[int]) -> frozenset[int]:
         # An evicted rank's quarantine has no known end, so only a sum or the code after the last call waits for it.
@@ -329,15 +311,16 @@ class Context(ABC):
         ranks -= quarantined
         if not ranks:
             return quarantined
-        crew: Any = self.crew
         seconds = self.rejoin_timeout.total_seconds()
         logger.info("waiting up to %g s for ranks %s to come back", seconds, sorted(ranks))
         began = recording.now()
         with self.termination:
             if now.kind is Kind.CLOSE:  # the work is done, so do not wait for a lost host
-                away = await_unless_lost(crew.await_return, ranks, self.rejoin_timeout, of_hosts=hasattr(crew, "lane"))
+                away = await_unless_lost(
+                    self.crew.await_return, ranks, self.rejoin_timeout, of_hosts=self.replica.is_sharded
+                )
             else:
-                away = crew.await_return(ranks, self.rejoin_timeout)
+                away = self.crew.await_return(ranks, self.rejoin_timeout)
         self.recorded_steps.awaited(self.machine.number, ranks, began)
         if away:
             logger.warning("ranks %s have not come back, and are not waited for any longer", sorted(away))
@@ -453,7 +436,7 @@ class Context(ABC):
     @property
     def saves_for_launcher(self) -> bool:
         """Whether this rank is local rank 0 or a shard: those save the state in their `coxless run`'s rescue folder."""
-        return self.siblings.is_sharded or variable("LOCAL_RANK", os.environ) == "0"
+        return self.replica.is_sharded or variable("LOCAL_RANK", os.environ) == "0"
 
     def _is_deputy(self, error: BaseException) -> bool:
         """Return whether this rank has to save the training state after `error`, since the usual writer may be gone.

@@ -6,9 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from coxless.errors import (
-    CrewEndedError,
-)
+from coxless.errors import CrewEndedError
 from coxless.runtime.iteration import Iteration
 from coxless.training.driver import recovery
 from coxless.training.driver.context import Context
@@ -22,9 +20,6 @@ from coxless.training.state.delta.replica import prepared
 
 logger = logging.getLogger(__name__)
 
-LONGEST_BACKOFF = 5.0
-"""The longest pause between failed attempts, in seconds, if the crew has no heartbeat interval."""
-
 
 def vote(context: Context) -> Event:
     """Vote on whether this iteration has succeeded, wait until the ranks agree on the next, and return `Decided`.
@@ -36,7 +31,7 @@ def vote(context: Context) -> Event:
     iteration = context.crew.iteration
     if iteration is None and not now.holds:
         context.prepared = prepared(context.state, context.size_hints)
-        if getattr(getattr(context.crew, "world", None), "world_size", 1) > 1:
+        if context.crew.world.world_size > 1:
             context.participants.reserve_buckets()
     if iteration is None or iteration.number == now.number:  # else an interrupted call has advanced already
         try:
@@ -45,8 +40,7 @@ def vote(context: Context) -> Event:
             if now.holds or now.kind is Kind.CLOSE:
                 raise
             return recovery.too_late(context)
-    if context.replica_health is not None:
-        context.health = context.replica_health.monitor()
+    context.health = context.replica.monitor()
     ranks = [member.rank for member in iteration.participants]
     stayed = () if before is None else {*before.participants} & {*iteration.participants}
     decided = machine.Decided(
@@ -78,13 +72,11 @@ def _advance(context: Context) -> IterationLike:
             if saver.takes_over(now.position, first=may_save(now)):  # the writer has died while this step was suspended
                 context.copy_if_due()
             saver.keep_up(context.state.position + context.update.positions)
-        if now.stopped and now.gap and hasattr(context.crew, "expect_no_update"):
+        if now.stopped and now.gap:
             context.crew.expect_no_update()
         yes = now.ready
         advance: Callable[[], Iteration] = partial(context.crew.advance, yes, holds=yes or now.holds)
-        if context.replica_health is None:
-            return _cast_vote(context, advance)
-        return context.replica_health.advance(partial(_cast_vote, context), advance, has_failed=not yes)
+        return context.replica.advance(partial(_cast_vote, context), advance, has_failed=not yes)
 
 
 def _cast_vote(context: Context, advance: Callable[[], Iteration]) -> Iteration:
@@ -109,9 +101,7 @@ def _stake(now: machine.State) -> int:
 
 
 def _back_off(context: Context) -> None:
-    timing = getattr(context.crew, "timing", None)
-    longest = LONGEST_BACKOFF if timing is None else timing.heartbeat_interval.total_seconds()
-    if seconds := context.budget.pause(longest):
+    if seconds := context.budget.pause(context.crew.timing.heartbeat_interval.total_seconds()):
         time.sleep(seconds)
         context.crew.waited(seconds)
 
@@ -129,7 +119,7 @@ def meet(context: Context) -> Event:
     if context.health is not None:
         context.health.meets(_stake(now))
     status = rendezvous.status(now)
-    with context.siblings.together(f"a rendezvous with the status {[*map(int, status)]}"):
+    with context.replica.together(f"a rendezvous with the status {[*map(int, status)]}"):
         rows = context.participants.rendezvous(context.crew.iteration, status, compares=compares)
     context.participants.group.progressed = context.keep_alive
     if context.health is not None:
@@ -150,8 +140,7 @@ def wait(context: Context) -> Event:
     This iteration does not count as a failed attempt.
     """
     context.budget.excuse()
-    if hasattr(context.crew, "expect_no_update"):
-        context.crew.expect_no_update()
+    context.crew.expect_no_update()
     return machine.Waited(context.await_ranks(rendezvous.awaited(context.machine)))
 
 
@@ -180,13 +169,13 @@ def sync(context: Context) -> Event:
     if now.kind is Kind.CLOSE:
         return machine.Done()
     _tell_of_losses(context)
-    with context.siblings.together("a state transfer"):
+    with context.replica.together("a state transfer"):
         context.participants.sync(context.crew.iteration, plan, context.state_dict, load, context.base)
     if plan.source.suspended:
         source = context.participants.index_of(plan.source.rank)
         others = [index for index in range(len(context.participants.rows)) if index != source]
         own = context.attempt.parcel() if context.attempt is not None and now.rank == plan.source.rank else None
-        with context.siblings.together("the transfer of a suspended step"):
+        with context.replica.together("the transfer of a suspended step"):
             parcel = context.participants.send(lambda: own, [source], others) or own
         context.parcel, context.since = parcel, time.monotonic()
         if now.need is not None and context.attempt is not None and context.parcel is not None:

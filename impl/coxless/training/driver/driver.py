@@ -18,17 +18,20 @@ from coxless.errors import (
 )
 from coxless.protocol.variables import variable
 from coxless.runtime.config import REJOIN_TIMEOUT
+from coxless.runtime.crew import Crew
 from coxless.training.data.generators import Generators
 from coxless.training.driver import crew_effects, recovery, step_effects
 from coxless.training.driver.attempt import Attempt
 from coxless.training.driver.context import CALLS, FLUSH, Context
 from coxless.training.driver.journal import scalars
 from coxless.training.driver.recorded_events import RecordedEvents
+from coxless.training.driver.replica import place_of
 from coxless.training.group.streams import sticky_error
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Ballot, Event, Kind, Need, Phase, Waiting
 from coxless.training.machine.steps import may_checkpoint
 from coxless.training.restart.termination import Terminated
+from coxless.training.state.buffers import put_buffers
 from coxless.training.step import Step
 
 logger = logging.getLogger(__name__)
@@ -151,7 +154,7 @@ class Driver(Context):
         if not now.roster:
             raise RuntimeError("there is no first participant before the first loop: use once()")
         ranks = [*sorted(now.roster), *{now.rank} - now.roster]
-        return self.siblings.among(ranks.index(now.rank), len(ranks), now.owner == now.rank)
+        return place_of(self.replica, ranks.index(now.rank), len(ranks), now.owner == now.rank)
 
     def together(self, kind: Kind, work: Callable[[], Any]) -> Any:
         """Run `work`, which may use collectives, and return its result. All ranks call this at the same place.
@@ -189,11 +192,11 @@ class Driver(Context):
             if error is None and not self._advanced_outside():
                 self.publish_result()
                 self._run(machine.Called(Kind.CLOSE))
-            elif isinstance(error, Exception) and self.siblings.leave(error):  # one shard alone is of no use
-                self.rescue(self.siblings.common_error(error))
+            elif isinstance(error, Exception) and self.replica.leave(error):  # one shard alone is of no use
+                self.rescue(self.replica.common_error(error))
             clean = error is None
         finally:
-            self.siblings.leave(error)
+            self.replica.leave(error)
             self.participants.leave_group(self.crew.iteration, flush=FLUSH if error is None else INTERRUPTED_FLUSH)
             self.storage.close(clean=clean)
 
@@ -202,7 +205,7 @@ class Driver(Context):
 
         It follows from `rejoin_timeout`, and from whether a launcher restarts ranks.
         """
-        if not (self.rejoin_timeout and hasattr(self.crew, "await_return")):
+        if not self.rejoin_timeout:
             return Waiting.NEVER
         if variable(REJOIN_TIMEOUT, os.environ) is None:  # no launcher restarts ranks
             return Waiting.IN_COLLECTIVES
@@ -215,17 +218,14 @@ class Driver(Context):
         if self.machine.rank >= 0:
             return
         self.storage.set_up.end()
-        crew: Any = self.crew
-        rank = crew.rank if crew.iteration is None else crew.iteration.participants[crew.iteration.index].rank
-        self.machine = self.machine._replace(rank=rank, waiting=self.waiting())
-        if hasattr(crew, "member"):  # not in a crew of hosts, whose recordings lack these decisions
+        self.machine = self.machine._replace(rank=self.crew.world.rank, waiting=self.waiting())
+        if isinstance(self.crew, Crew):  # not in a crew of hosts, whose recordings lack these decisions
             self.recorded_events = RecordedEvents(self, self.recorded_steps)
         if self.policy.seeds:
             self.generators = Generators(self.state.parameters()[0].device)
             if self.state.seed is None:
                 self.state.seed = torch.initial_seed()
-        if hasattr(crew, "before_leave"):
-            crew.before_leave(self.close)
+        self.crew.before_leave(self.close)
 
     def _note_half_an_update(self) -> None:
         """Mark the training state as unusable, since the user's code after an optimizer step has not run to its end.
@@ -249,7 +249,7 @@ class Driver(Context):
 
         Return the first phase in which the user's script has to run again.
         """
-        self.state.reshard()
+        self.replica.reshard()
         self.feed(event)
         if isinstance(event, machine.Called) and event.kind is Kind.LOOP:
             self.termination.install()
@@ -260,9 +260,9 @@ class Driver(Context):
                         kind, event = event.kind, machine.Done()
                         place = f"{CALLS[kind]} after position {before.position}"
                         # An optimizer that draws has to update a parameter alike on all ranks that have a copy of it.
-                        self.state.seed = self.siblings.gather(place, self.state.seed, patient=kind is Kind.CLOSE)[0]
+                        self.state.seed = self.replica.gather(place, self.state.seed, patient=kind is Kind.CLOSE)[0]
                         if kind is not Kind.CLOSE:
-                            self.state.align_buffers()
+                            put_buffers(self.state.model, self.replica.aligned_buffers(None, {}))
                     self.feed(effect(self))
                 except CollectiveError as error:
                     self._note_failure(error)
@@ -283,7 +283,7 @@ class Driver(Context):
         """
         if before.phase in (Phase.SYNC, Phase.CATCH_UP):
             now = self.machine
-            said = self.siblings.gather("a failed transfer", [now.freshness, now.position, now.call, self.state.stamp])
+            said = self.replica.gather("a failed transfer", [now.freshness, now.position, now.call, self.state.stamp])
             if said.count(said[0]) < len(said):
                 self.machine = before
                 self.feed(machine.Loading())
@@ -298,7 +298,7 @@ class Driver(Context):
             self._note_half_an_update()
         if isinstance(error, Terminated):
             logger.warning("SIGTERM: this rank leaves at position %d", self.state.position)
-            is_together = self.siblings.leave(error)
+            is_together = self.replica.leave(error)
             if is_together and may_checkpoint(before):  # the others may leave too, so write a checkpoint on exit
                 self.storage.save_at_sigterm(self.checkpoint)
             elif is_together:

@@ -8,8 +8,8 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from coxless._internal.pytorch.private import tree_flatten, tree_unflatten
+from coxless.training.driver.replica import Replica
 from coxless.training.group.epoch_group import EpochGroup
-from coxless.training.state.training_state import TrainingState
 
 
 class Evaluation:
@@ -17,7 +17,7 @@ class Evaluation:
 
     def __init__(
         self,
-        state: TrainingState,
+        replica: Replica,
         function: Callable[[Any], Any],
         dataset: Any,
         batch_size: int,
@@ -42,8 +42,8 @@ class Evaluation:
             )
         if not len(dataset):
             raise ValueError(f"the {type(dataset).__name__} has no samples to evaluate")
-        self._state, self._function, self._dataset, self._seed, self._options = state, function, dataset, seed, options
-        self._model = state.model
+        self._function, self._dataset, self._seed, self._options = function, dataset, seed, options
+        self._replica, self._model = replica, replica.state.model
         samples = range(len(dataset))
         self._batches = [samples[start : start + batch_size] for start in samples[::batch_size]]
 
@@ -53,17 +53,17 @@ class Evaluation:
         This rank evaluates its share of the batches, and the sums are all-reduced in the process group `group`, on
         `device`. With None for `group`, this replica evaluates all batches. Raises CollectiveError if a rank is gone.
         """
-        numbers, siblings = range(len(self._batches)), self._state.siblings
+        numbers, replica = range(len(self._batches)), self._replica
         of_replica = numbers if group is None else numbers[group.index :: group.size]
-        mine = of_replica[siblings.part :: siblings.parts]
+        mine = of_replica[replica.part :: replica.parts]
         # A rank without a batch has to learn the shapes, and FSDP needs equally many forward passes on its ranks.
-        passes = max(1, len(of_replica[:: siblings.parts]))
+        passes = max(1, len(of_replica[:: replica.parts]))
         sums, structure = self._sums([*mine, *[0] * (passes - len(mine))], len(mine))
-        self._state.reshard()
+        replica.reshard()
         flat = torch.cat([each.flatten() for each in sums]).to(device)
-        siblings.add_up(flat)
+        replica.add_up(flat)
         if group is not None:
-            with siblings.together("evaluate()"):
+            with replica.together("evaluate()"):
                 group.all_reduce(flat)
         parts = zip(flat.cpu().split([each.numel() for each in sums]), sums, strict=True)
         return tree_unflatten([part.view(like.shape) if like.dim() else part.item() for part, like in parts], structure)

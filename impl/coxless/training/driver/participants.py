@@ -13,9 +13,11 @@ import torch
 from coxless._internal.reasons import Elsewhere
 from coxless._internal.trees.digests import is_small
 from coxless.errors import CollectiveError, CorruptStateError, StateTransferError
+from coxless.runtime.crew import Crew
 from coxless.training.divergence.comparison import compare, first_difference
+from coxless.training.driver.replica import Replica
 from coxless.training.group.agreement import exchange_rows, halves, odd_ones
-from coxless.training.group.crew_interface import CrewLike, IterationLike
+from coxless.training.group.crew_interface import IterationLike
 from coxless.training.group.current_group import CurrentGroup
 from coxless.training.group.epoch_group import EpochGroup, MakeBackend, Watch
 from coxless.training.health.lookout import Lookout
@@ -24,7 +26,6 @@ from coxless.training.machine.state import Freshness, Plan, Status
 from coxless.training.state.delta import Base, synchronize
 from coxless.training.state.delta.replica import replicated_in
 from coxless.training.state.handover import hand_over, refuse_odd_ones
-from coxless.training.state.training_state import TrainingState
 from coxless.training.state.transfer import broadcast_state
 from coxless.training.step import Observer
 from coxless.training.update import Averager
@@ -52,18 +53,17 @@ class _Digests(NamedTuple):
 class Participants:
     """One rank's process group with the other participants, and its collectives. These raise CollectiveError."""
 
-    def __init__(
-        self, crew: CrewLike, state: TrainingState, transport: Transport, observer: Observer, waits: Waits
-    ) -> None:
+    def __init__(self, replica: Replica, transport: Transport, observer: Observer, waits: Waits) -> None:
         """Keep the options, without creating a process group yet: `rendezvous` does that.
 
         A rank that waits in a collective polls `waits` for a reason to abort it. `observer` is told of each rendezvous,
         state transfer and gradient bucket.
         """
-        self._crew, self._state, self._transport, self._observer = crew, state, transport, observer
-        self.siblings = state.siblings
+        self.replica, self._state, self._transport, self._observer = replica, replica.state, transport, observer
+        self._crew = crew = replica.crew
         elsewhere: Watch | None = None
-        if transport.backend != "gloo" and hasattr(crew, "timing"):
+        # With a whole model on a crew of hosts, the participants are ranks, and the store has only hosts' heartbeats.
+        if transport.backend != "gloo" and (replica.is_sharded or isinstance(crew, Crew)):
             lookout = Lookout(crew)
             elsewhere = lookout.trouble
             weakref.finalize(self, lookout.close).atexit = False
@@ -74,6 +74,7 @@ class Participants:
             watch=waits.trouble,
             lookout=elsewhere,
             is_calm=waits.is_calm,
+            suffix=f":shard{replica.index}" if replica.is_sharded else "",
         )
         self.rows: tuple[Status, ...] = ()
         """The status of each rank at the last rendezvous, by its index in the group."""
@@ -318,14 +319,14 @@ def sum_of(participants: Participants, tensor: torch.Tensor, *, counts: bool) ->
     If `counts` is false, this rank adds zeros; with a sharded model, its whole replica does.
     """
     total = tensor.detach().to(participants.device, copy=True, memory_format=torch.contiguous_format)
-    participants.siblings.add_up(total)
-    with participants.siblings.together("a sum"):
+    participants.replica.add_up(total)
+    with participants.replica.together("a sum"):
         participants.group.all_reduce(total if counts else total.zero_())
     return total
 
 
 def barrier(participants: Participants) -> bool:
     """Wait until all ranks of the process group have called this, and return True."""
-    with participants.siblings.together("a barrier"):
+    with participants.replica.together("a barrier"):
         participants.group.all_reduce(torch.zeros((), device=participants.device))
     return True

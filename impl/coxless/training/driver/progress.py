@@ -8,8 +8,7 @@ from coxless.errors import CollectiveError, CorruptStoreError, StoreUnreachableE
 from coxless.protocol import keys
 from coxless.protocol.notes import ENDED, ENDED_IN, FINISHED, LOOP_ENDED, REACHED, RESUMED
 from coxless.protocol.values import parse_counter
-from coxless.training.group.crew_interface import CrewLike
-from coxless.training.group.siblings import Alone
+from coxless.training.driver.replica import Replica
 from coxless.training.machine.restore import Ending
 
 TELL_EVERY = 5.0
@@ -21,8 +20,8 @@ WRITTEN_WITHIN = 1.0
 class Progress:
     """Publishes and reads the job's progress. A read raises CollectiveError while the store does not answer."""
 
-    def __init__(self, crew: CrewLike, siblings: Alone | None = None) -> None:
-        self._crew, self._siblings = crew, siblings or Alone()
+    def __init__(self, replica: Replica) -> None:
+        self._crew, self._replica = replica.crew, replica
         self._told, self._told_at = 0, -TELL_EVERY
 
     def reached(self, position: int, mark: float) -> None:
@@ -120,7 +119,7 @@ class Progress:
 
     def _read_alike(self, name: str) -> str | None:
         """Return the text published under `name`, or None. In a sharded replica one rank reads it for all."""
-        return self._siblings.decide(f"a read of {name}", lambda: self._read(name))
+        return self._replica.decide(f"a read of {name}", lambda: self._read(name))
 
     def _await_write(self, name: str, text: str) -> None:
         """Wait up to WRITTEN_WITHIN seconds until the store has `text` under `name`.

@@ -44,7 +44,7 @@ def restore(context: Context) -> Event:
         # A rank that returns after an eviction may have the final state, but must not repeat what the others have done
         # since. It exits before the rendezvous, where it would fail a rank that has to run the code after the loop.
         health = context.health  # in a sharded replica only the first rank has one
-        was_evicted = context.siblings.decide("a late return", lambda: health is not None and health.was_in_quarantine)
+        was_evicted = context.replica.decide("a late return", lambda: health is not None and health.was_in_quarantine)
         if was_evicted and context.machine.kind is not Kind.CLOSE and not ending.is_owed_by(context.machine.rank):
             _late(context, ending)
         return machine.Restored(ending.floor)
@@ -115,7 +115,7 @@ def catch_up(context: Context) -> Event:
     now, source = context.machine, context.plan.source
     participants, rows = context.participants, context.participants.rows
 
-    has_final = context.siblings.all("a catch-up", context.journal.at_last_call() is not None)
+    has_final = all(context.replica.gather("a catch-up", context.journal.at_last_call() is not None))
 
     def parcel() -> dict[str, Any]:
         if not has_final or (state := context.journal.at_last_call()) is None:
@@ -127,7 +127,7 @@ def catch_up(context: Context) -> Event:
             state["at_break"] = kept.state_dict()  # the sender may die before the job ends, too
         return state | {"owner": now.owner, "roster": sorted(now.roster), "closing": now.kind is Kind.CLOSE}
 
-    with context.siblings.together("the start of a catch-up"):
+    with context.replica.together("the start of a catch-up"):
         is_final = participants.broadcast(lambda: has_final, source.rank)
     sources = [participants.index_of(source.rank)]
     if not (is_final or context.plan.overwrite):
@@ -138,10 +138,9 @@ def catch_up(context: Context) -> Event:
     base = context.base() if now.call < source.call else None
     if base is not None and is_final:  # the script keeps using its own tensors until it reaches the last call
         base.writable = lambda path: False
-    with context.siblings.together("the transfer of the journal"):
+    with context.replica.together("the transfer of the journal"):
         came = participants.send(parcel, sources, [at for at, row in enumerate(rows) if row.call < source.call], base)
-    if hasattr(context.crew, "expect_no_update"):
-        context.crew.expect_no_update()
+    context.crew.expect_no_update()
     if now.call >= source.call:
         return machine.Done()
     if now.holds and source.stopped:

@@ -4,14 +4,10 @@ import logging
 import time
 
 from coxless._internal.trees.digests import WHOLE, kind_of
-from coxless.errors import (
-    CollectiveError,
-    NoProgressError,
-)
+from coxless.errors import CollectiveError, NoProgressError
 from coxless.training.driver.attempt import Attempt
 from coxless.training.driver.context import FLUSH, Context
 from coxless.training.driver.journal import Entry, scalars
-from coxless.training.driver.shard_attempt import ShardAttempt
 from coxless.training.group.streams import sticky_error
 from coxless.training.machine import state as machine
 from coxless.training.machine.restore import Ending
@@ -49,9 +45,7 @@ def begin(context: Context) -> Event:
     context.optimizer_states = states_of(state.optimizer)
     context.seed()
     parcel, context.parcel = context.parcel, None
-    context.attempt = (ShardAttempt if context.siblings.is_sharded else Attempt)(
-        context, digest or None, context.policy.on_error, parcel
-    )
+    context.attempt = Attempt(context, digest or None, context.policy.on_error, parcel)
     context.since = time.monotonic()
     return machine.Began(frozenset(context.attempt.roster))
 
@@ -112,7 +106,7 @@ def reduce(context: Context) -> Event:
 
 
 def _confirm(context: Context) -> None:
-    with context.siblings.together("a skipped update"):
+    with context.replica.together("a skipped update"):
         context.participants.group.confirm()
 
 

@@ -24,7 +24,7 @@ from coxless._internal.trees.packing import pack, unpack
 from coxless.errors import CheckpointError, CoxlessError
 from coxless.protocol.text import printable
 from coxless.protocol.variables import path_variable
-from coxless.runtime.config import RESCUE, Settings, Timing
+from coxless.runtime.config import RESCUE, Settings
 from coxless.runtime.crew import Crew, driver_of
 from coxless.runtime.moving import lasting_address, whereabouts
 from coxless.storage.objects import Url
@@ -55,6 +55,9 @@ class Storage:
     The job exits with 0 only if the checkpoint folder has confirmed the last checkpoint: see `close`.
     """
 
+    _shares_rescue_folder = False
+    """Whether all ranks with the same `_identity_of` write to the folder of `set_aside`, and not only the first."""
+
     def __init__(
         self, state: TrainingState, saver: Saver | None, crew: CrewLike, termination: Termination | None = None
     ) -> None:
@@ -68,7 +71,7 @@ class Storage:
         self._is_marked = self._has_ended = False
         self._crew = weak = weakref.ref(crew)  # weak, so that a hung write does not keep the crew's connection open
         # A wait for the disk is bounded, so send heartbeats meanwhile: the others must not evict this rank as hung.
-        self._waiting: Callable[[], object] = lambda: getattr(weak(), "send_heartbeat", lambda: None)()
+        self._waiting: Callable[[], object] = lambda: None if (own := weak()) is None else own.send_heartbeat()
         if saver is not None:
             saver.report, saver.waiting = lambda trouble: _publish(weak(), trouble), self._waiting
             saver.checkpoints.lease.stage = lambda: _stage_of(weak(), termination)
@@ -226,8 +229,7 @@ class Storage:
         if self._kept != position:
             copy = saver.last
             self._keep(position, lambda folder: copy is not None and _write_copy(copy, self._waiting, folder))
-        timing = _timing_of(crew)
-        if saver.retry(GRACE if timing is None else timing.timeout.total_seconds(), lambda: self.termination.asked):
+        if saver.retry(GRACE if crew is None else crew.timing.timeout.total_seconds(), lambda: self.termination.asked):
             logger.warning("the last checkpoint, of position %d, is saved after all", position)
             if self._refuge is not None and self._refuge is not self._rescue:
                 shutil.rmtree(str(self._refuge.folder), ignore_errors=True)
@@ -318,13 +320,10 @@ class Storage:
         try:
             whole = state()
             members = None if crew is None else (_place_of(crew), crew.iteration.participants)
-            weights = digest_of([whole.get(part) for part in ("model", "buffers", "parameters")])
-            # The shards of one replica share a folder.
-            held = (rank, self._state.stamp) if self._state.siblings.is_sharded else weights
-            name = hashlib.sha256(ascii((members, position, held)).encode()).hexdigest()[:12]
+            name = hashlib.sha256(ascii((members, position, self._identity_of(whole, rank))).encode()).hexdigest()[:12]
             # When the job fails, the launcher lists the contents of its rescue folder.
             folder = Path(path_variable(RESCUE, os.environ) or tempfile.gettempdir(), f"coxless-rescue-{name}")
-            folder.mkdir(mode=0o700, parents=True, exist_ok=self._state.siblings.is_sharded)
+            folder.mkdir(mode=0o700, parents=True, exist_ok=self._shares_rescue_folder)
         except FileExistsError:
             told = "rank %d does not save: a rank with the same state has begun to, in %s. See that rank's log"
             logger.warning(told, rank, printable(str(folder)))
@@ -339,6 +338,9 @@ class Storage:
                 )
             else:
                 shutil.rmtree(folder, ignore_errors=True)
+
+    def _identity_of(self, state: Mapping[str, Any], rank: int) -> object:
+        return digest_of([state.get(part) for part in ("model", "buffers", "parameters")])
 
     def _write(self, folder: Checkpoints, state: Callable[[], Mapping[str, Any]]) -> bool:
         def whole() -> Mapping[str, Any]:
@@ -408,18 +410,13 @@ def _stage_of(crew: CrewLike | None, termination: Termination) -> Stage | None:
     return None if crew is None else Stage.STOPPING if termination.asked else Stage.RUNNING
 
 
-def _timing_of(crew: Any) -> Timing | None:
-    return getattr(getattr(crew, "local", crew), "timing", None)
-
-
 def _job_of(crew: Any) -> Job:
     """Return the identity of this crew's job, by which the lease on the checkpoint folder tells it from other jobs.
 
     For a `Crew` it includes the store's address: a command started twice, with a store for each, has one run id.
     """
-    job = Job(crew.run_id, f"run {crew.run_id}", place=crew.iteration.index)
-    if (timing := _timing_of(crew)) is not None:
-        job = job._replace(silence=timing.heartbeat_timeout.total_seconds())
+    silence = crew.timing.heartbeat_timeout.total_seconds()
+    job = Job(crew.run_id, f"run {crew.run_id}", place=crew.iteration.index, silence=silence)
     if not isinstance(crew, Crew):  # a crew of hosts has no generation
         return job
     host = socket.gethostname() if is_local(lasting_address(crew.store)) else ""
@@ -431,14 +428,13 @@ def _place_of(crew: CrewLike) -> str:
     return f"{crew.run_id} {lasting_address(crew.store)} {getattr(base_of(crew.store), 'path', '')}"
 
 
-def _publish(crew: Any, trouble: str) -> None:
+def _publish(crew: CrewLike | None, trouble: str) -> None:
     """Publish the text `trouble`, this rank's storage problem, for `coxless status`.
 
     An empty text clears an earlier problem, also that of an earlier process.
     """
-    iteration = None if crew is None else crew.iteration
-    if iteration is not None:
-        rank = iteration.participants[iteration.index].rank
+    if crew is not None and crew.iteration is not None:
+        rank = crew.world.rank
         crew.publish(f"training_storage_of_rank_{rank}", trouble[:500].encode("ascii", "backslashreplace").decode())
 
 

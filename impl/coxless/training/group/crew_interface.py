@@ -1,8 +1,12 @@
-"""The parts of `coxless.Crew` and `coxless.Iteration` that the training uses, as protocols for other crews."""
+"""The parts of a crew and of its iterations that the training uses. `Crew`, `CrewOfHosts` and `Lane` have them."""
 
+from collections.abc import Callable, Iterable
+from datetime import timedelta
 from typing import Any, Protocol
 
 from torch.distributed.distributed_c10d import Store
+
+from coxless.runtime.config import Timing, World
 
 
 class IterationLike(Protocol):
@@ -40,13 +44,10 @@ class IterationLike(Protocol):
 class CrewLike(Protocol):
     """The part of a crew that the training calls. `coxless.Crew` says what each method does."""
 
-    @property
-    def store(self) -> Store:
-        """The key-value store in which process groups rendezvous."""
-
-    @property
-    def run_id(self) -> str:
-        """The name of the run."""
+    store: Store
+    run_id: str
+    world: World
+    timing: Timing
 
     @property
     def iteration(self) -> Any:
@@ -69,3 +70,15 @@ class CrewLike(Protocol):
 
     def published(self, name: str) -> str | None:
         """Returns the text that was published under `name`, or None."""
+
+    def await_return(self, ranks: Iterable[int], timeout: timedelta, /) -> frozenset[int]:
+        """Waits at most `timeout` for these ranks to ask to rejoin, and returns those that have not."""
+
+    def send_heartbeat(self) -> None:
+        """Sends a heartbeat now, to show that this rank does not hang."""
+
+    def expect_no_update(self) -> None:
+        """Declares that this iteration is not meant to update the model, so that it does not count as failed."""
+
+    def before_leave(self, callback: Callable[[BaseException | None], None]) -> None:
+        """Registers `callback` to be called before this rank leaves, with the exception that makes it leave or None."""

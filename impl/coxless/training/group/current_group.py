@@ -33,6 +33,7 @@ class CurrentGroup:
         watch: Watch,
         lookout: Watch | None = None,
         is_calm: IsCalm = lambda waited, usual: False,
+        suffix: str = "",
     ) -> None:
         """Keeps the options for the crew's process groups, without creating one yet: `meet` does that.
 
@@ -43,13 +44,13 @@ class CurrentGroup:
             watch: Returns the reason to abort a collective, or None. The thread that waits for one polls it.
             lookout: As `watch`, but polled by a watchdog thread while no thread waits. Unused with Gloo.
             is_calm: Takes the seconds waited and the seconds of a usual wait. If it returns True, `watch` is skipped.
+            suffix: Ends the name of each rendezvous, for a crew that has several groups at once.
         """
         self.group: EpochGroup | None = None
         """The present process group. None before the first `meet`, and after `close_group`."""
         self.met: IterationLike | None = None
         """The iteration of the last `meet`, even if that failed."""
-        self._crew = crew
-        self._lane = f":shard{crew.lane}" if hasattr(crew, "lane") else ""  # each shard has a group of its own
+        self._crew, self._suffix = crew, suffix
         self._backend = backend
         self._timeout = timeout
         self._watch = watch
@@ -59,8 +60,6 @@ class CurrentGroup:
         self._tried = False  # whether the backend was used once
         self._lookout, self._is_calm = lookout, is_calm
         self._spares = Spares()
-        timing = getattr(getattr(crew, "local", crew), "timing", None)  # a crew of hosts has that of its host
-        self._silence = 0.0 if timing is None else timing.heartbeat_timeout.total_seconds()
 
     def meet(self, iteration: IterationLike, device: torch.device | None = None) -> EpochGroup:
         """Runs the rendezvous of an iteration's participants, and returns their new process group.
@@ -73,7 +72,7 @@ class CurrentGroup:
         needless, self._tried = self._tried and len(iteration.participants) == 1, True
         self.group = open_group(
             self._crew.store,
-            _meeting(iteration) + self._lane,
+            _meeting(iteration) + self._suffix,
             iteration.index,
             len(iteration.participants),
             watch=self._watch,
@@ -84,7 +83,7 @@ class CurrentGroup:
             lookout=self._lookout,
             spares=self._spares,
             is_calm=self._is_calm,
-            silence=self._silence,
+            silence=self._crew.timing.heartbeat_timeout.total_seconds(),
         )
         return self.group
 
@@ -99,7 +98,7 @@ class CurrentGroup:
         self.group, met, self.met = None, self.met, None
         if met is None or (len(met.participants) == 1 and self._backend == "gloo"):
             return
-        name, gone = _meeting(met) + self._lane, {met.index}
+        name, gone = _meeting(met) + self._suffix, {met.index}
         remaining = [index for index, member in enumerate(met.participants) if member in successor.participants]
         if remaining and remaining[0] == met.index:
             # The first rank that remains also deletes the keys of the ranks that have gone.

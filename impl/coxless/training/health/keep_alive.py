@@ -2,10 +2,11 @@
 
 import time
 from collections.abc import Callable
-from typing import Any
 
 from coxless.errors import CollectiveError
 from coxless.protocol.notes import TRANSFER
+from coxless.training.group.crew_interface import CrewLike
+from coxless.training.health.monitor import Monitor
 
 LONGEST_PAUSE = 1.0
 """The most seconds between two heartbeats during a transfer."""
@@ -18,15 +19,16 @@ class KeepAlive:
     stuck never leads to this call, and ends by its own timeout.
     """
 
-    def __init__(self, crew: Any, must_end: Callable[[], str | None], links_work: Callable[[], object]) -> None:
+    def __init__(
+        self, crew: CrewLike, must_end: Callable[[], str | None], monitor: Callable[[], Monitor | None]
+    ) -> None:
         """Sets up the heartbeats that this rank sends to `crew` during a transfer of the training state.
 
         Both callbacks run after each collective, and must be cheap. `must_end` returns a reason to abort the transfer,
-        or None. `links_work` tells the health monitor that the network works.
+        or None. `monitor` returns the health monitor, if this rank has one, which is told that the network works.
         """
-        self._crew, self._must_end, self._links_work = crew, must_end, links_work
-        timing = getattr(crew, "timing", None)
-        limits = () if timing is None else (timing.heartbeat_interval, timing.timeout)
+        self._crew, self._must_end, self._monitor = crew, must_end, monitor
+        limits = crew.timing.heartbeat_interval, crew.timing.timeout
         self._pause = min([LONGEST_PAUSE, *(limit.total_seconds() / 2 for limit in limits)])
         self._iteration, self._due, self._signs = -1, 0.0, 0
 
@@ -40,13 +42,14 @@ class KeepAlive:
         """
         if reason := self._must_end():
             raise CollectiveError(reason)
-        self._links_work()
+        if (monitor := self._monitor()) is not None:
+            monitor.links_work()
         now, iteration = time.monotonic(), self._crew.iteration
         first = iteration.number != self._iteration
         if not first and now < self._due:
             return
         self._iteration, self._due = iteration.number, now + self._pause
-        getattr(self._crew, "send_heartbeat", lambda: None)()
+        self._crew.send_heartbeat()
         if not first and iteration.index == 0:  # for ranks that wait to be admitted
             self._signs += 1
             self._crew.publish(TRANSFER, f"{iteration.number} {self._signs}")

@@ -500,11 +500,10 @@ class Saver:
                 self.last = None
             self._failure, self._given_up, self._is_refused = "", False, False
             self.on_written(copy.position)
-            self._announce(copy.position, round(time.monotonic() - started, 3))
+            self._note_written(copy.position, round(time.monotonic() - started, 3))
 
-    def _announce(self, position: int, seconds: float) -> None:
-        message = "saved the checkpoint of position %d"
-        happened("checkpoint_saved", logger, logging.INFO, message, position, position=position, seconds=seconds)
+    def _note_written(self, position: int, seconds: float) -> None:
+        announce(position, seconds)
 
     def _find_last_whole(self, position: int) -> None:
         """Record the folder's newest checkpoint up to global step `position`, from which `keep_up` counts the loss."""
@@ -526,6 +525,12 @@ class Saver:
         if trouble != self._reported:
             self._reported = trouble
             self.report(trouble)
+
+
+def announce(position: int, seconds: float) -> None:
+    """Log that the checkpoint of global step `position` is complete. Writing it took `seconds`."""
+    message = "saved the checkpoint of position %d"
+    happened("checkpoint_saved", logger, logging.INFO, message, position, position=position, seconds=seconds)
 
 
 def _not_saved(position: int, reason: str, *, goes_on: bool = True) -> None:

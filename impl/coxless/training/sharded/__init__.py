@@ -6,13 +6,15 @@ the same local rank in the other replicas, its *lane* (`hosts/lane.py`). A loop 
 so the state machines of all its ranks must get the same events. These ranks therefore agree on each outcome that could
 differ between shards, before their state machines learn of it.
 
-    layout.py    how the model is sharded, and which layouts are refused
-    siblings.py  collectives within a replica, by which its ranks agree on failures and exit together
-    state.py     this rank's shards, as plain tensors
-    weights.py   scales each rank's gradients by its share of the batch, before FSDP averages them
-    health.py    the eviction of a replica that hangs or is cut off
-    saver.py     checkpoints with one folder for each shard, and their export as unsharded weights
-    clipping.py  gradient clipping for parameters on several device meshes
-
-`driver/shard_attempt.py` and `driver/shard_storage.py` use these modules.
+    replica.py       implements `driver/replica.py`, the one interface through which the driver uses this package
+    layout.py        how the model is sharded, and which layouts are refused
+    siblings.py      collectives within a replica, by which its ranks agree on failures and exit together
+    state.py         this rank's shards, as plain tensors
+    buffers.py       makes the model's buffers equal within a replica
+    scaling.py       scales each rank's gradients by its share of the batch, before FSDP averages them
+    replica_step.py  the weight, metric and reports of a whole replica
+    health.py        the eviction of a replica that hangs or is cut off
+    checkpoints.py   checkpoints with one folder for each shard; saver.py writes them, and storage.py resumes
+    export.py        their export as unsharded weights
+    clipping.py      gradient clipping for parameters on several device meshes
 """

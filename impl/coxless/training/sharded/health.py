@@ -9,9 +9,9 @@ from typing import Any
 from coxless.errors import IterationTimeoutError
 from coxless.runtime.crew import Crew
 from coxless.runtime.iteration import Iteration
+from coxless.training.driver.replica import Vote
 from coxless.training.health.monitor import Monitor
 
-Vote = Callable[[], Iteration]
 _DELAYED = "leader_delays_the_vote"
 """A key of the replica's own store. It has `Lane.meeting` while the leader delays a vote, and is otherwise empty."""
 _SKEW = 2.0
@@ -47,15 +47,10 @@ class ReplicaHealth:
         return told
 
     def advance(self, cast: Callable[[Vote], Iteration], vote: Vote, *, has_failed: bool) -> Iteration:
-        """Vote on whether the iteration commits, and return the next iteration. All ranks of the replica call it.
+        """Vote on whether the iteration commits, as `Replica.advance` says, and return the next iteration.
 
         The leader (local rank 0) may vote late: after a failure it may look for the cause or sit out an eviction, and
         after a timeout it may vote again. Meanwhile the other ranks repeat their vote on IterationTimeoutError.
-
-        Args:
-            cast: Calls the voting function that it is given, and returns its result. The leader's delays are in it.
-            vote: Sends this rank's vote with `advance` of the crew, and returns the next iteration.
-            has_failed: Whether this rank votes no. On the leader, that tells the other ranks to expect a delay.
         """
         calls = count()
 
@@ -64,7 +59,7 @@ class ReplicaHealth:
                 self._set_delayed(True)
             return vote()
 
-        if self._lane.lane:
+        if self._lane.local.rank:
             return cast(partial(self._follow, vote))
         try:
             self._set_delayed(has_failed)
@@ -85,8 +80,3 @@ class ReplicaHealth:
                 time.sleep(_SKEW)
                 if self._lane.local.published(_DELAYED) != self._lane.meeting:
                     raise
-
-    def links_work(self) -> None:
-        """Tell the health monitor, if this rank has one, that a collective has completed, so the network works."""
-        if self._monitor is not None:
-            self._monitor.links_work()

@@ -23,7 +23,6 @@ from coxless.runtime.launchers import OTHERS, Ending, tell_ending
 from coxless.runtime.peers.deaths import overdue_after
 from coxless.training.group.epoch_group import open_group
 from coxless.training.group.pending_work import Background
-from coxless.training.group.siblings import Alone
 from coxless.training.restart.termination import Terminated, Termination
 from coxless.training.state.transfer import broadcast_state
 
@@ -41,13 +40,11 @@ _LOOK_EVERY = 0.02
 """Seconds between two checks of the connections to the other ranks of this replica."""
 
 
-class Siblings(Alone):
-    """Runs collectives among the ranks of this replica, in their own Gloo process group. `Alone` is the interface.
+class Siblings:
+    """Runs collectives among the ranks of this replica, in their own Gloo process group.
 
     A failure of that process group exits the process: a shard is of no use without the other shards.
     """
-
-    is_sharded = True
 
     def __init__(self, lane: Any, data_ranks: list[int], timeout: timedelta, longest: timedelta) -> None:
         """Create a process group with the other ranks of this replica, and start a thread that detects their deaths.
@@ -86,7 +83,7 @@ class Siblings(Alone):
         self.speakers = [parts.index(part) for part in range(self.parts)]
         """For each data-parallel part of the batch, the lowest local rank that has it. Only that one counts in sums."""
         self._sources = [index for index, part in enumerate(parts) if part == 0]
-        self.counts = self.index in self.speakers
+        self._counts = self.index in self.speakers
 
     def gather(self, place: str, value: Any = None, *, patient: bool = False) -> list[Any]:
         """All-gather a JSON value within this replica, and return the values by local rank.
@@ -195,7 +192,7 @@ class Siblings(Alone):
     def add_up(self, tensor: Tensor) -> None:
         """Sum a tensor in place over this replica. Tensor-parallel ranks, which have the same samples, count once."""
         self.gather(f"a sum of {tensor.dtype} {tuple(tensor.shape)}")  # Gloo aborts the process if sizes differ
-        total = tensor.cpu() if self.counts else torch.zeros_like(tensor, device="cpu")
+        total = tensor.cpu() if self._counts else torch.zeros_like(tensor, device="cpu")
         with self._or_end():
             self._group.all_reduce(total)
         tensor.copy_(total)

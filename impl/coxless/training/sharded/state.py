@@ -6,12 +6,8 @@ from typing import Any
 from torch import Tensor, nn
 
 from coxless._internal.pytorch.dtensors import is_dtensor, local, offsets_of, with_local
-from coxless._internal.trees.checksum import checksum
 from coxless.errors import StateMismatchError
 from coxless.training.sharded.layout import Layout
-from coxless.training.sharded.siblings import Siblings
-from coxless.training.sharded.weights import GradientScale
-from coxless.training.state.buffers import put_buffers
 from coxless.training.state.contents import Contents
 from coxless.training.state.several import Optimizers, optimizers_of
 from coxless.training.state.structure import Structure
@@ -64,22 +60,20 @@ class _ShardedContents(Contents):
 class ShardedState(TrainingState):
     """One rank's shard of the model and of the optimizer, with the rest of the training state."""
 
-    siblings: Siblings
     contents: _ShardedContents
 
-    def __init__(self, layout: Layout, siblings: Siblings, *arguments: Any) -> None:
-        """Wrap the state of a sharded model, so that this rank saves and transfers only its own shard.
+    def __init__(self, layout: Layout, index: int, size: int, *arguments: Any) -> None:
+        """Wrap the state of a model that is sharded as in `layout`, so that only shard `index` of `size` is saved.
 
-        Args:
-            layout: How the model is sharded.
-            siblings: Runs collectives with the other ranks of this replica.
-            arguments: For `TrainingState`: the model, the optimizer, the scheduler and so on.
+        `arguments` are for `TrainingState`: the model, the optimizer, the scheduler and so on.
         """
         super().__init__(*arguments)
-        self.layout, self.siblings, self.contents = layout, siblings, _ShardedContents(self.model)
-        self.scale = GradientScale(layout)
-        self.has_partial_gradients = False
-        """Whether `complete_gradients` has ever redistributed a gradient. The all-reduce then waits for backward()."""
+        self._layout, self._index, self._size, self.contents = layout, index, size, _ShardedContents(self.model)
+
+    def keep(self, initial: dict[str, Any]) -> None:
+        """Adds these values to the training state. Raises TypeError if one has a DTensor."""
+        _refuse_dtensors(initial, "values")
+        super().keep(initial)
 
     def parameters(self) -> list[nn.Parameter]:
         """Returns the shards of the optimizer's parameters."""
@@ -89,45 +83,21 @@ class ShardedState(TrainingState):
         """Returns the shards of all parameters, and the buffers, by name."""
         return {name: local(each) for name, each in super().named_weights().items()}
 
-    def reshard(self) -> None:
-        """Frees the parameters that FSDP has gathered."""
-        self.layout.reshard()
+    def complete_gradients(self) -> bool:
+        """Redistributes each DTensor gradient to the placements of its parameter, and returns whether any needed that.
 
-    @property
-    def has_split_buffers(self) -> bool:
-        """Whether the model has buffers and this replica has several data-parallel ranks, on which they may diverge."""
-        return self.siblings.parts > 1 and bool(self.contents.buffers())
-
-    def align_buffers(self) -> None:
-        """Copies the first data-parallel rank's buffers to the others, unless they are equal. This is a collective."""
-        if self.has_split_buffers:
-            own = self.contents.buffers()
-            digest, is_whole = checksum(own, thorough=True)
-            digests = set(self.siblings.gather("the buffers", digest if is_whole else None))
-            if len(digests) > 1 or None in digests:
-                put_buffers(self.model, self.broadcast_buffers(own))
-
-    def broadcast_buffers(self, own: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Broadcasts the buffers of the replica's first data-parallel rank, and returns them; {} on that rank itself.
-
-        `own` has this rank's buffers, by name. All ranks of the replica call it, after a `Siblings.gather` has shown
-        that none is exiting or in another call. The broadcast itself does not check that.
+        Sequence parallelism does, since it leaves partial sums. This may be a collective.
         """
-        came = self.siblings.of_first_part(dict(own))
-        return {name: each.to(own.get(name, each).device) for name, each in came.items() if self.siblings.part}
-
-    def complete_gradients(self) -> None:
-        """Redistributes each DTensor gradient to the placements of its parameter, which may be a collective.
-
-        Sequence parallelism needs this, since it leaves partial sums.
-        """
-        for each in self.optimized():
-            if is_dtensor(each.grad) and each.grad.placements != each.placements:
-                each.grad, self.has_partial_gradients = each.grad.redistribute(placements=each.placements), True
+        partial = [
+            each for each in self.optimized() if is_dtensor(each.grad) and each.grad.placements != each.placements
+        ]
+        for each in partial:
+            each.grad = each.grad.redistribute(placements=each.placements)
+        return bool(partial)
 
     def _described(self) -> tuple[object, Structure, tuple[int, int]]:
         before, described = self._structure, super()._described()
-        if described is not before and self.layout.is_gathered:  # a backward hook has asked: do not cache that
+        if described is not before and self._layout.is_gathered:  # a backward hook has asked: do not cache that
             self._structure = None
         return described
 
@@ -153,7 +123,7 @@ class ShardedState(TrainingState):
 
         Raises TypeError for a DTensor that could not be loaded again, such as optimizer state with its own layout.
         """
-        self.reshard()
+        self._layout.reshard()
         state, moments = super().state_dict(), []
         for place, parameter, entries in self._optimizer_entries(state):
             for key, each in entries.items():
@@ -163,12 +133,12 @@ class ShardedState(TrainingState):
                     entries[key] = local(each)
                     moments.append(f"{place} {key}")
         for name in ("registered", "values"):
-            refuse_dtensors(state.get(name), name)
+            _refuse_dtensors(state.get(name), name)
         return state | {SHARD: self._place() | {"stamp": self.stamp, "moments": moments}}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a result of `state_dict`. Raises StateMismatchError if it is of another shard or layout."""
-        self.reshard()
+        self._layout.reshard()
         shard, own = state.get(SHARD, {}), self._place()
         if any(shard.get(name) != value for name, value in own.items()):
             found = f"shard {shard['index']} of {shard['size']}" if shard else "not sharded"
@@ -189,7 +159,7 @@ class ShardedState(TrainingState):
     def _place(self) -> dict[str, Any]:
         held = self.model.state_dict(keep_vars=True)
         cuts = {name: [list(each.shape), offsets_of(each)] for name, each in held.items() if is_dtensor(each)}
-        return {"index": self.siblings.index, "size": self.siblings.size, "cuts": cuts}
+        return {"index": self._index, "size": self._size, "cuts": cuts}
 
     def _optimizer_entries(self, state: dict[str, Any]) -> Iterator[tuple[str, Tensor, dict[str, Any]]]:
         """Yield (label, parameter, its optimizer state) for each parameter that has any in the training state `state`.
@@ -236,7 +206,7 @@ def _layout_of(tensor: Any) -> object:
     return (tensor.shape, tensor.device_mesh, tensor.placements) if is_dtensor(tensor) else None
 
 
-def refuse_dtensors(node: object, place: str) -> None:
+def _refuse_dtensors(node: object, place: str) -> None:
     """Raises TypeError if the nested containers `node` have a DTensor. `place` names `node` in the message.
 
     A state transfer would mistake a DTensor for a plain tensor.
@@ -245,4 +215,4 @@ def refuse_dtensors(node: object, place: str) -> None:
         raise TypeError(f"{place} is a DTensor: keep its full_tensor(), or register a module that has it")
     if isinstance(node, Mapping | list | tuple):
         for key, each in node.items() if isinstance(node, Mapping) else enumerate(node):
-            refuse_dtensors(each, f"{place}[{key!r}]")
+            _refuse_dtensors(each, f"{place}[{key!r}]")

@@ -49,7 +49,7 @@ def not_persistent(model: nn.Module) -> dict[str, Tensor]:
 
 def put_buffers(model: nn.Module, values: Mapping[str, Tensor]) -> None:
     """Sets the model's buffers to `values`, by name. A name that the model lacks is ignored."""
-    for name, module, own in all_buffer_slots(model):
+    for name, module, own in all_buffer_slots(model) if values else ():
         if name in values:
             put_buffer(model, module, own, values[name])
 

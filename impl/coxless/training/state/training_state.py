@@ -26,7 +26,6 @@ from coxless._internal.trees.pieces import has_nan
 from coxless.errors import StateMismatchError
 from coxless.training.divergence.schedule import Schedule
 from coxless.training.group.gradients import all_finite
-from coxless.training.group.siblings import Alone
 from coxless.training.state.buffers import Snapshot, all_buffer_slots, not_persistent, put_buffers, unique_buffer_slots
 from coxless.training.state.contents import Contents
 from coxless.training.state.optimizer_state import load_state, state_of
@@ -79,7 +78,6 @@ class TrainingState:
         """The global step. Each update advances it, by default by 1."""
         self.stamp = ""
         """The ID of the last update. A global step that is repeated from an earlier state gets another ID."""
-        self.siblings = Alone()
         self.values: Values = KeptValues()
         self.originals = Originals()
         """The lists, dictionaries and tensors that the script has given to `keep`."""
@@ -108,15 +106,6 @@ class TrainingState:
     def optimized(self) -> list[nn.Parameter]:
         """Returns the optimizer's parameters in its order, including frozen ones. Sharded ones stay DTensors."""
         return [parameter for group in self.optimizer.param_groups for parameter in group["params"]]
-
-    def reshard(self) -> None:
-        """Frees the full parameters that FSDP has all-gathered. Does nothing if the model is not sharded."""
-
-    def align_buffers(self) -> None:
-        """Gives the ranks that share one sharded copy of the model the buffers of their first data-parallel rank.
-
-        It is a collective of those ranks. Does nothing if the model is not sharded.
-        """
 
     def register(self, name: str, thing: Stateful) -> None:
         """Adds `thing` to the training state under `name`, so that it is rolled back, transferred and checkpointed."""

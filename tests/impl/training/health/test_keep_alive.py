@@ -19,7 +19,7 @@ from coxless.training.health import keep_alive
 from coxless.training.health.keep_alive import KeepAlive
 from tests.impl.crews import QUICK
 from tests.impl.training.health.test_sick_ranks import events, learn, trainer_of, updates
-from tests.impl.training.ranks import together
+from tests.impl.training.ranks import TIMING, together
 
 SECOND = timedelta(seconds=1)
 
@@ -31,6 +31,7 @@ def test_it_gives_a_sign_each_second_publishes_only_a_long_transfer_and_ends_on_
     monkeypatch.setattr(keep_alive, "time", SimpleNamespace(monotonic=lambda: now[0]))
     crew = SimpleNamespace(
         iteration=SimpleNamespace(number=7, index=0),
+        timing=TIMING,
         send_heartbeat=lambda: told.append(now[0]),
         publish=lambda *words: told.append(words),
     )

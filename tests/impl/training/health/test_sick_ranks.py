@@ -19,7 +19,6 @@ from coxless.training import DataParallel
 from coxless.training.driver.progress import Ending
 from coxless.training.driver.recovery import restore
 from coxless.training.group.epoch_group import make_gloo
-from coxless.training.group.siblings import Alone
 from coxless.training.health import quarantine
 from coxless.training.machine.state import Kind, Phase, Restored, State
 from tests.impl.crews import QUICK
@@ -246,7 +245,7 @@ def test_such_a_rank_ends_before_the_rendezvous_so_that_rank_0_can_resume_from_t
             storage=SimpleNamespace(join=lambda begins: None, furthest=lambda beyond, begins: None),
             progress=SimpleNamespace(ending=lambda: Ending(TOTAL, TOTAL, owner=2, roster=frozenset({2}))),
             health=SimpleNamespace(was_in_quarantine=True),
-            siblings=Alone(),
+            replica=SimpleNamespace(decide=lambda place, function: function()),
         )
 
     assert restore(after_a_quarantine(0)) == Restored(TOTAL)

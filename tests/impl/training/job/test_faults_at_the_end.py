@@ -80,7 +80,7 @@ def test_a_late_ending_of_a_rank_that_was_left_behind_does_not_stop_the_job_that
     learn(first, 2)
     checkpoint = copy.deepcopy(first.state_dict())
     learn(first, 4)
-    end = partial(Progress(first.crew).ended, Ending(4, 4, 0, frozenset({0})), first.crew.iteration.number)
+    end = partial(Progress(first._driver.replica).ended, Ending(4, 4, 0, frozenset({0})), first.crew.iteration.number)
     second = successor(first)
     second.load_state_dict(checkpoint)
     learn(second, 4, stop=3)
@@ -94,7 +94,7 @@ def test_a_late_ending_of_a_rank_that_was_left_behind_does_not_stop_the_job_that
     leave(third)
     if frozen == "before its look at the store":
         end()
-    assert Progress(third.crew).ending() == Ending(4, 4, 0, frozenset({0}))
+    assert Progress(third._driver.replica).ending() == Ending(4, 4, 0, frozenset({0}))
 
 
 @pytest.mark.slow

@@ -11,9 +11,10 @@ from coxless.cli.checkpoint_folder import hint_about
 from coxless.errors import CheckpointError, StateMismatchError
 from coxless.savepoints.checkpoints.legacy import refuse_others
 from coxless.training import whole_weights
-from coxless.training.driver.shard_storage import ShardStorage
 from coxless.training.restart.checkpoints import Checkpoints
-from coxless.training.sharded.saver import ShardCheckpoints, ShardSaver
+from coxless.training.sharded.checkpoints import ShardCheckpoints
+from coxless.training.sharded.saver import ShardSaver
+from coxless.training.sharded.storage import ShardStorage
 from tests.impl.training.sharded.threads import on_siblings
 
 WEIGHT = torch.arange(6.0).view(3, 2)
@@ -36,8 +37,8 @@ def write(folder, *shards):
 def resumed(folder):
     def main(siblings, lane):
         saver = ShardSaver(ShardCheckpoints(folder, siblings.index, 2), 10, siblings, patience=5)
-        state = SimpleNamespace(siblings=siblings, structure=lambda: SimpleNamespace(fixed={}))
-        found = ShardStorage(state, saver, lane).furthest(-1)
+        state = SimpleNamespace(structure=lambda: SimpleNamespace(fixed={}))
+        found = ShardStorage(state, saver, lane, siblings).furthest(-1)
         return found and found["position"]
 
     return on_siblings(main)
@@ -103,8 +104,8 @@ def save(folder, positions, *, keep, infinite=(), failing=(), resumes=False, sha
         place = folder if shared else folder / str(index)
         saver = ShardSaver(ShardCheckpoints(place, index, 2, keep=keep), 2, siblings, patience=5)
         if resumes:
-            state = SimpleNamespace(siblings=siblings, structure=lambda: SimpleNamespace(fixed={}))
-            ShardStorage(state, saver, lane).furthest(-1)
+            state = SimpleNamespace(structure=lambda: SimpleNamespace(fixed={}))
+            ShardStorage(state, saver, lane, siblings).furthest(-1)
 
         def state_at(position):
             if index == 1 and position in failing:

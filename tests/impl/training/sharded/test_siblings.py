@@ -17,11 +17,12 @@ from coxless.errors import (
     StoreUnreachableError,
 )
 from coxless.training import Step
+from coxless.training.driver.replica import place_of
 from coxless.training.reports import Names, OwnReport, Reported, totals_of
 from coxless.training.restart.termination import Terminated
 from coxless.training.sharded import health
 from coxless.training.sharded.health import ReplicaHealth
-from coxless.training.sharded.weights import ReplicaStep, reported_of
+from coxless.training.sharded.replica_step import ReplicaStep, reported_of
 from coxless_model.hosts import APPLY, FAILED, SKIP, Host, Rank, steps
 from tests.impl.training.sharded.threads import on_siblings
 from tests.project.tiers.polling import until
@@ -158,7 +159,7 @@ def test_a_rank_ends_when_the_connection_of_a_sibling_closes(ends):
 def test_ranks_that_share_their_rows_count_once_in_a_sum():
     def main(siblings, _):
         siblings.add_up(total := torch.tensor([10.0**siblings.index]))
-        return total.item(), siblings.among(1, 3, True)
+        return total.item(), place_of(siblings, 1, 3, True)
 
     assert on_siblings(main, GRID) == [(101, (2, 6, True)), (101, (2, 6, False)), *[(101, (3, 6, False))] * 2]
 

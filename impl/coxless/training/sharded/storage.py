@@ -11,7 +11,9 @@ from coxless.protocol.text import printable
 from coxless.training.driver.storage import Storage
 from coxless.training.group.crew_interface import CrewLike
 from coxless.training.restart.checkpoints import Checkpoints
-from coxless.training.sharded.saver import ShardSaver, folder_of_shard
+from coxless.training.sharded.checkpoints import folder_of_shard
+from coxless.training.sharded.saver import ShardSaver
+from coxless.training.sharded.siblings import Siblings
 from coxless.training.sharded.state import SHARD, ShardedState
 
 logger = logging.getLogger(__name__)
@@ -21,10 +23,14 @@ class ShardStorage(Storage):
     """The checkpoints and emergency saves of one rank of a sharded replica, which reads and writes only its shard."""
 
     saver: ShardSaver | None
+    _shares_rescue_folder = True
 
-    def __init__(self, state: ShardedState, saver: ShardSaver | None, crew: CrewLike) -> None:
-        self._siblings = state.siblings
-        super().__init__(state, saver, crew, state.siblings.termination)
+    def __init__(self, state: ShardedState, saver: ShardSaver | None, crew: CrewLike, siblings: Siblings) -> None:
+        self._siblings = siblings
+        super().__init__(state, saver, crew, siblings.termination)
+
+    def _identity_of(self, state: Mapping[str, Any], rank: int) -> object:
+        return rank, self._state.stamp
 
     def _folder_at(self, path: Path | str) -> Checkpoints:
         # Keep two states, since another rank of this replica may fail to write its shard of the newer one.
@@ -50,7 +56,7 @@ class ShardStorage(Storage):
         is cut off from the quorum, all write only to the launcher's rescue folder, and do not wait for each other.
         Writes nothing without a checkpoint folder.
         """
-        if self._siblings.all("a save at SIGTERM", not self._is_cut_off()):
+        if not any(self._siblings.gather("a save at SIGTERM", self._is_cut_off())):
             self.save_together(state)
         elif self.saver is not None and self.rescue_for_launcher(state):
             logger.warning(
