@@ -19,7 +19,7 @@ The optimizer waits for the vote because a collective can succeed on some ranks 
 a failure and when the ranks change, two more parts come before the step:
 
     # rendezvous   crew_effects.meet   Create a new process group.
-    # sync         crew_effects.sync   Send the training state to the ranks that lack it.
+    # sync         handover.sync       Send the training state to the ranks that lack it.
 
 The pure function `machine.steps.transition` chooses the next part, and `Driver._run` performs it.
 

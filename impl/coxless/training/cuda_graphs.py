@@ -8,7 +8,7 @@ when a survivor's share of the batch has grown, would overwrite the first one's 
 """
 
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable
 from functools import partial
 
 import torch
@@ -33,11 +33,11 @@ class GraphGuard:
         self._is_installed = self._has_seen_gradients = False
         weakref.finalize(self, _remove, self._hooks).atexit = False
 
-    def install(self, parameters: Sequence[Tensor]) -> None:
+    def install(self, parameters: Callable[[], Iterable[Tensor]]) -> None:
         """Looks for graphs before a loop's first step. Raises RuntimeError if a gradient is the output of one."""
         if self._is_installed:
             return
-        trained = [each for each in parameters if each.is_cuda and each.requires_grad and not is_dtensor(each)]
+        trained = [each for each in parameters() if each.is_cuda and each.requires_grad and not is_dtensor(each)]
         self._pools = [pool for device in {each.device for each in trained} for pool in own_graph_memory(device)]
         if any(_lies_in(self._pools, each.grad) for each in trained):
             raise RuntimeError(

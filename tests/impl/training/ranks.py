@@ -18,7 +18,7 @@ from coxless.stores.torch_stores import fresh_clone
 from coxless.training import Background, DataParallel, EpochGroup, Step, batch_at, open_group, shard
 
 TIMEOUT = timedelta(seconds=20)
-TIMING = Timing(*(timedelta(seconds=each) for each in (5, 10, 0.5, 60, 120)))
+TIMING = Timing(*(timedelta(seconds=each) for each in (5, 10, 0.5, 20, 30)))
 OVERHEAD = 2
 """The iterations of a loop that are no attempts: the one in which the ranks join, and the vote on its end."""
 seeding = threading.Lock()  # the ranks are threads, and torch's default generator is one for all

@@ -12,8 +12,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
-from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import PostLocalSGDOptimizer, ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import StepLR
@@ -165,16 +163,11 @@ def lone_process_group() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("lone_process_group")
-@pytest.mark.parametrize(
-    ("wrap", "told"),
-    [
-        (DistributedDataParallel, "a DistributedDataParallel cannot be trained by DataParallel.*model without it"),
-        (lambda model: fully_shard(model, mesh=init_device_mesh("cpu", (1,))), "is sharded.*coxless run --sharded"),
-    ],
-)
-def test_a_model_that_torch_has_wrapped_or_sharded_is_refused(store: Any, wrap: Any, told: str) -> None:
-    model = wrap(nn.Linear(6, 2))
-    with pytest.raises(TypeError, match=told):
+def test_a_model_that_torch_has_wrapped_is_refused(store: Any) -> None:
+    model = DistributedDataParallel(nn.Linear(6, 2))
+    with pytest.raises(
+        TypeError, match=r"a DistributedDataParallel cannot be trained by DataParallel.*model without it"
+    ):
         trainer_of(store, model, torch.optim.SGD(model.parameters(), lr=0.1))
 
 

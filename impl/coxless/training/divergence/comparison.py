@@ -10,7 +10,7 @@ from coxless._internal.trees.digests import alike, weights_digest
 from coxless.errors import CoxlessError, DivergedError
 from coxless.training.group.crew_interface import IterationLike
 from coxless.training.group.epoch_group import EpochGroup
-from coxless.training.state.handover import ranks_of
+from coxless.training.state.refusals import ranks_of
 from coxless.training.state.transfer import broadcast_state
 
 _CAUSES = (

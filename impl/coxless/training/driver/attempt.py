@@ -333,7 +333,7 @@ class Attempt:
             raise self.failure
         host, group = self._host, self._host.participants.group
         report = self._replica.before_average(self._report.row() if self.rank in self.roster else [])
-        first = host.state.optimized()[0]
+        first = next(each for options in host.state.optimizer.param_groups for each in options["params"])
         # The time of this rank's own backward pass must not count as waiting for the others.
         backward = [record_events([first.device])] if group.size > 1 and not first.is_cpu else []
         started, waited = time.monotonic(), group.waited

@@ -1,10 +1,8 @@
-"""The training state machine's actions that involve the whole crew: vote, rendezvous, wait and state transfer."""
+"""The training state machine's actions that involve the whole crew: vote, rendezvous and wait."""
 
-import logging
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from coxless.errors import CrewEndedError
 from coxless.runtime.iteration import Iteration
@@ -17,8 +15,6 @@ from coxless.training.machine import state as machine
 from coxless.training.machine.state import Ballot, Event, Freshness, Kind
 from coxless.training.machine.steps import may_checkpoint, may_save, vote_takes_effect
 from coxless.training.state.delta.replica import prepared
-
-logger = logging.getLogger(__name__)
 
 
 def vote(context: Context) -> Event:
@@ -142,69 +138,3 @@ def wait(context: Context) -> Event:
     context.budget.excuse()
     context.crew.expect_no_update()
     return machine.Waited(context.await_ranks(rendezvous.awaited(context.machine)))
-
-
-def sync(context: Context) -> Event:
-    """Send the training state to the ranks that lack it, from the rank that the rendezvous has chosen. Return `Done`.
-
-    If that rank's loop body is blocked in a failed collective, also send the results of its earlier collectives, which
-    the other ranks replay. At the end of the script nothing is sent.
-    """
-    now, plan = context.machine, context.plan
-
-    def enter_call() -> None:
-        del context.journal.entries[plan.source.call :]  # this rank may have left a loop that the others have not
-        if now.kind not in (Kind.SUM, Kind.CLOSE):
-            context.journal.final = None
-        if now.kind is Kind.LOOP:
-            context.journal.drop_weights()
-
-    def load(state: dict[str, Any]) -> None:
-        enter_call()
-        context.load(state)
-
-    context.parcel = None
-    if now.call == plan.source.call:  # else this rank goes back to that call only once it has the source's state
-        enter_call()
-    if now.kind is Kind.CLOSE:
-        return machine.Done()
-    _tell_of_losses(context)
-    with context.replica.together("a state transfer"):
-        context.participants.sync(context.crew.iteration, plan, context.state_dict, load, context.base)
-    if plan.source.suspended:
-        source = context.participants.index_of(plan.source.rank)
-        others = [index for index in range(len(context.participants.rows)) if index != source]
-        own = context.attempt.parcel() if context.attempt is not None and now.rank == plan.source.rank else None
-        with context.replica.together("the transfer of a suspended step"):
-            parcel = context.participants.send(lambda: own, [source], others) or own
-        context.parcel, context.since = parcel, time.monotonic()
-        if now.need is not None and context.attempt is not None and context.parcel is not None:
-            context.attempt.resume(context.parcel)
-            context.parcel = None
-    enter_call()
-    return machine.Done()
-
-
-def _tell_of_losses(context: Context) -> None:
-    """Warn if steps were lost, if some ranks end their loop early, or if a joining rank takes over the logging.
-
-    The last matters because that rank's script has just started, so variables such as a best score have lost their
-    values. That warning is left out if the script uses `DataParallel.keep`.
-    """
-    now, source = context.machine, context.plan.source
-    if source.freshness != Freshness.CURRENT and (reached := context.progress.furthest()):
-        logger.warning(
-            "nobody holds the state any more, which had come to position %d or further; going on from position %d, "
-            "which rank %d brings",
-            *(max(reached, source.position), source.position, source.rank),
-        )
-    if now.kind is Kind.LOOP and context.plan.uneven:
-        ended = [row.rank for row in context.participants.rows if source.position >= row.total]
-        context.warn_once("ranks %s made all updates that were asked for, and leave", ended)
-    anew = not now.holds and not context.state.values.state_dict()
-    if source.position and now.first and anew:
-        context.warn_once(
-            "this rank is the first participant from position %d on, and the variables of its script have begun "
-            "anew. Give those that last, such as the best score or a patience, to keep()",
-            source.position,
-        )

@@ -20,7 +20,7 @@ from coxless.protocol.variables import variable
 from coxless.runtime.config import REJOIN_TIMEOUT
 from coxless.runtime.crew import Crew
 from coxless.training.data.generators import Generators
-from coxless.training.driver import crew_effects, recovery, step_effects
+from coxless.training.driver import crew_effects, handover, recovery, step_effects
 from coxless.training.driver.attempt import Attempt
 from coxless.training.driver.context import CALLS, FLUSH, Context
 from coxless.training.driver.journal import scalars
@@ -46,7 +46,7 @@ _EFFECTS: dict[Phase, Callable[[Context], Event]] = {
     Phase.WAIT: crew_effects.wait,
     Phase.CATCH_UP: recovery.catch_up,
     Phase.SKIP: recovery.skip,
-    Phase.SYNC: crew_effects.sync,
+    Phase.SYNC: handover.sync,
     Phase.BEGIN: step_effects.begin,
     Phase.REDUCE: step_effects.reduce,
     Phase.APPLY: step_effects.apply,

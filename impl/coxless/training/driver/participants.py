@@ -4,6 +4,7 @@ import logging
 import time
 import weakref
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
@@ -25,7 +26,8 @@ from coxless.training.health.waits import Waits
 from coxless.training.machine.state import Freshness, Plan, Status
 from coxless.training.state.delta import Base, synchronize
 from coxless.training.state.delta.replica import replicated_in
-from coxless.training.state.handover import hand_over, refuse_odd_ones
+from coxless.training.state.delta.transfer import UnreceivedStateError, UnsendableStateError
+from coxless.training.state.refusals import ranks_of, refuse_odd_ones
 from coxless.training.state.transfer import broadcast_state
 from coxless.training.step import Observer
 from coxless.training.update import Averager
@@ -133,7 +135,7 @@ class Participants:
         """Replace the process group by a new one of the participants of `iteration`, and return each rank's status.
 
         All of them call it, each with its own status as `mine`. They also all-gather hashes of their model and
-        optimizer set-up and, where `compares` is true, a checksum of the weights. `sync` compares those.
+        optimizer set-up and, where `compares` is true, a checksum of the weights. `lacking` compares those.
         """
         started = time.monotonic()
         self._close_averager()  # the next averager reuses the memory of its buckets
@@ -149,6 +151,11 @@ class Participants:
         self._observer("opened", iteration, {"seconds": time.monotonic() - started})
         return self.rows
 
+    @property
+    def holders(self) -> list[int]:
+        """The indices in the process group of the ranks that had the current training state at the rendezvous."""
+        return [index for index, row in enumerate(self.rows) if row.freshness == Freshness.CURRENT]
+
     def index_of(self, rank: int) -> int:
         """Return the index of a global rank in the process group."""
         return [row.rank for row in self.rows].index(rank)
@@ -163,17 +170,30 @@ class Participants:
         return broadcast_state(self.group, sent, source, device=self.device, home=self._state.device)
 
     def send(
-        self, tree: Callable[[], object], sources: Sequence[int], receivers: Sequence[int], base: Base | None = None
+        self,
+        tree: Callable[[], object],
+        sources: Sequence[int],
+        receivers: Sequence[int],
+        base: Base | None = None,
+        *,
+        replaces: bool = False,
     ) -> Any:
-        """Send a large nested state from `sources` to `receivers`, which are indices in the process group.
+        """Send a large nested state, and return it on a receiver; None elsewhere. All ranks call it.
 
-        All ranks call it. Return the state on a receiver, and None elsewhere. `tree` returns the state on a source. The
-        first source's is sent, and the others help. `base` has this receiver's tensors; equal ones are not sent.
+        Args:
+            tree: Returns the state. Only the sources call it.
+            sources: The senders' indices in the process group. The first one's state is sent, and the others help.
+            receivers: The receivers' indices.
+            base: This receiver's tensors. Those that equal the sender's are not sent.
+            replaces: Whether it is to replace the receivers' training state. All ranks then call `confirm_load` next.
 
-        If the transfer fails, only a receiver without the current training state gets StateTransferError or
-        CorruptStateError. The other ranks get CollectiveError.
+        Raises:
+            StateTransferError: On a receiver that lacks the current training state, if the state cannot be sent or
+                stored. Such a rank must not continue.
+            CollectiveError: On all other ranks in those cases, or if a collective fails.
         """
-        group, device = self.group, self.device
+        group, ranks = self.group, [row.rank for row in self.rows]
+        is_spread = replaces and len({each.device for each in self._state.model.parameters()}) > 1
         try:
             return synchronize(
                 group,
@@ -182,15 +202,47 @@ class Participants:
                 receivers=receivers,
                 base=base,
                 replicated=replicated_in(self._state),
-                device=device,
-                home=self._state.device,
-                ranks=[row.rank for row in self.rows],
+                device=self.device,
+                home=None if is_spread else self._state.device,  # one of several devices may not hold it all
+                ranks=ranks,
             )
+        except UnsendableStateError as error:
+            logger.error("this rank holds the state and cannot send it, so no rank can join: %s", error)
+            raise CollectiveError(f"this rank cannot send the state: {error}") from None
         except (StateTransferError, CorruptStateError) as error:
-            group.close()
-            if group.index in receivers and self.rows[group.index].freshness != Freshness.CURRENT:
-                raise
-            raise CollectiveError(str(error)) from None
+            if replaces and isinstance(error, UnreceivedStateError):
+                self.confirm_load(sources[0], error.__cause__)
+            group.close()  # after a bad header, the length of the rest is unknown
+            told = f"the state of rank {ranks[sources[0]]}: {error}"
+            if group.index in receivers and (replaces or group.index not in self.holders):
+                raise StateTransferError(f"rank {ranks[group.index]} cannot join: {told}") from None
+            raise CollectiveError(told) from None
+
+    def confirm_load(self, source: int, failure: BaseException | None) -> None:
+        """Wait until all receivers have loaded the training state from group index `source`. All ranks call it.
+
+        `failure` says why this rank has not. It then raises StateTransferError, and the others CollectiveError.
+        """
+        group = self.group
+        with suppress(CollectiveError) if failure is not None else nullcontext():
+            table, _ = exchange_rows(group, [float(failure is not None)], device=self.device)
+        if failure is not None:
+            raise StateTransferError(
+                f"rank {self.rows[group.index].rank} cannot take over the state of rank {self.rows[source].rank}: "
+                f"{type(failure).__name__}: {failure}"
+            ) from failure
+        if failed := [index for index, (lacks,) in enumerate(table) if lacks]:
+            raise CollectiveError(f"{ranks_of(self._crew.iteration, failed)} could not take over the state")
+
+    def is_built_like(self, index: int) -> bool:
+        """Whether this rank has the frozen parameters, parameter groups and buffers of group index `index`.
+
+        True while a loop body is suspended, since that may have changed them.
+        """
+        return (
+            any(row.suspended for row in self.rows)
+            or halves(self._state.fingerprints()[1]) == self._digests[index].carried
+        )
 
     def weight_checksums(self, plan: Plan) -> list[tuple[int, tuple[int, int]]]:
         """Return (global step, (high, low 32 bits of the weights' checksum)) for each rank, in the group's order.
@@ -208,32 +260,20 @@ class Participants:
             digests = [(int(high), int(low)) for high, low in table]
         return [(row.position, digest) for row, digest in zip(self.rows, digests, strict=True)]
 
-    def sync(
-        self,
-        iteration: IterationLike,
-        plan: Plan,
-        give: Callable[[], dict[str, Any]],
-        load: Callable[[dict[str, Any]], None],
-        base: Callable[[], Base] = Base,
-    ) -> None:
-        """Check that the ranks train the same model, and send the state of `plan.source` to those that lack it.
+    def lacking(self, iteration: IterationLike, plan: Plan) -> list[int]:
+        """Check that the ranks train the same model, and return the group indices of those that need the state.
 
-        All ranks call it after `rendezvous`, whose outcome is `plan`. `give` returns the training state to send, and
-        `load` loads a received one. `base` returns the tensors that a receiver has already, which are not sent.
-
-        With `plan.overwrite`, an up-to-date rank whose weights or global step differ from the source's receives the
-        state too, unless the source's loop body is blocked in a failed collective.
+        All ranks call it after `rendezvous`, whose outcome is `plan`. With `plan.overwrite`, an up-to-date rank whose
+        weights or global step differ from the source's needs the state too, unless the source's loop body is blocked
+        in a failed collective.
 
         Raises:
             StateMismatchError: This rank's model, optimizer or options differ from those of most up-to-date ranks, or
                 of the source if there are none. The ranks that do not differ get CollectiveError.
             DivergedError: On all ranks, if up-to-date ones differ in their weights or global step. Not raised with
                 `plan.overwrite`, or while any rank's loop body is blocked in a failed collective.
-            StateTransferError: This rank could not receive or load the state. The other ranks get CollectiveError.
         """
-        started = time.monotonic()
-        rows, digests, source = self.rows, self._digests, self.index_of(plan.source.rank)
-        holders = [index for index, row in enumerate(rows) if row.freshness == Freshness.CURRENT]
+        rows, digests, holders, source = self.rows, self._digests, self.holders, self.index_of(plan.source.rank)
         is_in_body = any(row.suspended for row in rows)  # a suspended body may have changed buffers, even their shapes
         # A failed loop body may have frozen a layer on some ranks only. The next average compares that.
         is_in_loop = is_in_body or not (plan.gap or plan.overwrite)
@@ -248,40 +288,7 @@ class Participants:
         elif not is_in_body:
             locate = partial(first_difference, self.group, self._state.named_weights, self.device)
             compare(iteration, holders, states, locate)
-        if not lacking:
-            return
-        if ahead := [row for row in rows if row.freshness == Freshness.STALE and row.position > plan.source.position]:
-            logger.warning(
-                "rank %d brings a state of position %d, and the others go on from position %d: what it brings is "
-                "dropped. To go on from there, start all ranks again with its checkpoint",
-                *(ahead[0].rank, ahead[0].position, plan.source.position),
-            )
-
-        def take(state: dict[str, Any]) -> dict[str, Any]:
-            load(state)
-            if not is_in_body and halves(self._state.fingerprints()[1]) != digests[source].carried:
-                raise StateTransferError("frozen parameters, parameter groups or buffers are not as on that rank")
-            return self._state.state_dict()
-
-        takes = iteration.index in lacking
-        devices = {parameter.device for parameter in self._state.model.parameters()}
-        hand_over(
-            self.group,
-            iteration,
-            source,
-            give=give,
-            take=take if takes else None,
-            device=self.device,
-            receivers=[index for index in lacking if index != source],
-            holders=() if plan.overwrite else holders,
-            base=base() if takes and iteration.index != source else None,
-            replicated=replicated_in(self._state),
-            home=devices.pop() if len(devices) == 1 else None,
-        )
-        if takes:
-            details = {"seconds": time.monotonic() - started, "source": source, "position": self._state.position}
-            self._observer("received", iteration, details)
-        self._observer("shared", iteration, {"seconds": time.monotonic() - started})
+        return lacking
 
     def reserve_buckets(self) -> None:
         """Allocate and touch the CPU memory of the gradient buckets. Call it before joining, so that no peer waits."""

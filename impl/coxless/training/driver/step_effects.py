@@ -36,7 +36,7 @@ def begin(context: Context) -> Event:
     state = context.state
     if context.machine.ballot is Ballot.UNUSED:
         context.count_attempt()
-    context.graph_guard.install(state.optimized())
+    context.graph_guard.install(state.optimized)
     drop_gradients(state.optimizer)
     if digest := due_digest(context):  # before the forward pass changes the buffers
         _check_weights(context, kind_of(digest) & WHOLE)

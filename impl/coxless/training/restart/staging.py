@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from coxless._internal.page_lock import PIECE, PageLock, module_of
+from coxless.training.state.flat_groups import LANES, lane_sums
 
 logger = logging.getLogger(__name__)
 
@@ -25,13 +26,11 @@ LARGE = 1 << 20
 """Bytes. A smaller tensor is copied faster than its checksum is launched."""
 _ALIGNMENT = 64
 _WORD = 8
-_LANES = 1021
-"""The sums in a checksum. It is a prime, so that the rows of a matrix begin in different lanes."""
 
 
 def size_for(tensors: Sequence[Tensor]) -> int:
     """The bytes of a `Staging` for these tensors, with their checksums."""
-    return sum(_padded(each.nbytes) + _padded(_LANES * _WORD) * (each.nbytes >= LARGE) for each in tensors)
+    return sum(_padded(each.nbytes) + _padded(LANES * _WORD) * (each.nbytes >= LARGE) for each in tensors)
 
 
 def _padded(size: int) -> int:
@@ -169,9 +168,4 @@ def _has_checksum(tensor: Tensor) -> bool:
 
 
 def _checksum(tensor: Tensor) -> Tensor:
-    """`_LANES` sums on the tensor's device, to which its words are added in turn. They wrap alike on all devices."""
-    words = tensor.view(-1).view(torch.int64)
-    rows, rest = divmod(len(words), _LANES)
-    sums = words[rest:].view(rows, _LANES).sum(0)
-    sums[:rest].add_(words[:rest])
-    return sums
+    return lane_sums([tensor.view(-1).view(torch.int64)])

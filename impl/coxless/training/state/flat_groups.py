@@ -10,7 +10,7 @@ from torch import Tensor
 from coxless.training.group.bucket import buckets
 
 _WORDS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
-_LANES = 1021
+LANES = 1021
 """The number of sums in a checksum. It is a prime, so that the rows of a matrix begin in different lanes."""
 _SMALL_ON_CPU = 32 << 10
 """In bytes. Up to this size, copying a tensor takes less time than making it copy-on-write."""
@@ -42,14 +42,14 @@ class FlatGroup:
 
     def checksum(self) -> Tensor:
         """Returns a checksum of all parameters on their device, without waiting for it. The group must be current."""
-        return _lane_sums(self._words)
+        return lane_sums(self._words)
 
     def matches(self, checksum: Tensor) -> Tensor:
         """Returns whether the parameters still have this `checksum`, as a tensor, even if they lie elsewhere now."""
         pairs = zip(self.parameters, self._memories, strict=True)
         if any((now.dtype, now.shape, now.device) != (then.dtype, then.shape, then.device) for now, then in pairs):
             return torch.tensor(False)
-        return (_lane_sums(self._present_words()) == checksum).all()
+        return (lane_sums(self._present_words()) == checksum).all()
 
     def split(self, copy: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
         """Yields each parameter, its memory at construction, and its values in `copy`. Yields none if all are equal."""
@@ -100,15 +100,16 @@ def _memory_order(tensor: Tensor) -> list[int]:
     return sorted(range(tensor.dim()), key=tensor.stride, reverse=True)
 
 
-def _lane_sums(flats: list[Tensor]) -> Tensor:
-    """Returns `_LANES` sums, to which the integers of `flats` are added round-robin.
+def lane_sums(flats: list[Tensor]) -> Tensor:
+    """Returns `LANES` sums, to which the integers of `flats` are added round-robin.
 
-    Unlike a single sum, they also show reordered weights, unless those have moved by multiples of `_LANES`.
+    Unlike a single sum, they also show reordered weights, unless those have moved by multiples of `LANES`. They wrap
+    alike on all devices.
     """
     words = flats[0] if len(flats) == 1 else torch.cat(flats)
     if words.itemsize == 2 and not (len(words) % 2 or words.storage_offset() % 2):
         words = words.view(torch.int32)  # or the sum would first copy them to that type
-    rows, rest = divmod(len(words), _LANES)
-    sums = words[rest:].view(rows, _LANES).sum(0, dtype=torch.promote_types(words.dtype, torch.int32))
-    sums[:rest] += words[:rest]
+    rows, rest = divmod(len(words), LANES)
+    sums = words[rest:].view(rows, LANES).sum(0, dtype=torch.promote_types(words.dtype, torch.int32))
+    sums[:rest].add_(words[:rest])
     return sums

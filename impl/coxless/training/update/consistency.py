@@ -15,7 +15,7 @@ from coxless.training.group.agreement import halves, odd_ones
 from coxless.training.group.crew_interface import IterationLike
 from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.state.buffers import Snapshot
-from coxless.training.state.handover import refuse_odd_ones, refuse_other_samples
+from coxless.training.state.refusals import refuse_odd_ones, refuse_other_samples
 from coxless.training.state.training_state import TrainingState
 from coxless.training.step import Step
 

@@ -17,9 +17,9 @@ import coxless
 from coxless.protocol.operations import ConnectionBroken
 from coxless.stores.server import start_server
 from coxless.training import Background, CollectiveError, EpochGroup, open_group
-from coxless.training.group import epoch_group as groups
 from coxless.training.group.current_group import Cleaner
-from coxless.training.group.epoch_group import make_gloo
+from coxless.training.group.epoch_group import group as groups
+from coxless.training.group.epoch_group import make_gloo, rendezvous
 from coxless.training.group.sealed_store import NamedPrefix, SealedStore, seal
 from tests.impl.crews import stopped
 from tests.impl.training.joining import train
@@ -137,7 +137,7 @@ def test_the_store_of_a_gloo_group_lives_as_long_as_the_group(store: Any, monkey
         made.append(weakref.ref(sealed))
         return sealed
 
-    monkeypatch.setattr(groups, "_GlooStore", sealing)
+    monkeypatch.setattr(rendezvous, "_GlooStore", sealing)
     group = make_gloo(NamedPrefix("e", store), 0, 1, timedelta(seconds=5))
     gc.collect()
     assert made[0]() is not None

@@ -49,7 +49,7 @@ def test_it_gives_a_sign_each_second_publishes_only_a_long_transfer_and_ends_on_
 @pytest.mark.parametrize("stuck", [False, True])
 def test_a_rank_waits_to_be_admitted_for_as_long_as_the_transfer_of_another_goes_on(store, monkeypatch, caplog, stuck):
     caplog.set_level(logging.WARNING)
-    began, gave_up, hand_over = threading.Event(), threading.Event(), participants.hand_over
+    began, gave_up, synchronize = threading.Event(), threading.Event(), participants.synchronize
 
     def slowly(group, *arguments, **options):
         end, over = time.monotonic() + (1 if stuck else 6), torch.tensor([group.size != 2]).float()
@@ -59,7 +59,7 @@ def test_a_rank_waits_to_be_admitted_for_as_long_as_the_transfer_of_another_goes
             began.set()
             time.sleep(0.01)
         assert not stuck or gave_up.wait(30)
-        return hand_over(group, *arguments, **options)
+        return synchronize(group, *arguments, **options)
 
     def life(rank):
         late = rank == 2 and began.wait(30)
@@ -74,7 +74,7 @@ def test_a_rank_waits_to_be_admitted_for_as_long_as_the_transfer_of_another_goes
                 gave_up.set()
             return updates(trainer)
 
-    monkeypatch.setattr(participants, "hand_over", slowly)
+    monkeypatch.setattr(participants, "synchronize", slowly)
     *members, late = together([partial(life, rank) for rank in range(3)])
     assert members == [5, 5]
     assert isinstance(late, IterationTimeoutError) if stuck else late == 5

@@ -225,14 +225,15 @@ def test_when_the_last_comparison_fails_on_one_rank_all_make_it_again_and_end_to
     store: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The other has compared its weights with ours by then."""
-    sync, cuts = Participants.sync, [CollectiveError("connection reset")]
+    compare, cuts = Participants.lacking, [CollectiveError("connection reset")]
 
-    def cut_off(participants: Participants, iteration: Any, plan: Any, *rest: Any) -> None:
-        sync(participants, iteration, plan, *rest)
+    def cut_off(participants: Participants, iteration: Any, plan: Any) -> list[int]:
+        lacking = compare(participants, iteration, plan)
         if iteration.index == 0 and plan.source.position == TOTAL and cuts:
             raise cuts.pop()
+        return lacking
 
-    monkeypatch.setattr(Participants, "sync", cut_off)
+    monkeypatch.setattr(Participants, "lacking", cut_off)
     harbour = Harbour(store, 2)
     ranks = together([partial(train, harbour, rank, build) for rank in range(2)])
     assert [rank.positions for rank in ranks] == [list(range(1, TOTAL + 1))] * 2

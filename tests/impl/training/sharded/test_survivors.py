@@ -105,7 +105,7 @@ def test_nan_in_one_shard_is_retried_and_then_skipped_in_all_shards(job):
 def test_a_rate_that_one_rank_sets_gives_way_to_that_of_the_first(job):
     faults = [{"place": "end of the body", "rank": 1, "at": 2, "kind": "rate"}]
     assert job.run(faults=faults, steps=4) == [0, 0]
-    assert "all take those of the first" in job.output
+    assert "all take those of the first rank of their replica" in job.output
     job.check()
 
 

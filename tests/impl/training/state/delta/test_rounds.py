@@ -3,11 +3,11 @@
 from collections import defaultdict
 
 import pytest
-import torch
 
 from coxless.training import EpochGroup, broadcast_state
-from coxless.training.state.handover import hand_over
-from tests.impl.training.ranks import Iteration, Member, build, loss_of, with_groups
+from coxless.training.driver import handover
+from tests.impl.training.joining import same, with_a_joiner
+from tests.impl.training.ranks import build, with_groups
 
 pytestmark = pytest.mark.usefixtures("loopback")
 
@@ -31,23 +31,20 @@ def collectives(monkeypatch):
     return started
 
 
-def test_a_small_state_is_announced_compared_sent_and_confirmed_in_one_collective_each(store, collectives):
-    model, optimizer = build(0)
-    loss_of(model, torch.arange(4)).backward()
-    optimizer.step()
-    state, came = {"model": model.state_dict(), "optimizer": optimizer.state_dict()["state"]}, {}
-    members = tuple(Member(rank, 1, "x") for rank in range(3))
-    iteration = Iteration(9, "e", members, 0, (True, True, False), committed=False, rejoined=False)
+def test_a_small_state_is_announced_compared_sent_and_confirmed_in_one_collective_each(store, collectives, monkeypatch):
+    seen, hand_over = {}, handover._hand_over
 
-    def body(group):
-        take = (lambda sent: came.update(sent) or came) if group.index == 2 else None
-        roles = {"take": take, "receivers": [2], "holders": [0, 1], "replicated": lambda path: True}
-        hand_over(group, iteration, 0, give=lambda: state, device=torch.device("cpu"), **roles)
+    def counted(context):
+        started = collectives[index := context.crew.iteration.index]
+        started.clear()
+        hand_over(context)
+        if len(context.participants.rows) == 3:
+            seen.setdefault(index, list(started))
 
-    assert with_groups(store, 3, body) == [None] * 3
-    torch.testing.assert_close(came, state, rtol=0, atol=0)
-    assert [len(each) for each in collectives.values()] == [4] * 3
-    assert collectives[0][:3] == ["broadcast", "alltoall_base", "alltoall_base"]  # no ring, which takes many rounds
+    monkeypatch.setattr(handover, "_hand_over", counted)
+    assert same(*with_a_joiner(store, build))
+    assert [len(each) for each in seen.values()] == [4] * 3
+    assert seen[0][:3] == ["broadcast", "alltoall_base", "alltoall_base"]  # no ring, which takes many rounds
 
 
 @pytest.mark.parametrize(("letters", "count"), [(1, 1), (8000, 1), (8200, 2), (100_000, 2)])

@@ -9,7 +9,7 @@ import torch
 from coxless._internal.trees import pieces
 from coxless.errors import CollectiveError
 from coxless.training import EpochGroup
-from coxless.training.group import epoch_group
+from coxless.training.group.epoch_group import group as groups
 from coxless.training.state.delta import Base, base, memory, schedule, synchronize
 from coxless.training.state.delta.transfer import UnreceivedStateError
 from tests.impl.training.ranks import with_groups
@@ -149,7 +149,7 @@ def test_what_a_source_sends_after_the_receiver_has_given_up_does_not_reach_its_
             gave_up.append(str(error))
 
     monkeypatch.setattr(EpochGroup, "start_all_to_all", late)
-    monkeypatch.setattr(epoch_group, "drop_gloo", lambda *arguments, abort: None)
+    monkeypatch.setattr(groups, "drop_gloo", lambda *arguments, abort: None)
     with_groups(store, 2, body, watch=lambda: "it hangs" if arrived and not gave_up else None)
     deadline = time.monotonic() + 20
     while arrived[0].view(torch.float32).tolist() != [1.0] * 16 and time.monotonic() < deadline:
