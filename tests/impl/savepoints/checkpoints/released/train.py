@@ -1,7 +1,8 @@
-"""Two elastic functions with all kinds of state. SHARDS makes the model HSDP, and NOISE=0 makes any world size alike.
+"""Two trainings with all kinds of state. SHARDS makes the model HSDP, and NOISE=0 makes any world size alike.
 
-Release 0.3.0 has run this: `ddp3` with 3 ranks, and `hsdp4` on 2 launchers with --sharded, SHARDS=2 and NOISE=0. Each
-archive has two of its checkpoints, and the results that it printed.
+Release 0.3.0 has run this with `@coxless.elastic(every=2, keep=99)` on `warm_up` and `main`, and a process group in
+each: `ddp3` with 3 ranks, and `hsdp4` on 2 launchers with --sharded, SHARDS=2 and NOISE=0. Each archive has two of its
+checkpoints, and the results that it printed.
 """
 
 import os
@@ -21,7 +22,6 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 X = torch.linspace(-9, 9, 3 * 48).reshape(48, 3).sin()
 SHARDS, NOISE = int(os.environ.get("SHARDS", "0")), float(os.environ.get("NOISE", "1"))
-SAVING = {"every": 2, "keep": 99}
 
 
 class Model(nn.Module):
@@ -55,7 +55,6 @@ class Table:
 
 
 def train(name: str, epochs: int, offset: float) -> float:
-    dist.init_process_group("gloo")
     rank, size = dist.get_rank(), dist.get_world_size()
     torch.manual_seed(0)
     model = plain = Model(rank)
@@ -92,18 +91,17 @@ def train(name: str, epochs: int, offset: float) -> float:
     common = [torch.cat([each.flatten() for each in weights]), metric.compute(), table.rows.sum(), plain.counts.sum()]
     print("common", name, rank, [each.tolist() for each in common], flush=True)
     print("own", name, rank, [history, total.sum().item(), plain.seen.item()], flush=True)
-    dist.destroy_process_group()
     return weights[0].sum().item()
 
 
-@coxless.elastic(**SAVING)
 def warm_up() -> float:
     return train("first", 1, 0.0)
 
 
-@coxless.elastic(**SAVING)
 def main(offset: float) -> None:
     train("second", 3, offset)
 
 
+dist.init_process_group("gloo")
 main(warm_up() / 10)
+dist.destroy_process_group()

@@ -139,13 +139,7 @@ def test_the_waits_for_a_decision_are_bounded_unless_all_ranks_take_part(clock, 
 
 def test_a_start_collects_what_its_ranks_say(driver, ask):
     assert [ask(rank, calls.Running()) and driver.history.has_trained for rank in (0, 1)] == [False, True]
-    for call in (
-        calls.Timeout(9, True),
-        calls.Timeout(5, True),
-        calls.Failed(BUG),
-        calls.Failed(CLOSED),
-        calls.Finished(),
-    ):
+    for call in (calls.Timeout(9), calls.Timeout(5), calls.Failed(BUG), calls.Failed(CLOSED), calls.Finished()):
         ask(1, call)
     assert (driver.start.timeout, driver.start.raised, driver.start.finished) == (9, {1: BUG}, {1})
 
