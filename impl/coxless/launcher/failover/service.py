@@ -258,10 +258,10 @@ class Failover:
 
     def _repeat(self, task: Task) -> None:
         """Run a task's rounds. The crew waits for them, so no fault may end them, such as a lack of descriptors."""
-        store = Board("", self.access.look_into)
-        while (waited := self._pause(task)) is not None:
+        store, ended_at = Board("", self.access.look_into), time.monotonic()
+        while self._pause(task):
             try:
-                state, effects = self.tell(m.Due(task, waited))
+                state, effects = self.tell(m.Due(task, time.monotonic() - ended_at))
                 if store.address != (address := state.address_of(None if task is Task.ENDPOINT else state.term)):
                     store.close()
                     store = Board(address, self.access.look_into)
@@ -272,21 +272,21 @@ class Failover:
             except Exception:
                 logger.exception("the store's failover has failed, and begins again")
                 self._closed.wait(self._options.timeout / 4)
+            ended_at = time.monotonic()
             self.tell(m.Ended(task))
         store.close()
         if task is Task.ELECTION:
             self._candidate.stop_unused_stores(None)
 
-    def _pause(self, task: Task) -> float | None:
-        """Wait for a task's next round. Returns the seconds that this took; None after `close`."""
-        state = self.state
-        if task in WAKEFUL:
-            with self.voter.changed:
-                if not self._closed.is_set():
-                    self.voter.changed.wait(pause(state, task))
-        else:
-            self._closed.wait(pause(state, task))
-        return None if self._closed.is_set() else time.monotonic() - state.now
+    def _pause(self, task: Task) -> bool:
+        """Wait for a task's next round. Returns whether to go on."""
+        seconds = pause(self.state, task)
+        if task not in WAKEFUL:
+            return not self._closed.wait(seconds)
+        with self.voter.changed:
+            if not self._closed.is_set():
+                self.voter.changed.wait(seconds)
+        return not self._closed.is_set()
 
     def _perform(self, effect: m.Effect, task: Task, term: Term | None, store: Board) -> m.Event | None:
         """Perform an effect of a round that began with this term, and return its outcome if it has one."""

@@ -60,7 +60,7 @@ class Announced(NamedTuple):
 
 
 class Due(NamedTuple):
-    """A round begins, after a pause of so many seconds."""
+    """A round begins, so many seconds after the last one has ended."""
 
     task: Task
     waited: float = 0.0
