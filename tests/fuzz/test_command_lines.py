@@ -130,7 +130,6 @@ def well_formed(draw: st.DrawFn, name: str) -> list[str]:
 
 @pytest.mark.long
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:--por is deprecated")
 @pytest.mark.parametrize("name", NAMES)
 @reaches("the command runs", "the line is refused")
 @settings(settings.get_profile("ci"), max_examples=100)
