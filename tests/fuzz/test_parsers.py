@@ -22,7 +22,7 @@ from coxless.protocol import values as records
 from coxless.protocol.garbage import garbage
 from coxless.protocol.values import Beat, Listed, Member, Record, Signature
 from coxless.runtime.config import Timing, World, world_from
-from coxless.runtime.fault_injection import STEPS, observers_of_training
+from coxless.runtime.fault_injection import EVENTS, observers_of_training
 from coxless.runtime.recording import recorder_from_env
 from coxless.stores import kinds
 from coxless.stores.address import parse, redacted
@@ -325,7 +325,7 @@ def test_any_rank_in_the_environment_is_one_or_is_told_not_to_be(rank: str, size
     with suppress(ValueError):
         observers_of_training({"COXLESS_FAULT": rank})
     with suppress(ValueError):
-        observers_of_training({"COXLESS_FAULT": f"{STEPS[0]}@{rank}"}, with_steps=True)
+        observers_of_training({"COXLESS_FAULT": f"{EVENTS[0]}@{rank}"})
 
 
 DURATIONS = [timedelta(seconds=each) for each in (5, 30, 0.25, 300, 600)]

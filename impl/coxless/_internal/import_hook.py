@@ -1,11 +1,9 @@
 """Calls a function when a module has been imported."""
 
-import builtins
-import importlib
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from importlib.machinery import BuiltinImporter, ModuleSpec
-from types import BuiltinFunctionType, ModuleType
+from types import ModuleType
 from typing import Any
 
 
@@ -21,15 +19,7 @@ class ImportHook:
         """Begin to watch, and run the actions of the modules that a standby has imported."""
         finders: list[Any] = sys.meta_path
         finders.insert(finders.index(BuiltinImporter), self)  # after the standby's recorder, which has to see all
-        if isinstance(builtins.__import__, BuiltinFunctionType):
-            self._act()
-            return
-        # The standby compares the variables at the script's first import of a package, and these are not the script's.
-        checked, builtins.__import__ = builtins.__import__, importlib.__import__
-        try:
-            self._act()
-        finally:
-            builtins.__import__ = checked
+        self._act()
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         """Find a watched module as the later finders do."""

@@ -8,11 +8,8 @@ import os
 import re
 import signal
 from collections.abc import Callable, Mapping
-from contextlib import suppress
-from functools import partial
 from typing import Any
 
-from coxless.errors import CollectiveError
 from coxless.protocol import Operation, RankState
 from coxless.protocol.operations import CompareSet
 from coxless.protocol.variables import variable
@@ -20,7 +17,7 @@ from coxless.runtime.driver import Observer
 
 Strike = Callable[[], object]
 EventObserver = Callable[[str, Any, object], None]
-"""An observer of `DataParallel` or `elastic`: it gets the name of an event, the iteration, and details."""
+"""An observer of `DataParallel`: it gets the name of an event, the iteration, and details."""
 
 logger = logging.getLogger(__name__)
 
@@ -30,13 +27,8 @@ STEPS = (
     *("read_heartbeat", "write_members", "propose_new_epoch", "wake", "restore_members", "restore_register", "won"),
 )
 """Where a fault can strike: the steps of docs/protocol.md that have a reply for this process, and `won`."""
-EVENTS = ("opened", "received", "shared", "bucket", "averaged", "failed", "decided", "applied", "entered")
-"""The events of `DataParallel` and `elastic`. A fault can strike there, too."""
-COLLECTIVE = "collective"
-"""The event before each collective of an elastic function. Its details have `name` and `position`."""
-VOTE = "vote"
-"""The name that a savepoint of an elastic function, and its return, have among its collectives."""
-_NTH_COLLECTIVE = re.compile(rf"{COLLECTIVE}(?:\.(\w+))?#([1-9][0-9]{{0,17}})")
+EVENTS = ("opened", "received", "shared", "bucket", "averaged", "failed", "decided", "applied")
+"""The events of `DataParallel`. A fault can strike there, too."""
 
 planned: list[tuple[str, Strike]] = []
 """Faults that a test plans, as (point, action). They add to COXLESS_FAULT, which holds only one."""
@@ -59,36 +51,12 @@ def observers_of_crew(environment: Mapping[str, str] = os.environ) -> list[Obser
     return [at(point, strike) for point, strike in _all(environment) if _named(point) in STEPS]
 
 
-def observers_of_training(
-    environment: Mapping[str, str] = os.environ, *, with_steps: bool = False
-) -> list[EventObserver]:
-    """Return the callbacks that inject faults at the training events or collectives named by COXLESS_FAULT or a test.
+def observers_of_training(environment: Mapping[str, str] = os.environ) -> list[EventObserver]:
+    """Return the callbacks that inject faults at the training events named by COXLESS_FAULT or a test.
 
-    `with_steps` adds the faults planned at steps of the agreement protocol. That is for a rank that never runs those
-    steps itself, because its launcher does. Raises ValueError if COXLESS_FAULT is invalid.
+    Raises ValueError if COXLESS_FAULT is invalid.
     """
-    plans, events = _all(environment), EVENTS + STEPS * with_steps
-    observers = [
-        *watching,
-        *(_at_event(point, strike) for point, strike in plans if _named(point) in events),
-        *(_at_collective(point, strike) for point, strike in plans if is_collective(point)),
-    ]
-    return [partial(_tell_each, observers)] if observers else []
-
-
-def _tell_each(observers: list[EventObserver], name: str, at: Any, details: object) -> None:
-    """Pass a training event (its `name`, the iteration `at`, and `details`) to every fault-injection callback.
-
-    If one raises CollectiveError, the rest are still called before it propagates, so that their counts of collectives
-    stay right.
-    """
-    for observer in (rest := iter(observers)):
-        try:
-            observer(name, at, details)
-        except CollectiveError:
-            with suppress(CollectiveError):
-                _tell_each(list(rest), name, at, details)
-            raise
+    return [*watching, *(_at_event(point, strike) for point, strike in _all(environment) if _named(point) in EVENTS)]
 
 
 def _all(environment: Mapping[str, str]) -> list[tuple[str, Strike]]:
@@ -111,19 +79,13 @@ def _plan_from(text: str) -> tuple[str, Strike]:
 
 
 def check(point: str) -> None:
-    """Raise ValueError unless `point` names a place to inject a fault, such as `arrive@40` or `collective#17`."""
+    """Raise ValueError unless `point` names a place to inject a fault, such as `arrive@40`."""
     _, _, number = point.partition("@")
-    if not is_collective(point) and (_named(point) not in STEPS + EVENTS or not re.fullmatch("[0-9]{1,18}", number)):
+    if _named(point) not in STEPS + EVENTS or not re.fullmatch("[0-9]{1,18}", number):
         raise ValueError(
             f"{point!r} is no point of an iteration: expected STEP@ITERATION, such as arrive@40 or won@80, with a step "
-            f"of {', '.join(STEPS)}, or an event of DataParallel: {', '.join(EVENTS)}; or a collective of an elastic "
-            "function, counted from 1, such as collective#17 or collective.vote#5"
+            f"of {', '.join(STEPS)}, or an event of DataParallel: {', '.join(EVENTS)}"
         )
-
-
-def is_collective(point: str) -> bool:
-    """Whether the fault point is `collective#n` (before this process's n-th collective) or `collective.NAME#n`."""
-    return _NTH_COLLECTIVE.fullmatch(point) is not None
 
 
 def _named(point: str) -> str:
@@ -143,8 +105,6 @@ def at(point: str, strike: Strike) -> Observer:
         ValueError: There is no such point.
     """
     check(point)
-    if is_collective(point):
-        raise ValueError(f"{point!r} is a collective, and no step of the protocol")
     step, iteration = _named(point), int(point.partition("@")[2])
     struck = False
 
@@ -170,19 +130,5 @@ def _at_event(point: str, strike: Strike) -> EventObserver:
         if not struck and (name, at.number) == (event, iteration):
             struck = True
             strike()
-
-    return observe
-
-
-def _at_collective(point: str, strike: Strike) -> EventObserver:
-    site, _, number = point.partition("#")
-    wanted, left = site.partition(".")[2], int(number)
-
-    def observe(name: str, at: Any, details: Any) -> None:
-        nonlocal left
-        if name == COLLECTIVE and wanted in ("", details["name"]):
-            left -= 1
-            if left == 0:
-                strike()
 
     return observe

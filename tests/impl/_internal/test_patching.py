@@ -14,7 +14,6 @@ from torch.nn.parallel import DistributedDataParallel
 from coxless._internal.patching import overridden, skipped, wrapped
 from coxless.savepoints._internal.pytorch.ddp_buckets import Buckets
 from coxless.savepoints.rank.signals import _Handler
-from tests.project.tiers.older_torch.marks import needs_elastic
 
 
 def test_the_copy_of_a_patched_object_has_its_own_stock_methods():
@@ -38,7 +37,6 @@ def test_the_wrapper_of_a_signal_handler_equals_it_but_not_the_default_action():
     assert _Handler(None, signal.SIG_DFL) != signal.SIG_DFL
 
 
-@needs_elastic
 def test_a_static_ddp_can_be_pickled_while_its_buckets_catch_up(loopback):
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:

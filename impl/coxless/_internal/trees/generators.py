@@ -98,18 +98,17 @@ def of_process() -> dict[str, Any]:
     return {name: each for name, each in found.items() if each is not None}
 
 
-def capture(*devices: torch.device, by_index: bool = False) -> dict[str, str]:
+def capture(*devices: torch.device) -> dict[str, str]:
     """The states of the global generators, with that of each visible device. It makes no context on any.
 
     An accelerator that nothing has used yet is left alone.
 
     Args:
         devices: Those of the model, in the order of its parameters. By default, the accelerator's current one.
-        by_index: Each state has to return to the same device, whichever is current then.
     """
     found, kind = of_process(), _accelerator(devices)
     if kind is not None and getattr(torch.get_device_module(kind), "is_initialized", lambda: True)():
-        found |= _by_index(kind) if by_index else _by_role(kind, devices)
+        found |= _by_role(kind, devices)
     return {name: state_of(each) for name, each in found.items()}
 
 
@@ -143,6 +142,7 @@ def is_accelerator_gone(states: Mapping[str, str], *devices: torch.device) -> bo
 
 
 def _by_index(kind: torch.device) -> dict[str, _OfDevice]:
+    """The devices' generators, under names that only checkpoints of earlier releases have."""
     indices = range(torch.get_device_module(kind).device_count())
     return {f"{ACCELERATOR}:{index}": _OfDevice(torch.device(kind.type, index)) for index in indices}
 
@@ -172,13 +172,6 @@ class _OfDevice:
 
     def set_state(self, state: torch.Tensor) -> None:
         self._module.set_rng_state(state, self._device)
-
-
-def reseed_accelerator() -> None:
-    """Put the generator of each device back to its initial seed, if anything has used the accelerator."""
-    if (kind := _accelerator(())) is not None:
-        for generator in getattr(torch.get_device_module(kind), "default_generators", ()):  # empty before that
-            generator.manual_seed(generator.initial_seed())
 
 
 def _is_accelerator(device: torch.device) -> bool:
