@@ -1,4 +1,4 @@
-"""Records and messages as JSON. The texts are what release 0.8.0 writes."""
+"""Records and messages as JSON. The records are as release 0.8.0 writes them."""
 
 import json
 import math
@@ -7,18 +7,20 @@ from types import ModuleType
 
 import pytest
 
-from coxless._internal.codec import Decoder, encode, parsed, typed
+from coxless._internal.codec import Decoder, encode, message, parsed, typed
 from coxless.launcher.failover.terms import Roster
-from coxless.savepoints import calls
 from coxless.storage.ownership import Lease, Stage
 
 LEASE = '["8221", "1ef0", "leased", "vm", [8807, "2636 pid:[40] 0", "72504"], "/a/\\udcff", "", 4.5, "running", 2]'
 ROSTER = '["the ranks", "", 0, 3, "", [["648edeab", 1], "r1a67c178/", "", [["1.1-e030a50f", "2.1-926446bd"]]]]'
-ASK = '{"kind": "ask", "tick": 3, "step": 3, "plan": -1, "wanted": true, "final": false, "bound": [1, Infinity]}'
-WRITTEN = (
-    '{"kind": "written", "shared": {"w": [0, "ab"]}, "place": "[]", "pause": 0.5, "size": 9, "plan": 1, "owed": false, '
-    '"replicas": [[0, "model", "cd", "", [0, 1]]], "at_exit": false}'
-)
+ASK = '{"kind": "ask", "tick": 3, "shared": {"w": [0, "ab"]}, "bound": [1, Infinity]}'
+
+
+@message
+class Ask:
+    tick: int
+    shared: dict[str, tuple[int, str]]
+    bound: tuple[int, float] | None = None
 
 
 @pytest.mark.parametrize(("kind", "text"), [(Lease, LEASE), (Roster, ROSTER)])
@@ -26,13 +28,12 @@ def test_a_record_of_the_last_release_is_written_again_byte_for_byte(kind, text)
     assert json.dumps(parsed(kind, text)) == text
 
 
-@pytest.mark.parametrize("text", [ASK, WRITTEN])
-def test_a_message_keeps_its_bytes_and_may_have_further_fields_but_lack_none(text):
-    fields = json.loads(text)
-    assert json.dumps(encode(calls.decode(fields | {"later": 1}))) == text
+def test_a_message_keeps_its_bytes_and_may_have_further_fields_but_lack_none():
+    fields, decode = json.loads(ASK), Decoder(Ask)
+    assert json.dumps(encode(decode(fields | {"later": 1}))) == ASK
     for name in fields:
         with pytest.raises(ValueError, match="a message is unknown or incomplete"):
-            calls.decode({key: value for key, value in fields.items() if key != name})
+            decode({key: value for key, value in fields.items() if key != name})
 
 
 @pytest.mark.parametrize(
@@ -50,10 +51,10 @@ def test_only_the_length_that_an_older_release_wrote_is_filled_up():
 
 
 def test_a_missing_field_of_a_dataclass_is_none_and_only_known_numbers_must_be_plausible():
-    fields = {"tick": 3, "step": 3, "plan": 1, "wanted": True, "final": True, "later": math.inf}
-    assert typed(calls.Ask, fields, math.isfinite).bound is None
+    fields = {"tick": 3, "shared": {}, "later": math.inf}
+    assert typed(Ask, fields, math.isfinite).bound is None
     with pytest.raises(ValueError, match="out of range"):
-        typed(calls.Ask, fields | {"bound": [1, math.inf]}, math.isfinite)
+        typed(Ask, fields | {"bound": [1, math.inf]}, math.isfinite)
 
 
 def test_annotations_may_be_strings(monkeypatch):

@@ -4,7 +4,7 @@ import copy
 import pickle
 import signal
 from collections import UserList
-from contextlib import closing
+from contextlib import ExitStack
 from functools import partial
 
 import torch
@@ -42,8 +42,9 @@ def test_a_static_ddp_can_be_pickled_while_its_buckets_catch_up(loopback):
     try:
         ddp = DistributedDataParallel(torch.nn.Linear(2, 1), static_graph=True)
         shapes = Buckets(None)._record_of(list(ddp.parameters()))[0].shapes
-        with closing(Buckets({"ddp": [[shapes, "", True]]})) as buckets:
-            buckets.follow([ddp])
+        (buckets := Buckets({"ddp": [[shapes, "", True]]})).follow([ddp])
+        with ExitStack() as stack:
+            stack.callback(buckets.stop)
             assert ddp._forward_pre_hooks
             other = pickle.loads(data := pickle.dumps(ddp))
             assert torch.equal(other(torch.ones(2)), ddp(torch.ones(2)))
