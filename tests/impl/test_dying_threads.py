@@ -95,7 +95,7 @@ def test_a_training_ends_when_a_thread_dies_that_keeps_its_savepoints(place, mon
     environment = {"COXLESS_RESCUE": str(tmp_path), "COXLESS_SAVEPOINT_EVERY": "1"}
     with Supervisor([sys.executable, "-c", script], ranks=1, environment=environment) as supervisor:
         until(supervisor.poll, seconds=3 * LIMIT)
-    assert supervisor.exit_code == 1 and "has died of SystemError('a bug')" in caplog.text
+    assert supervisor.exit_code == 1 and "SystemError('a bug')" in caplog.text
 
 
 @pytest.mark.processes

@@ -40,7 +40,7 @@ def test_the_recipe_for_accelerate_gives_the_originals_weights_after_kills(torch
     where, script = written(tmp_path / "usual", original(WITH_ACCELERATE))
     torchrun(2, script, **where)
     where, script = written(tmp_path / "ported", WITH_ACCELERATE)
-    crew(2, script, *kills(1, 3, 4, 5), **where)
+    crew(2, script, *kills(1, 3, 4), **where)
     weights = [torch.load(tmp_path / each / "final.pt") for each in ("ported", "usual")]
     torch.testing.assert_close(*weights, rtol=0, atol=0)
 

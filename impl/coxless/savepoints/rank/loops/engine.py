@@ -5,10 +5,9 @@ from contextlib import AbstractContextManager, nullcontext
 from types import FrameType
 from typing import Any, NamedTuple, Protocol
 
-from torch.optim import Optimizer
-
 from coxless.savepoints.rank.extensions.variables import Variables
 from coxless.savepoints.rank.loops.feeds import Feed, Opened
+from coxless.savepoints.rank.loops.gradients import Gradients
 
 Tree = dict[str, Any]
 OTHER_HOOKS = (
@@ -26,23 +25,6 @@ class Moment(NamedTuple):
     generators: Tree
     large: Tree
     """The state of the large objects. It is not copied, and good only until the script goes on."""
-
-
-class Updates(Protocol):
-    """Follows the steps of the tracked optimizers."""
-
-    steps: int
-    """Of all optimizers, in this process."""
-
-    @property
-    def pending(self) -> bool:
-        """Whether gradients are being accumulated, so that no savepoint can be taken."""
-
-    def stepped(self, optimizer: Optimizer) -> None:
-        """A tracked optimizer has made a step."""
-
-    def iteration_ended(self, steps_before: int) -> None:
-        """An iteration of a training loop is over. steps_before: `steps` at its start."""
 
 
 class HeadEdits:
@@ -81,7 +63,7 @@ class Engine(Protocol):
         """The private state to resume, until the script has come to that point."""
 
     @property
-    def gradients(self) -> Updates:
+    def gradients(self) -> Gradients:
         """The optimizers' steps."""
 
     @property
