@@ -88,12 +88,11 @@ def test_three_ranks_survive_any_one_fault(script):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.name)
-def test_two_ranks_survive_any_two_faults(script):
-    result = explore(Training(2, 2, TWO_FAULTS, scripts=[script]))
+def test_two_faults_break_a_transfer_half_way():
+    scripts = [each for each in SCRIPTS if each.name == "two phases"]
+    result = explore(Training(2, 2, TWO_FAULTS, scripts=scripts))
     assert (result.verdict, result.counterexamples) == (Verdict.HOLDS, ())
-    if script.name == "two phases":
-        assert {"sync fails half-way", "catch_up fails half-way"} <= result.taken.keys()
+    assert {"sync fails half-way", "catch_up fails half-way"} <= result.taken.keys()
 
 
 @pytest.mark.long

@@ -11,8 +11,8 @@ from torch import nn
 from torch.optim import Optimizer
 
 from coxless.errors import CoxlessError
-from coxless.training import DataParallel, Step, batch_at
-from tests.impl.training.ranks import BATCH, SAMPLES, TIMEOUT, Crew, Harbour, loss_of, together
+from coxless.training import DataParallel, Step
+from tests.impl.training.ranks import TIMEOUT, Crew, Harbour, loss_of, rows_at, together
 
 TOTAL = 10
 COMES_AT = 5  # the iteration before the first that the third rank takes part in, or tries to
@@ -38,7 +38,7 @@ Body = Callable[[DataParallel, Step, int], None]
 
 def learn(trainer: DataParallel, step: Step, rank: int) -> None:
     """What a loop does with its step."""
-    loss_of(trainer.model, step.shard(batch_at(step.position, samples=SAMPLES, batch_size=BATCH))).backward()
+    loss_of(trainer.model, step.shard(rows_at(step.position))).backward()
 
 
 def train(
@@ -75,6 +75,12 @@ def train(
         return result
     finally:
         harbour.kill(crew.member)
+
+
+def train_all(store: Any, size: int, make: Make, body: Body = learn, **options: Any) -> list[Any]:
+    """How each rank of a job fared, or the error that it got."""
+    harbour = Harbour(store, size)
+    return together([partial(train, harbour, rank, make, body, **options) for rank in range(size)])
 
 
 def with_a_joiner(

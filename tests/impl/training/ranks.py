@@ -203,6 +203,10 @@ def build_with_sgd(seed: int) -> tuple[nn.Module, torch.optim.Optimizer]:
     return model, torch.optim.SGD(model.parameters(), lr=0.5)
 
 
+def rows_at(position: int) -> torch.Tensor:
+    return batch_at(position, samples=SAMPLES, batch_size=BATCH)
+
+
 def loss_of(model: nn.Module, rows: torch.Tensor) -> torch.Tensor:
     return nn.functional.mse_loss(model(X[rows]), Y[rows])
 
@@ -230,7 +234,7 @@ def train(
     run = Run(trainer)
     for step in trainer.steps(total):
         sizes[step.iteration.number] = (step.size, step.iteration.number)
-        loss_of(model, step.shard(batch_at(step.position, samples=SAMPLES, batch_size=BATCH))).backward()
+        loss_of(model, step.shard(rows_at(step.position))).backward()
     return run
 
 
@@ -288,7 +292,7 @@ class Rank:
 
     def learn(self, step: Step) -> None:
         self.size = step.size
-        loss_of(self.model, step.shard(batch_at(step.position, samples=SAMPLES, batch_size=BATCH))).backward()
+        loss_of(self.model, step.shard(rows_at(step.position))).backward()
 
     def check(self, total: int) -> str:
         assert [position for position, *_ in self.applied] == list(range(total))

@@ -25,7 +25,6 @@ from tests.impl.training.ranks import seeding, with_groups
 pytestmark = pytest.mark.usefixtures("loopback")
 
 # --- sharding
-# ---------------------------------------------------------------------------------------------------------------
 
 
 def test_every_pass_uses_every_sample_once() -> None:
@@ -71,7 +70,6 @@ def test_generator_depends_only_on_its_arguments() -> None:
 
 
 # --- state as plain numbers
-# -------------------------------------------------------------------------------------------------
 
 
 def test_state_survives_packing() -> None:
@@ -120,7 +118,6 @@ def test_state_arrives_bit_identical(store: Any) -> None:
 
 
 # --- averaging
-# --------------------------------------------------------------------------------------------------------------
 
 
 def test_average_is_the_gradient_of_the_whole_batch(store: Any) -> None:

@@ -22,8 +22,8 @@ from coxless.training.group.epoch_group import group as groups
 from coxless.training.group.epoch_group import make_gloo, rendezvous
 from coxless.training.group.sealed_store import NamedPrefix, SealedStore, seal
 from tests.impl.crews import stopped
-from tests.impl.training.joining import train
-from tests.impl.training.ranks import Harbour, build, together, with_groups
+from tests.impl.training.joining import train_all
+from tests.impl.training.ranks import build, with_groups
 
 pytestmark = pytest.mark.usefixtures("loopback")
 
@@ -241,7 +241,6 @@ def test_a_rank_that_leaves_drops_its_last_group_itself(store, monkeypatch):
     """A thread that is still inside of torch when the interpreter ends aborts the process."""
     left_to_a_thread = []
     monkeypatch.setattr(groups, "drop_gloo", lambda *arguments, abort: left_to_a_thread.append(abort))
-    harbour = Harbour(store, 2)
-    ranks = together([lambda rank=rank: train(harbour, rank, build, total=2) for rank in (0, 1)])
+    ranks = train_all(store, 2, build, total=2)
     assert [rank.positions for rank in ranks] == [[1, 2]] * 2
     assert left_to_a_thread == [False] * 2  # the group of the loop, but not that of its end

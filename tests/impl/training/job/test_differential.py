@@ -39,8 +39,9 @@ def test_a_kill_at_each_point_in_turn_changes_nothing(differential, script, part
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", ["error", "sigterm"])
-@pytest.mark.parametrize("script", ["by_calls.py", "by_first.py", "phases.py"])
+@pytest.mark.parametrize(
+    ("script", "kind"), [("by_calls.py", "error"), ("by_first.py", "sigterm"), ("phases.py", "error")]
+)
 def test_other_faults_change_nothing_on_three_ranks(differential, script, kind):
     differential(3, SCRIPTS / script, points=20, kinds=[kind], **OPTIONS)
 

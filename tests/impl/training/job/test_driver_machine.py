@@ -223,10 +223,9 @@ def edges(monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("examples", [4, pytest.param(60, marks=pytest.mark.long)])
-def test_the_driver_keeps_the_properties_and_takes_only_transitions_that_are_searched(examples, edges):
+def test_the_driver_keeps_the_properties_and_takes_only_transitions_that_are_searched(edges):
     chosen = settings(
-        max_examples=examples, stateful_step_count=8, deadline=None, derandomize=True, suppress_health_check=HealthCheck
+        max_examples=60, stateful_step_count=8, deadline=None, derandomize=True, suppress_health_check=HealthCheck
     )
     run_state_machine_as_test(Job, settings=chosen)
     assert ("VOTE", "Decided", "APPLY") in edges

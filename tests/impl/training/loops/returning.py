@@ -4,8 +4,7 @@ from functools import partial
 
 import torch
 
-from coxless.training import batch_at
-from tests.impl.training.ranks import BATCH, SAMPLES, Crew, Harbour, Killed, together
+from tests.impl.training.ranks import Crew, Harbour, Killed, together
 
 
 def job(store, size, script, *, returns=True):
@@ -43,10 +42,6 @@ def dies(crew, rank, *, when=True):
 def loop(trainer, total, body):
     for step in trainer.steps(total):
         body(step)
-
-
-def rows_at(position):
-    return batch_at(position, samples=SAMPLES, batch_size=BATCH)
 
 
 def assert_close(results, expected):

@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 from coxless.training import DataParallel, StateMismatchError
-from tests.impl.training.loops.returning import assert_close, dies, job, loop, rows_at
-from tests.impl.training.ranks import TIMEOUT, Crew, Harbour, X, Y, build, build_with_sgd, loss_of
+from tests.impl.training.loops.returning import assert_close, dies, job, loop
+from tests.impl.training.ranks import TIMEOUT, Crew, Harbour, X, Y, build, build_with_sgd, loss_of, rows_at
 
 pytestmark = pytest.mark.usefixtures("loopback")
 TOTAL = 5

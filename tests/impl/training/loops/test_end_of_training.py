@@ -94,7 +94,6 @@ def test_a_misspelt_on_error_is_refused(store):
 
 
 # --- schedulers and trainers
-# --------------------------------------------------------------------------------------------------
 
 
 def test_reduce_lr_on_plateau_goes_by_the_mean_of_what_the_ranks_give(store: Any) -> None:
@@ -170,7 +169,6 @@ def test_a_trainer_that_could_not_be_made_is_not_in_the_way(store: Any) -> None:
 
 
 # --- coming too late
-# ----------------------------------------------------------------------------------------------------------
 
 
 def late(min_ranks: int, done: Path) -> tuple[int, float]:

@@ -12,11 +12,10 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import StepLR
 
-from coxless.training import AttemptsFailedError, DataParallel, EpochGroup, batch_at, shard
+from coxless.training import AttemptsFailedError, DataParallel, EpochGroup, shard
 from coxless.training.group.bucket import Bucket
 from tests.impl.training.joining import learn
 from tests.impl.training.ranks import (
-    BATCH,
     SAMPLES,
     TIMEOUT,
     Crew,
@@ -24,6 +23,7 @@ from tests.impl.training.ranks import (
     break_connection,
     build_with_sgd,
     loss_of,
+    rows_at,
     same_as,
     seeding,
     together,
@@ -42,10 +42,6 @@ def on_ranks(store: Any, body: Callable[[int, Crew], Any], size: int = 2) -> lis
         return body(rank, Crew(harbour, rank))
 
     return together([partial(run, rank) for rank in range(size)])
-
-
-def rows_at(position: int) -> torch.Tensor:
-    return batch_at(position, samples=SAMPLES, batch_size=BATCH)
 
 
 @pytest.mark.parametrize(

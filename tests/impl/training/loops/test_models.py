@@ -21,6 +21,7 @@ from tests.impl.training.ranks import (
     Y,
     break_connection,
     build_with_sgd,
+    loss_of,
     same_as,
     seeding,
     together,
@@ -124,10 +125,6 @@ class Repeated(nn.Module):  # type: ignore[misc]
         for _ in range(3):
             x = self.inner(x).tanh()
         return self.last(x)
-
-
-def loss_of(model: nn.Module, rows: Tensor) -> Tensor:
-    return nn.functional.mse_loss(model(X[rows]), Y[rows])
 
 
 def one_pass(model: nn.Module, rows: Tensor, optimizer: torch.optim.Optimizer) -> None:

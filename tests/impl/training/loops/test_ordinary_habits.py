@@ -10,7 +10,7 @@ from torch import nn
 import coxless
 from coxless.training import DataParallel, DivergedError, shard
 from coxless_traces.testkit import kill_at
-from tests.impl.training.loops.returning import assert_close, dies, job, loop, rows_at
+from tests.impl.training.loops.returning import assert_close, dies, job, loop
 from tests.impl.training.ranks import (
     TIMEOUT,
     Crew,
@@ -22,6 +22,7 @@ from tests.impl.training.ranks import (
     build_with_sgd,
     digest,
     loss_of,
+    rows_at,
 )
 
 pytestmark = pytest.mark.usefixtures("loopback")

@@ -8,8 +8,8 @@ import torch
 
 from coxless.training import DataParallel, EpochGroup
 from tests.impl.training.joining import learn
-from tests.impl.training.loops.returning import assert_close, dies, job, loop, rows_at
-from tests.impl.training.ranks import BATCH, TIMEOUT, Crew, Harbour, build, loss_of
+from tests.impl.training.loops.returning import assert_close, dies, job, loop
+from tests.impl.training.ranks import BATCH, TIMEOUT, Crew, Harbour, build, loss_of, rows_at
 
 pytestmark = pytest.mark.usefixtures("loopback")
 

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from coxless.training import DataParallel, generator, shard
-from tests.impl.training.loops.returning import assert_close, dies, job, rows_at
+from tests.impl.training.loops.returning import assert_close, dies, job
 from tests.impl.training.ranks import (
     TIMEOUT,
     Crew,
@@ -23,6 +23,7 @@ from tests.impl.training.ranks import (
     build_with_sgd,
     leave,
     loss_of,
+    rows_at,
 )
 
 pytestmark = pytest.mark.usefixtures("loopback")

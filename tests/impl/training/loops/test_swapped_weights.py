@@ -13,8 +13,8 @@ from coxless.training.driver import journal
 from coxless.training.state import flat_groups, rollback
 from coxless.training.state.backup import ParameterBackup
 from coxless_traces.testkit.gpu import gpu
-from tests.impl.training.loops.returning import assert_close, dies, job, loop, rows_at
-from tests.impl.training.ranks import TIMEOUT, Crew, Harbour, X, break_connection, build, loss_of
+from tests.impl.training.loops.returning import assert_close, dies, job, loop
+from tests.impl.training.ranks import TIMEOUT, Crew, Harbour, X, break_connection, build, loss_of, rows_at
 from tests.impl.training.restart.test_restart import written
 
 pytestmark = pytest.mark.usefixtures("loopback")

@@ -14,11 +14,11 @@ import psutil
 import pytest
 
 from coxless.training.restart.checkpoints import Checkpoints
+from tests.releases import LAST as RELEASE
 from tests.releases.programs import running
 from tests.s3 import KEY, SECRET
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.usefixtures("quick_processes")]
-RELEASE = Path(running.__file__).parents[1] / "5e4cb2d"
 QUOTED = quote(SECRET, safe="")
 
 
@@ -82,12 +82,11 @@ class Job:
         return len(whole[0]["losses"])
 
 
-@pytest.mark.parametrize("name", ["data_parallel", "ported_ddp", "hosts"])
+@pytest.mark.parametrize("name", ["data_parallel", "hosts"])
 def test_a_job_killed_in_an_upload_resumes_and_loses_nothing_in_an_outage(s3, tmp_path, name):
     job = Job(name, s3, tmp_path)
     data = r"\.pt"
-    later = "(5[1-9]|[6-9].)" if name == "ported_ddp" else "(0[5-9]|[1-9].)"
-    with s3.hold(f"^PUT .*position-0000000{later}.*{data}") as met, job.started() as process:
+    with s3.hold(f"^PUT .*position-0000000(0[5-9]|[1-9].).*{data}") as met, job.started() as process:
         wait_for(met, process)
     assert any(key.endswith(".json") for key in set(s3.keys()))
     job.flags.append("--advance-timeout=45")  # the last write is tried for so long

@@ -8,8 +8,8 @@ import torch
 
 from coxless.training import DataParallel
 from coxless.training.driver import journal
-from tests.impl.training.loops.returning import dies, job, rows_at
-from tests.impl.training.ranks import TIMEOUT, Crew, Harbour, build_with_sgd, leave, loss_of, together
+from tests.impl.training.loops.returning import dies, job
+from tests.impl.training.ranks import TIMEOUT, Crew, Harbour, build_with_sgd, leave, loss_of, rows_at, together
 from tests.impl.training.restart.test_checkpoints import positions
 from tests.impl.training.restart.test_restart import written
 

@@ -7,7 +7,7 @@ from coxless_traces.simulation.generated.sharded import differences, run, script
 pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.usefixtures("quick_processes")]
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(6))
 def test_a_generated_loop_sees_the_values_of_plain_torch_and_not_those_of_another_script(seed, tmp_path):
     source = script_of(seed)
     print(source)

@@ -12,7 +12,7 @@ from torch import nn
 from coxless.training import DataParallel, Step
 from coxless.training.state.buffers import Snapshot
 from coxless.training.state.contents import Contents
-from tests.impl.training.joining import TOTAL, Trained, learn, same, train, with_a_joiner
+from tests.impl.training.joining import TOTAL, Trained, learn, same, train_all, with_a_joiner
 from tests.impl.training.ranks import OVERHEAD, Crew, Harbour, break_connection, seeding, together
 
 pytestmark = pytest.mark.usefixtures("loopback")
@@ -53,8 +53,7 @@ def make(rank: int) -> tuple[nn.Module, torch.optim.Optimizer]:
 
 
 def test_constants_stay_as_they_are_to_the_bit_whatever_their_type(store: Any) -> None:
-    harbour = Harbour(store, 3)
-    ranks = together([*(lambda r=r: train(harbour, r, make) for r in range(3))])
+    ranks = train_all(store, 3, make)
     assert same(*ranks)
     for rank in ranks:
         for name, value in CONSTANTS.items():
@@ -85,8 +84,7 @@ def test_buffers_are_those_of_the_first_participant_with_samples(store: Any) -> 
             trainer.model.seen += rank
             learn(trainer, step, rank)
 
-    harbour = Harbour(store, 3)
-    ranks = together([*(lambda r=r: train(harbour, r, make, body, total=3) for r in range(3))])
+    ranks = train_all(store, 3, make, body, total=3)
     assert same(*ranks)
     assert [rank.model.seen.item() for rank in ranks] == [2 * 3] * 3
     assert all(rank.model.layers[1].running_mean.isfinite().all() for rank in ranks)
@@ -100,8 +98,7 @@ def test_buffers_arrive_where_the_user_sets_the_weights(store: Any) -> None:
         if step.position >= 2:  # until then the buffers go along with the gradients
             step.weight *= 2
 
-    harbour = Harbour(store, 2)
-    ranks = together([*(lambda r=r: train(harbour, r, make, body, total=5) for r in range(2))])
+    ranks = train_all(store, 2, make, body, total=5)
     assert same(*ranks)
     assert [rank.model.seen.item() for rank in ranks] == [5, 5]
 
@@ -146,8 +143,7 @@ def test_a_buffer_with_a_repeated_element_is_in_nobodys_way(store: Any) -> None:
         model.register_buffer("ids", torch.tensor([3.0]).expand(4))
         return model, optimizer
 
-    harbour = Harbour(store, 2)
-    ranks = together([lambda: train(harbour, 0, expanded, total=3), lambda: train(harbour, 1, expanded, total=3)])
+    ranks = train_all(store, 2, expanded, total=3)
     assert same(*ranks)
 
 
@@ -312,10 +308,7 @@ def test_a_rank_that_skips_its_samples_does_not_count(store: Any) -> None:
             step.weight = 0
 
     def two(body: Any) -> list[Trained]:
-        harbour = Harbour(store, 2)
-        return together(
-            [lambda: train(harbour, 0, make, body, total=3), lambda: train(harbour, 1, make, body, total=3)]
-        )
+        return train_all(store, 2, make, body, total=3)
 
     assert same(*two(body), *two(says_so))
 

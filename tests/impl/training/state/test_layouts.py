@@ -7,7 +7,6 @@ import copy
 import inspect
 import tempfile
 from contextlib import contextmanager
-from functools import partial
 from typing import NamedTuple
 
 import pytest
@@ -19,8 +18,8 @@ from torch.distributed import HashStore
 
 from coxless.training import DataParallel, average_gradients
 from coxless.training.restart import lease
-from tests.impl.training.joining import TOTAL, train, with_a_joiner
-from tests.impl.training.ranks import Crew, Harbour, together, with_groups
+from tests.impl.training.joining import TOTAL, train_all, with_a_joiner
+from tests.impl.training.ranks import Crew, Harbour, with_groups
 from tests.impl.training.restart.test_restart import written
 
 BATCH = 4
@@ -129,21 +128,13 @@ def through_a_rejoin_and_a_restart(name, kernel, layouts, dtype, **options):
         ranks = with_a_joiner(HashStore(), make, learn, checkpoint=folder, **options)
         assert_all_equal(ranks, plain(*reference, range(TOTAL)))
         assert 0 < len(ranks[2].positions) < TOTAL
-        restarted = partial(train, Harbour(HashStore(), 2), total=TOTAL + 2, checkpoint=folder, **options)
-        ranks = together([partial(restarted, rank, make, learn) for rank in (0, 1)])
+        ranks = train_all(HashStore(), 2, make, learn, total=TOTAL + 2, checkpoint=folder, **options)
         assert_all_equal(ranks, plain(*reference, range(TOTAL, TOTAL + 2)))
         assert ranks[0].positions == [TOTAL + 1, TOTAL + 2]
 
 
 @pytest.mark.long
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "kernel"),  # on a CPU, the foreach kernels are loops over the plain ones
-    [
-        pytest.param(name, kernel, marks=[pytest.mark.long] * (kernel == "foreach" or name not in ("SGD", "AdamW")))
-        for name, kernel in OPTIMIZERS
-    ],
-)
+@pytest.mark.parametrize(("name", "kernel"), OPTIMIZERS)
 @settings(max_examples=3)
 @given(
     layouts=st.lists(layouts, min_size=1, max_size=3),
@@ -158,8 +149,9 @@ def test_any_layout_trains_as_in_plain_torch(name, kernel, layouts, dtype, bucke
 
 @pytest.mark.long
 @pytest.mark.parametrize("dtype", DTYPES[1:], ids=str)
-@pytest.mark.parametrize(("name", "kernel"), OPTIMIZERS)
+@pytest.mark.parametrize(("name", "kernel"), [each for each in OPTIMIZERS if "foreach" not in each])
 def test_the_usual_layouts_train_as_in_plain_torch_in_every_dtype(name, kernel, dtype):
+    """On a CPU, the foreach kernels are loops over the plain ones."""
     through_a_rejoin_and_a_restart(name, kernel, USUAL, dtype)
 
 
@@ -226,6 +218,5 @@ def test_all_reduce_sums_by_index_whatever_the_layout_of_each_rank():
     def make(rank):
         return build("SGD", "for-loop", [TRANSPOSED], torch.float32)
 
-    harbour = Harbour(HashStore(), 2)
-    together([partial(train, harbour, rank, make, body, total=1) for rank in (0, 1)])
+    train_all(HashStore(), 2, make, body, total=1)
     torch.testing.assert_close(sums, [2 * table] * 2)

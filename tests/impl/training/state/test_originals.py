@@ -11,8 +11,8 @@ import torch
 
 from coxless._internal.state.originals import Originals
 from coxless.training import DataParallel
-from tests.impl.training.loops.returning import dies, job, rows_at
-from tests.impl.training.ranks import TIMEOUT, build, loss_of
+from tests.impl.training.loops.returning import dies, job
+from tests.impl.training.ranks import TIMEOUT, build, loss_of, rows_at
 from tests.impl.training.state.test_kept_values import LARGE, steps_failing_at, trainer_alone
 
 pytestmark = pytest.mark.usefixtures("loopback")

@@ -9,8 +9,8 @@ from torch import nn
 from torch.optim import SGD, Adam, Optimizer
 
 from coxless.training import DataParallel
-from tests.impl.training.loops.returning import assert_close, dies, job, rows_at
-from tests.impl.training.ranks import TIMEOUT, Crew, Harbour, build, loss_of
+from tests.impl.training.loops.returning import assert_close, dies, job
+from tests.impl.training.ranks import TIMEOUT, Crew, Harbour, build, loss_of, rows_at
 
 pytestmark = pytest.mark.usefixtures("loopback")
 TOTAL, SAVED = 5, 2

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from coxless.training import DataParallel, Step
-from tests.impl.training.joining import TOTAL, Trained, learn, same, train
+from tests.impl.training.joining import TOTAL, Trained, learn, same, train, train_all
 from tests.impl.training.ranks import OVERHEAD, Harbour, build_with_sgd, seeding, together
 
 pytestmark = pytest.mark.usefixtures("loopback")
@@ -64,8 +64,7 @@ def test_running_means_of_a_layer_that_was_replaced_are_those_of_one_rank(store:
             trainer.model[1] = nn.BatchNorm1d(4, affine=False)
         learn(trainer, step, rank)
 
-    harbour = Harbour(store, 2)
-    ranks = together([partial(train, harbour, rank, make, body) for rank in range(2)])
+    ranks = train_all(store, 2, make, body)
     assert same(*ranks)
     assert ranks[1].model[1].num_batches_tracked == TOTAL - 4
 
@@ -83,7 +82,6 @@ def test_buffers_that_one_rank_has_loaded_in_the_loop_body_are_not_its_own_alone
             trainer.load_state_dict(state)
         learn(trainer, step, rank)
 
-    harbour = Harbour(store, 2)
-    ranks = together([partial(train, harbour, rank, make, body) for rank in range(2)])
+    ranks = train_all(store, 2, make, body)
     assert same(*ranks)
     assert ranks[1].model.table.tolist() == [0.0] * 3

@@ -21,7 +21,7 @@ from coxless.training import (
     broadcast_state,
 )
 from coxless.training.state import transfer
-from tests.impl.training.joining import TOTAL, Trained, learn, refused, same, train, with_a_joiner
+from tests.impl.training.joining import TOTAL, Trained, learn, refused, same, train, train_all, with_a_joiner
 from tests.impl.training.ranks import Crew, Harbour, Killed, X, break_connection, build, together, with_groups
 
 pytestmark = pytest.mark.usefixtures("loopback")
@@ -117,8 +117,7 @@ def odd(nth: int) -> Any:
 
 
 def test_what_cannot_be_sent_is_told_with_the_first_update(store: Any) -> None:
-    harbour = Harbour(store, 2)
-    for error in together([lambda: train(harbour, 0, odd(1)), lambda: train(harbour, 1, odd(1))]):
+    for error in train_all(store, 2, odd(1)):
         assert isinstance(error, TypeError)
         assert "a deque cannot be sent (at ['optimizer']['state'][0]['history'])" in str(error)
 
@@ -314,10 +313,7 @@ def test_what_was_loaded_is_compared_with_what_was_sent(store: Any) -> None:
     def prepare(trainer: DataParallel) -> None:
         trainer.register("counter", Forgetful(5))
 
-    harbour = Harbour(store, 2)
-    first, second = together(
-        [lambda: train(harbour, 0, build, prepare=prepare), lambda: train(harbour, 1, build, prepare=prepare)]
-    )
+    first, second = train_all(store, 2, build, prepare=prepare)
     assert isinstance(first, Trained)
     assert first.trainer.position == TOTAL
     assert type(second) is StateTransferError

@@ -48,7 +48,6 @@ def learned(of: TrainingState, total: float, metric: float | None = None) -> flo
 
 
 # --- an update
-# ----------------------------------------------------------------------------------------------------------------
 
 
 def test_an_update_is_made_with_the_learning_rate_that_it_began_with() -> None:
@@ -63,7 +62,6 @@ def test_a_metric_of_0_counts_and_none_does_not() -> None:
 
 
 # --- as numbers
-# ---------------------------------------------------------------------------------------------------------------
 
 
 def test_a_state_that_could_not_be_loaded_is_a_mixture_until_one_is(store) -> None:
@@ -106,7 +104,6 @@ def test_what_an_optimizer_keeps_only_later_on_is_looked_at_then() -> None:
 
 
 # --- what is trained
-# ----------------------------------------------------------------------------------------------------------
 
 
 class Registered:
@@ -158,7 +155,6 @@ def test_a_change_on_the_way_changes_the_fingerprint(change: Any) -> None:
 
 
 # --- a step
-# -------------------------------------------------------------------------------------------------------------------
 
 
 def test_the_data_is_divided_by_the_place_among_the_participants_and_not_by_rank() -> None:
@@ -173,7 +169,6 @@ def test_the_data_is_divided_by_the_place_among_the_participants_and_not_by_rank
 
 
 # --- what Gloo keeps in the store
-# ---------------------------------------------------------------------------------------------
 
 
 def test_an_address_that_was_damaged_never_gets_to_gloo() -> None:

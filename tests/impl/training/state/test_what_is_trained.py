@@ -10,7 +10,7 @@ from torch import nn
 
 from coxless._internal.trees.digests import weights_digest
 from coxless.training import DataParallel, DivergedError, StateMismatchError, StateTransferError, Step
-from tests.impl.training.joining import TOTAL, Trained, learn, refused, same, train, with_a_joiner
+from tests.impl.training.joining import TOTAL, Trained, learn, refused, same, train, train_all, with_a_joiner
 from tests.impl.training.ranks import OVERHEAD, Harbour, build, seeding, together
 
 pytestmark = pytest.mark.usefixtures("loopback")
@@ -165,8 +165,7 @@ def test_a_layer_that_is_frozen_on_one_rank_alone_costs_that_rank(store: Any, si
             trainer.model[0].requires_grad_(False)
         learn(trainer, step, rank)
 
-    harbour = Harbour(store, size)
-    ranks = together([partial(train, harbour, rank, build, body) for rank in range(size)])
+    ranks = train_all(store, size, build, body)
     odd = ranks.pop(1)
     assert type(odd) is StateMismatchError
     assert (
@@ -196,8 +195,7 @@ def test_a_holder_that_differs_in_two_ways_is_told_both(store):
             trainer.optimizer.add_param_group({"params": [trainer.model.late]})
         learn(trainer, step, rank)
 
-    harbour = Harbour(store, 2)
-    _, odd = together([partial(train, harbour, rank, build, body) for rank in range(2)])
+    _, odd = train_all(store, 2, build, body)
     assert "'late'" in str(odd) and "parameter '0.weight' is frozen here" in str(odd)
 
 
@@ -207,8 +205,7 @@ def test_most_of_the_ranks_that_hold_the_state_are_right(store: Any) -> None:
             trainer.model[0].requires_grad_(False)
         learn(trainer, step, rank)
 
-    harbour = Harbour(store, 3)
-    odd, *ranks = together([partial(train, harbour, rank, build, body) for rank in range(3)])
+    odd, *ranks = train_all(store, 3, build, body)
     assert type(odd) is StateMismatchError
     assert all(rank.trainer.position == TOTAL for rank in ranks)
 
@@ -225,8 +222,7 @@ def test_a_table_that_grew_on_one_rank_alone_costs_that_rank(store: Any) -> None
             trainer.model.table = torch.zeros(8)
         learn(trainer, step, rank)
 
-    harbour = Harbour(store, 3)
-    ranks = together([partial(train, harbour, rank, make, body) for rank in range(3)])
+    ranks = train_all(store, 3, make, body)
     odd = ranks.pop(1)
     assert type(odd) is StateMismatchError
     assert "buffer 'table' is float32 (8,) here and float32 (4,) there" in str(odd)
@@ -257,7 +253,6 @@ def test_groups_that_all_ranks_add_at_the_same_position_cost_no_iteration(store:
 
 
 # --- weights that differ
-# ----------------------------------------------------------------------------------------------------
 
 
 def off(rank_: int, position: int, bump: float = 1e-7) -> Any:
@@ -274,8 +269,7 @@ def off(rank_: int, position: int, bump: float = 1e-7) -> Any:
 
 @pytest.mark.slow
 def test_weights_that_differ_are_an_error_that_names_the_ranks(store: Any) -> None:
-    harbour = Harbour(store, 3)
-    ranks = together([partial(train, harbour, rank, build, off(1, 3, 1.0), compare_every=5) for rank in range(3)])
+    ranks = train_all(store, 3, build, off(1, 3, 1.0), compare_every=5)
     for error in ranks:
         assert type(error) is DivergedError
         assert "ranks 0, 2 at position 5 with weights" in str(error)
@@ -283,8 +277,7 @@ def test_weights_that_differ_are_an_error_that_names_the_ranks(store: Any) -> No
 
 
 def test_weights_that_differ_are_never_a_silent_end(store: Any) -> None:
-    harbour = Harbour(store, 2)
-    for error in together([partial(train, harbour, rank, build, off(1, TOTAL - 1, 1.0)) for rank in range(2)]):
+    for error in train_all(store, 2, build, off(1, TOTAL - 1, 1.0)):
         assert type(error) is DivergedError
         assert "rank 0 at position 10 with weights" in str(error)
 

@@ -8,17 +8,17 @@ import pytest
 import torch
 from torch import nn
 
-from coxless.training import DataParallel, Step, batch_at
+from coxless.training import DataParallel, Step
 from tests.impl.training.joining import Trained
 from tests.impl.training.ranks import (
     BATCH,
     OVERHEAD,
-    SAMPLES,
     TIMEOUT,
     Crew,
     Harbour,
     build_with_sgd,
     loss_of,
+    rows_at,
     same_as,
     together,
 )
@@ -27,10 +27,6 @@ pytestmark = pytest.mark.usefixtures("loopback")
 
 TOTAL = 6
 Body = Callable[[nn.Module, Step, torch.Tensor], None]
-
-
-def rows_at(position: int) -> torch.Tensor:
-    return batch_at(position, samples=SAMPLES, batch_size=BATCH)
 
 
 def by_itself(lengths: Callable[[int], int] = lambda position: BATCH) -> nn.Module:

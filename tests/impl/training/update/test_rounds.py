@@ -6,8 +6,8 @@ import pytest
 from torch import nn
 
 from coxless.training import DataParallel, EpochGroup
-from tests.impl.training.loops.returning import dies, job, rows_at
-from tests.impl.training.ranks import TIMEOUT, build_with_sgd, loss_of
+from tests.impl.training.loops.returning import dies, job
+from tests.impl.training.ranks import TIMEOUT, build_with_sgd, loss_of, rows_at
 
 pytestmark = pytest.mark.usefixtures("loopback")
 
