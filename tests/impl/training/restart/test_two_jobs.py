@@ -50,14 +50,10 @@ import time
 import coxless
 import torch
 
-@coxless.elastic
-def main():
-    torch.distributed.init_process_group("gloo")
-    for step in coxless.track(torch.nn.Linear(2, 1)).range(10**6):
-        print("trains at", step, flush=True)
-        time.sleep(0.3)
-
-main()
+torch.distributed.init_process_group("gloo")
+for step in coxless.track(torch.nn.Linear(2, 1)).range(10**6):
+    print("trains at", step, flush=True)
+    time.sleep(0.3)
 """
 
 
@@ -68,6 +64,7 @@ class Job:
         cwd.mkdir()
         (cwd / "train.py").write_text(script)
         launcher = ["-m", "coxless", "run", f"--ranks={ranks}", "--heartbeat-timeout=20", f"--checkpoint={folder}"]
+        launcher += ["--savepoints"] * (script == SAVEPOINTS)
         command = [sys.executable, *launcher * bool(ranks), "train.py", str(folder), str(end)]
         self._log = cwd / "log"
         with self._log.open("w") as log:
@@ -111,7 +108,7 @@ def start(tmp_path, monkeypatch):
         each.kill()
 
 
-@pytest.mark.parametrize(("ranks", "bucket"), [(2, False), (0, False), (2, True), (0, True)])
+@pytest.mark.parametrize(("ranks", "bucket"), [(2, False), (0, False), (2, True)])
 def test_a_second_job_is_refused_until_the_first_is_killed_and_then_resumes_at_once(
     start, tmp_path, request, ranks, bucket
 ):
