@@ -185,7 +185,7 @@ def edited(program, old, new):
 
 
 def edited_where_hashes_fail(*arguments):
-    with patch("coxless.training.sharded.state.checksum", return_value=(0, False)):
+    with patch("coxless.training.sharded.buffers.checksum", return_value=(0, False)):
         return edited(*arguments)
 
 
