@@ -17,7 +17,7 @@ FILES = {
     "own/__init__.py": "from .loop import train",
     "own/__main__.py": "from . import loop\nloop.train()",
     "own/loop.py": f"import coxless\n{TRAIN}if __name__ == '__main__': train()",
-    "protection.py": "import coxless as c\nprotect = c.elastic()",
+    "protection.py": "import coxless as c\ncrew = c.join()",
     "broken.py": "def",
 }
 
@@ -63,9 +63,8 @@ def test_track_and_the_trainers_are_found(source: str) -> None:
     [
         "from rich.progress import track\ntrack()",
         "coxless.connect('localhost:1')",
-        f"@coxless.elastic\n{TRAIN}train()",
-        "from coxless import elastic\nfrom coxless.integrations.transformers import Trainer",
-        f"{TRAIN}getattr(coxless, 'elastic')\ntrain()",
+        "from coxless import join\nfrom coxless.integrations.transformers import Trainer",
+        f"{TRAIN}getattr(coxless, 'join')\ntrain()",
         f"from coxless import *\n{TRAIN}train()",
         f"import protection\n{TRAIN}train()",
         f"import broken\n{TRAIN}train()",
@@ -74,7 +73,7 @@ def test_track_and_the_trainers_are_found(source: str) -> None:
         "coxless.join_from_env()\ncoxless.track()",
     ],
 )
-def test_a_script_that_may_have_an_elastic_function_or_a_crew_is_not(source: str) -> None:
+def test_a_script_that_may_have_a_crew_is_not(source: str) -> None:
     assert not keeps(source)
 
 
@@ -84,8 +83,8 @@ def test_a_module_is_found_as_python_finds_it() -> None:
 
 
 def test_the_examples_are_told_apart() -> None:
-    for script in (*EXAMPLES.glob("savepoints/*.py"), *EXAMPLES.glob("elastic/*.py")):
-        trains = script.parent.name == "savepoints" and script.stem != "demo"  # which starts jobs
+    for script in EXAMPLES.glob("savepoints/*.py"):
+        trains = script.stem != "demo"  # which starts jobs
         assert keeps_savepoints(str(script), module=False) == trains, script
 
 
