@@ -91,4 +91,4 @@ def test_the_loop_of_the_upgrade_page_averages_the_statistics_of_batch_norm():
 
 def test_a_backoff_with_an_endless_window_counts_every_restart():
     exited = Exited(0, 1, 1, None, timedelta(0), since=(timedelta(days=30),))
-    assert (backoff(1)(exited), backoff(1, window=timedelta.max)(exited)) == (timedelta(seconds=0.5), None)
+    assert (backoff(1).delay(exited), backoff(1, window=timedelta.max).delay(exited)) == (timedelta(seconds=0.5), None)

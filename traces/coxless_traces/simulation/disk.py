@@ -8,7 +8,7 @@ from typing import Any
 
 from coxless.training.driver import storage
 from coxless.training.restart.checkpoints import Checkpoints
-from coxless.training.sharded.saver import ShardCheckpoints
+from coxless.training.sharded.checkpoints import ShardCheckpoints
 from coxless.training.state.structure import Words
 from coxless_traces.simulation.machine.scheduler import Process, Scheduler
 from coxless_traces.simulation.machine.standins import OfEachProcess
