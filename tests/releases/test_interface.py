@@ -24,6 +24,10 @@ GONE = {
     "coxless.training.CollectiveFailed",
     "coxless.training.CrewFinished",
     "coxless_deprecated.distributed",
+    "coxless_traces.testkit.Ended.failed",
+    "coxless_traces.testkit.Failed",
+    "coxless_traces.testkit.fail_at",
+    "coxless_traces.testkit.fail_every_collective",
     "coxless[cli]",
     "coxless[dev]",
     "coxless check --por",
@@ -35,12 +39,20 @@ CHANGED = {
     "coxless.protocol.RankState: looked_at is gone",
     "coxless.training.DataParallel: backend has another default",
     "coxless.training.update.Averager.average: own_buffers is gone",
+    "coxless_traces.testkit.Ended: events has moved",
+    "coxless_traces.testkit.Ended: failed is gone",
     "coxless check: --por is gone",
 }
+INHERITED = {
+    f"coxless.integrations.transformers.{trainer}{method}"
+    for trainer in ("Trainer", "Seq2SeqTrainer")
+    for method in ("", ".evaluate", ".predict", ".save_model")
+}
+"""The release passed any arguments of these on to transformers. They have its signatures."""
 
 
 def deleted_with(entry):
-    return next((name for name in GONE if re.match(rf"{re.escape(name)}($|\.| is a )", entry)), None)
+    return next((name for name in GONE if re.match(rf"{re.escape(name)}($|\.| is a | unpacks as )", entry)), None)
 
 
 @pytest.mark.slow
@@ -49,7 +61,8 @@ def test_every_name_argument_command_and_extra_of_a_release_is_still_there():
     assert len(released) > 300
     today = interface.describe([entry for entry in released if entry.replace(".", "").isidentifier()], PYPROJECT)
     assert {deleted_with(entry) or entry for entry in released.keys() - today.keys()} == GONE
-    assert set(interface.breaks({entry: released[entry] for entry in released.keys() & today.keys()}, today)) == CHANGED
+    kept = {entry: released[entry] for entry in released.keys() & today.keys() - INHERITED}
+    assert set(interface.breaks(kept, today)) == CHANGED
 
 
 @pytest.mark.parametrize(
