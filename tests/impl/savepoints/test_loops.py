@@ -22,7 +22,7 @@ def test_the_variables_of_a_script_at_module_level_are_carried(every, faults, tm
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("shape", [each.__name__ for each in shapes.SHAPES])
+@pytest.mark.parametrize("shape", [each.__name__ for each in shapes.SHAPES[::4]])  # test_shapes.py has all
 def test_kills_in_a_loop_of_any_shape_change_no_bit(shape, tmp_path):
     every = 1 if shape == "loader_behind_islice" else 2  # it has a boundary only between its two epochs
     job = Job("shapes.py", 1, tmp_path, every=every, restarts=100, SHAPE=shape, STRIDE=4).run()

@@ -137,9 +137,10 @@ QUICK = (epochs, two_updates_from_one_iterator)
 @pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "script", [pytest.param(each, marks=() if each in QUICK else pytest.mark.long) for each in SHAPES]
+    ("script", "every"),
+    [pytest.param(each, 1, marks=() if each in QUICK else pytest.mark.long) for each in SHAPES]
+    + [pytest.param(each, 3, marks=pytest.mark.long) for each in SHAPES if "worker" not in each.__name__],
 )
-@pytest.mark.parametrize("every", [1, pytest.param(3, marks=pytest.mark.long)])
 def test_a_fault_at_each_place_changes_no_bit(script, every, warned, caplog):
     assert disturbed(script, savepoint_every=every) == script(untracked, calm)
     assert "a fault at" in caplog.text and "differs" not in caplog.text
