@@ -228,7 +228,6 @@ class Timeout(Call[Done]):
     """The longest timeout of the script's collectives."""
 
     seconds: float
-    applied: bool = True
 
 
 @message
