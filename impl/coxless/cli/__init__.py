@@ -97,13 +97,14 @@ class _Commands(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if _usual_spelling(args[0]) == "run":
+        asked = _usual_spelling(args[0])
+        if asked == "run":
             leave_pid_1_to_a_reaper()
         quiet_torch()  # before the command's module can import torch, which reads its log level once
-        if _usual_spelling(args[0]) in ("run", "status", "doctor"):
+        if asked in ("run", "status", "doctor"):
             hide_torch_backtraces()
-        close = difflib.get_close_matches(_usual_spelling(args[0]), self.list_commands(ctx), n=1)
-        if close and close[0] != _usual_spelling(args[0]) and not ctx.resilient_parsing:
+        close = difflib.get_close_matches(asked, self.list_commands(ctx), n=1)
+        if close and close[0] != asked and not ctx.resilient_parsing:
             ctx.fail(f"No such command {args[0]!r}. Did you mean {close[0]!r}?")  # click knows only the imported ones
         name, command, rest = super().resolve_command(ctx, args)
         if command is not None and not ctx.resilient_parsing and any(name in names for names in _USES.values()):

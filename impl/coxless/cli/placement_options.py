@@ -112,7 +112,7 @@ def placement_options(command: Callable[..., None]) -> Callable[..., None]:
 def _count(device: str) -> int:
     """How many devices of a kind this process may use."""
     if device == "cpu":
-        return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+        return len(os.sched_getaffinity(0))
     import torch
 
     if device == "auto":

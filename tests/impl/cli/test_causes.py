@@ -4,14 +4,12 @@ from dataclasses import asdict
 from typing import Any
 
 import pytest
-from rich.console import Console
 
 from coxless.cli.crew_status.report import Report
-from coxless.cli.crew_status.screen import screen_of
 from coxless.protocol.notes import CUT_OFF, HUNG, Eviction, HealthReport, ProcessNote
 from coxless.protocol.values import Record, encode_members, epoch_of
 from coxless.stores.etcd.space import FULL
-from tests.impl.cli.test_diagnosis import MEMBERS, look, note, report, stuck
+from tests.impl.cli.test_diagnosis import MEMBERS, look, note, report, screen, stuck
 
 K = 17
 NO_INTERFACE = "GLOO_SOCKET_IFNAME is 'ib0', and host h2 has no interface 'ib0'"
@@ -167,8 +165,6 @@ def test_with_a_full_etcd_no_rank_is_blamed_for_its_silence() -> None:
 
 def test_the_screen_shows_each_cause_once_and_obeys_no_control_character() -> None:
     said = waiting(health=health("2", "2", "0,1", reason="\x1b[2J"), lack_of_space="etcd's database has 1.71 GiB")
-    console = Console(width=300, record=True, file=open("/dev/null", "w"))  # noqa: SIM115
-    console.print(screen_of(said))
-    text = console.export_text()
+    text = screen(said, width=300)
     assert [text.count(words) for words in ("has cut off", "1.71 GiB", r"\x1b[2J", "\x1b")] == [1, 1, 1, 0]
     assert [each["kind"] for each in asdict(said)["causes"]] == ["cut_off", "store_nearly_full"]

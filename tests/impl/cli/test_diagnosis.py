@@ -1,6 +1,5 @@
 """What is said about a crew, from looks that are made up here. No store and no clock is needed."""
 
-import io
 from typing import Any
 
 import pytest
@@ -53,6 +52,13 @@ def report(*looks: tuple[float, Look]) -> Report:
         seen = observe(seen, found, at)
     assert seen is not None
     return report_on(seen, "host:1")
+
+
+def screen(said: Report, width: int = 80, lines: int | None = None) -> str:
+    console = Console(width=width, color_system=None)
+    with console.capture() as captured:
+        console.print(screen_of(said, lines=lines))
+    return captured.get()
 
 
 def stuck(seconds: float = 8.0, **fields: Any) -> Report:
@@ -126,9 +132,7 @@ def test_updates_are_counted_up_to_the_heartbeat_that_tells_of_them() -> None:
     beats = {MEMBERS[rank].member: str(Beat(1, 30, 0.0)) for rank in range(3)}
     said = report((0.0, look(37, heartbeats=beats, notes={rank: note(rank, failed=2) for rank in range(3)})))
     assert (said.committed, said.failed) == (27, 2)
-    console = Console(file=io.StringIO())
-    console.print(screen_of(said))
-    assert "at least 27 committed, 2 failed" in console.file.getvalue()
+    assert "at least 27 committed, 2 failed" in screen(said)
 
 
 def test_the_rank_for_which_the_others_wait_in_each_step_is_named() -> None:
@@ -191,9 +195,7 @@ def test_a_rank_that_is_gone_is_still_shown() -> None:
 
 @pytest.mark.parametrize("width", [80, 200])
 def test_the_screen_fits_the_terminal_and_names_the_rank(width: int) -> None:
-    console = Console(width=width, record=True, file=open("/dev/null", "w"))  # noqa: SIM115
-    console.print(screen_of(stuck(arrived="01")))
-    text = console.export_text()
+    text = screen(stuck(arrived="01"), width)
     assert max(map(len, text.splitlines())) <= width
     assert "waiting: iteration 18 waits for rank 2 (silent for 8 s or more)" in text
     assert "missing" in text and "arrived 8 s ago" in text
@@ -205,9 +207,7 @@ def test_of_many_ranks_a_small_screen_shows_those_that_are_missing() -> None:
     record = Record("ab", 17, epoch, True, True, members[0].member)
     arrived = tuple(Signature(member, "o") for member, _ in members if member.rank != 321)
     found = look()._replace(record=record, members=members, signatures=arrived, notes={}, heartbeats={})
-    console = Console(width=80, record=True, file=open("/dev/null", "w"))  # noqa: SIM115
-    console.print(screen_of(report((0.0, found), (8.0, found)), lines=24))
-    text = console.export_text()
+    text = screen(report((0.0, found), (8.0, found)), lines=24)
     assert len(text.splitlines()) <= 24
     assert " 321  1-ab" in text
 

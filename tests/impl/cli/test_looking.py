@@ -3,6 +3,7 @@
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -39,11 +40,8 @@ def any_address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 
 def look(address: str) -> Look:
-    source = Source(address)
-    try:
+    with closing(Source(address)) as source:
         return source.ask(look_at)
-    finally:
-        source.close()
 
 
 @pytest.mark.slow

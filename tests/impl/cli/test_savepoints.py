@@ -8,14 +8,12 @@ from typing import Any
 
 import jsonschema
 import pytest
-from rich.console import Console
 
 from coxless.cli.crew_status import command
 from coxless.cli.crew_status.diagnosis import report_on
 from coxless.cli.crew_status.look import SAVEPOINTS, Look
 from coxless.cli.crew_status.observation import observe
 from coxless.cli.crew_status.report import Report
-from coxless.cli.crew_status.screen import screen_of
 from coxless.launcher.placement.nodes import Launcher
 from coxless.metrics.catalogue import Key
 from coxless.metrics.counts import COUNTS
@@ -23,7 +21,7 @@ from coxless.protocol.values import LEFT, LONGEST_PUBLISHED
 from coxless.savepoints.faults import Fault
 from coxless.savepoints.launcher.drivers.history import History, Taken
 from tests.impl.cli.savepoint_job import Job, savepoint_job
-from tests.impl.cli.test_diagnosis import MEMBERS, look, note
+from tests.impl.cli.test_diagnosis import MEMBERS, look, note, screen
 
 SCHEMAS = Path(__file__).parents[3] / "docs" / "reference" / "schemas"
 FAULT = {"rank": 1, "reason": "was ended", "position": 8, "savepoint": 5, "age": 0.25, "seconds": 4.5, "repeated": 3}
@@ -57,19 +55,12 @@ def alive(**changed: Any) -> Report:
     return report(launcher(**changed), launcher(2, **changed))
 
 
-def screen(told: Report) -> str:
-    console = Console(width=80)
-    with console.capture() as captured:
-        console.print(screen_of(told))
-    return "\n".join(line.rstrip() for line in captured.get().splitlines())
-
-
 def fits(name: str, value: object) -> None:
     jsonschema.validate(json.loads(json.dumps(value)), json.loads((SCHEMAS / f"{name}.schema.json").read_text()))
 
 
 def test_a_job_with_rare_savepoints_is_running_and_no_crew_of_one_rank() -> None:
-    assert screen(alive()).splitlines() == [
+    assert [line.rstrip() for line in screen(alive()).splitlines()] == [
         "run job on store",
         "step 901 · 4 per second · 2 ranks",
         "steps by rank: 900, 901",

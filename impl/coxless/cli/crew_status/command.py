@@ -4,7 +4,8 @@ import io
 import json
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import closing, suppress
 from dataclasses import asdict
 
 import click
@@ -16,7 +17,7 @@ from coxless.cli.crew_status.key_listing import list_keys
 from coxless.cli.crew_status.locating import JobSource
 from coxless.cli.crew_status.look import look_at
 from coxless.cli.crew_status.observation import Observation, observe
-from coxless.cli.crew_status.report import Report, processes_of
+from coxless.cli.crew_status.report import Process, Report, processes_of
 from coxless.cli.crew_status.screen import plain, screen_of
 from coxless.cli.crew_status.source import Source
 from coxless.errors import StoreUnreachableError
@@ -45,14 +46,11 @@ def status(address: str, *, watch: bool, as_json: bool) -> int:
         CoxlessError: The store cannot be reached, or holds what no crew wrote.
         ValueError: The text is not an address.
     """
-    source = JobSource(address)
-    try:
+    with closing(JobSource(address)) as source:
         if watch:
             _watch(source, as_json=as_json)
             return 0
         report = settled_report(source)
-    finally:
-        source.close()
     if as_json:
         click.echo(json.dumps(asdict(report), indent=2))
     else:
@@ -62,11 +60,8 @@ def status(address: str, *, watch: bool, as_json: bool) -> int:
 
 def print_keys(address: str, *, as_json: bool) -> int:
     """Print each key of the store with its value and meaning. It returns and raises as `status` does."""
-    source = JobSource(address)
-    try:
+    with closing(JobSource(address)) as source:
         listing = source.ask(list_keys)
-    finally:
-        source.close()
     if as_json:
         click.echo(json.dumps([entry._asdict() for entry in listing.entries], indent=2))
     else:
@@ -97,16 +92,16 @@ def _is_settled(seen: Observation, report: Report) -> bool:
     if seen.began in seen.spares.values() and seen.seconds < MOST:  # it may be dead
         return False
     if report.savepoints is not None:  # the launcher has measured the rest, so only whether it lives is in question
-        return _launchers_are_known(seen) or seen.seconds >= MOST
+        return _are_known(processes_of(seen)) or seen.seconds >= MOST
     moves = seen.waited_since > seen.began
     if seen.seconds < (LEAST if moves else STILL):
         return False
-    if moves or seen.seconds >= MOST:
-        return True
-    members = [process for process in report.processes if process.takes_part]
-    if not members:  # founding, or the register is missing
-        return True
-    return all(process.heartbeat != "beating" or process.heartbeat_age_is_exact for process in members)
+    return moves or seen.seconds >= MOST or _are_known(each for each in report.processes if each.takes_part)
+
+
+def _are_known(processes: Iterable[Process]) -> bool:
+    """Whether each has sent a heartbeat, or is known to be silent."""
+    return all(each.heartbeat_age_is_exact or each.heartbeat != "beating" for each in processes)
 
 
 def reports(source: Source) -> Iterator[Report | StoreUnreachableError]:
@@ -140,20 +135,12 @@ def _watch(source: Source, *, as_json: bool) -> None:
                 console.print(screen_of(report), "")
         return
     last = None
-    with Live(console=console, screen=True, auto_refresh=False) as live:
-        try:
-            for report in reports(source):
-                if isinstance(report, StoreUnreachableError):
-                    live.update(plain(str(report)) + "\n\nLooking for it again. Ctrl-C ends this.", refresh=True)
-                else:
-                    last = report
-                    live.update(screen_of(report, lines=console.height), refresh=True)
-        except KeyboardInterrupt:
-            pass
+    with Live(console=console, screen=True, auto_refresh=False) as live, suppress(KeyboardInterrupt):
+        for report in reports(source):
+            if isinstance(report, StoreUnreachableError):
+                live.update(plain(str(report)) + "\n\nLooking for it again. Ctrl-C ends this.", refresh=True)
+            else:
+                last = report
+                live.update(screen_of(report, lines=console.height), refresh=True)
     if last is not None:
         console.print(screen_of(last))
-
-
-def _launchers_are_known(seen: Observation) -> bool:
-    """Whether each launcher has sent a heartbeat, or is known to be silent."""
-    return all(each.heartbeat_age_is_exact or each.heartbeat != "beating" for each in processes_of(seen))

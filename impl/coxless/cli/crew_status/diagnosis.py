@@ -9,6 +9,7 @@ from coxless.cli.crew_status.observation import Observation
 from coxless.cli.crew_status.report import Cause, Process, Report, State, Waiting, processes_of, slowest_of
 from coxless.protocol.notes import FINISHED, RAISED, REACHED
 from coxless.protocol.text import decode_text
+from coxless.protocol.values import Record
 
 STILL = 2.0
 """A crew is called waiting when it has not moved on for so many seconds while somebody looked."""
@@ -38,7 +39,7 @@ def _report_on_crew(seen: Observation, store: str) -> Report:
         return replace(report, summary=cause.text)
     reason = f"{f'iteration {report.iteration}' if report.iteration else 'founding'} cannot end: {cause.text}"
     ranks = () if cause.kind == "link_down" else cause.ranks
-    waiting = Waiting(ranks, seen.at - seen.waited_since, reason, (cause.advice,))
+    waiting = Waiting(ranks, seen.waited, reason, (cause.advice,))
     state: State = "founding" if report.state == "founding" else "waiting"
     return replace(report, state=state, summary=reason, waiting=waiting, slowest=None)
 
@@ -68,8 +69,8 @@ def _plain_report(seen: Observation, store: str) -> Report:
         )
         return Report(store, "lost", summary, seen.seconds, look.keys, look.run)
     processes = processes_of(seen)
-    state, summary, waiting = _founding(seen) if look.record.iteration == 0 else _state(seen, processes)
     k = look.record.iteration
+    state, summary, waiting = _state(seen, look.record, processes) if k else _founding(seen)
     remembered = [
         (note.first, process.iteration or k, note.failed)
         for process in processes
@@ -121,23 +122,19 @@ def _founding(seen: Observation) -> tuple[State, str, Waiting | None]:
         advice.append(f"After a join_timeout of {patience:g} s the crew begins with {ranks_named(present)}.")
     elif why:
         advice.append(f"min_ranks is {minimum}: the crew does not begin with {len(present)}.")
-    return "founding", reason, Waiting(tuple(absent), seen.at - seen.waited_since, reason, tuple(advice))
+    return "founding", reason, Waiting(tuple(absent), seen.waited, reason, tuple(advice))
 
 
-def _state(seen: Observation, processes: tuple[Process, ...]) -> tuple[State, str, Waiting | None]:
+def _state(seen: Observation, record: Record, processes: tuple[Process, ...]) -> tuple[State, str, Waiting | None]:
     members = [process for process in processes if process.takes_part]
-    record, seconds = seen.look.record, seen.at - seen.waited_since
-    assert record is not None
     k = record.iteration
     dead = [process.rank for process in members if process.heartbeat == "dead"]
     if all(process.heartbeat in ("dead", "left") for process in members):
         if not dead:
             return "ended", f"the crew has ended: every rank has left, and the last iteration was {k}", None
-        summary = f"no rank is left at iteration {k}: {ranks_named(dead)} died, and the others have left"
-        if len(dead) == len(members):
-            summary = f"no rank is left at iteration {k}: all have died"
-        return "ended", summary, None
-    if seconds < STILL:
+        how = "all have died" if len(dead) == len(members) else f"{ranks_named(dead)} died, and the others have left"
+        return "ended", f"no rank is left at iteration {k}: {how}", None
+    if seen.waited < STILL:
         failed = "" if record.committed or k == 1 else f"; the update of iteration {k - 1} has failed"
         return "running", f"the crew is in iteration {k}{failed}", None
     waiting = _at_the_barrier(seen, members, k) or _in_the_loop(seen, members, k)
@@ -146,7 +143,7 @@ def _state(seen: Observation, processes: tuple[Process, ...]) -> tuple[State, st
 
 def _at_the_barrier(seen: Observation, members: list[Process], k: int) -> Waiting | None:
     """What those who have arrived wait for; None if no member has. Others may be there, to join."""
-    look, seconds = seen.look, seen.at - seen.waited_since
+    look = seen.look
     if not look.counted and not any(process.arrived for process in members):
         return None
     here = {member.rank for member in seen.arrived}
@@ -157,19 +154,18 @@ def _at_the_barrier(seen: Observation, members: list[Process], k: int) -> Waitin
         ranks = [process.rank for process in gone]
         reason = f"iteration {k + 1} waits for more ranks: {len(here)} present, min_ranks is {minimum}"
         reason += f" ({ranks_named(ranks)} died or left)" if ranks else ""
-        return Waiting(tuple(ranks), seconds, reason, ("Start the ranks that are missing again.",))
+        return Waiting(tuple(ranks), seen.waited, reason, ("Start the ranks that are missing again.",))
     if absent:
         # The other absent ones may wait for these in a collective.
         absent = [p for p in absent if p.heartbeat != "beating" or (p.loop_quiet or 0) >= QUIET] or absent
         reason = f"iteration {k + 1} waits for {listed([f'rank {p.rank} ({_why(p)})' for p in absent])}"
-        return Waiting(tuple(p.rank for p in absent), seconds, reason, _advice(seen, absent))
+        return Waiting(tuple(p.rank for p in absent), seen.waited, reason, _advice(seen, absent))
     there = max(len(here), look.counted)
-    return Waiting((), seconds, f"{there} of {len(members)} ranks have arrived at the end of iteration {k}", ())
+    return Waiting((), seen.waited, f"{there} of {len(members)} ranks have arrived at the end of iteration {k}", ())
 
 
 def _in_the_loop(seen: Observation, members: list[Process], k: int) -> Waiting:
     """What goes on when nobody has arrived: each rank computes, or waits for others in a collective."""
-    seconds = seen.at - seen.waited_since
     gone = [process for process in members if process.heartbeat in ("dead", "left", "silent")]
     quiet = [process for process in members if process not in gone and (process.loop_quiet or 0) >= QUIET]
     if gone or 0 < len(quiet) < len(members):
@@ -178,13 +174,13 @@ def _in_the_loop(seen: Observation, members: list[Process], k: int) -> Waiting:
             f"iteration {k} cannot end without {listed([f'rank {p.rank} ({_why(p)})' for p in blamed])}: "
             "the others wait for it in a collective, or compute"
         )
-        return Waiting(tuple(p.rank for p in blamed), seconds, reason, _advice(seen, blamed))
+        return Waiting(tuple(p.rank for p in blamed), seen.waited, reason, _advice(seen, blamed))
     notes = [seen.look.notes.get(process.rank) for process in members]
     if notes and all(note is not None and note.waits for note in notes):
         away = sorted({process.rank for process in processes_of(seen)} - {process.rank for process in members})
         if away:
             reason = f"the ranks of iteration {k} wait for {ranks_named(away)} to come back"
-            return Waiting(tuple(away), seconds, reason, ("They go on after the rejoin timeout at the latest.",))
+            return Waiting(tuple(away), seen.waited, reason, ("They go on after the rejoin timeout at the latest.",))
     longest = max((process.loop_quiet or 0 for process in members), default=0)
     reason = f"all ranks are in the loop body of iteration {k}"
     if longest >= QUIET:
@@ -193,7 +189,7 @@ def _in_the_loop(seen: Observation, members: list[Process], k: int) -> Waiting:
     if places:
         reason += f", at {listed(places)}"
     advice = ("If no step should take so long, see what a rank does: " + _look_into(members[0]),)
-    return Waiting((), max(seconds, longest), reason, advice)
+    return Waiting((), max(seen.waited, longest), reason, advice)
 
 
 def _why(process: Process) -> str:

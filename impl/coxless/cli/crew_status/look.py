@@ -3,24 +3,14 @@
 import contextlib
 import re
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from coxless.cli.crew_status.source import Reading
 from coxless.errors import CoxlessError
 from coxless.launcher import records
 from coxless.launcher.placement import nodes
 from coxless.protocol import keys
-from coxless.protocol.notes import (
-    FINISHED,
-    RAISED,
-    REACHED,
-    Eviction,
-    HealthReport,
-    ProcessNote,
-    health_of,
-    parse_as,
-    parse_note,
-)
+from coxless.protocol.notes import FINISHED, RAISED, REACHED, Eviction, HealthReport, ProcessNote, health_of, parse_as
 from coxless.protocol.values import (
     Listed,
     Member,
@@ -49,6 +39,17 @@ _TOLD = (REACHED, FINISHED, RAISED, SAVEPOINTS)
 _ATTEMPTS = 5
 """A crew may move on between two questions, and delete or outdate what the first answer named. So many times a look
 begins again."""
+_OF_A_RANK: Mapping[str, Callable[[int], str]] = {
+    "note": keys.process_note,
+    "incarnation": keys.incarnation,
+    "abandoned": keys.abandoned,
+    "eviction": keys.eviction,
+    "health": lambda rank: keys.published(health_of(rank)),
+    "storage": lambda rank: keys.published(f"training_storage_of_rank_{rank}"),
+    "replaced": lambda rank: keys.published(replaced_of(rank)),
+    "activity": lambda rank: keys.published(records.ACTIVITY.format(rank)),
+}
+"""The keys that each rank may have."""
 
 
 class Look(NamedTuple):
@@ -69,8 +70,6 @@ class Look(NamedTuple):
     """What each process has written last, of those in the list and of others."""
     notes: Mapping[int, ProcessNote] = frozendict()
     """By rank."""
-    joined: Mapping[int, int] = frozendict()
-    """How many processes each rank has had."""
     abandoned: frozenset[int] = frozenset()
     """The ranks that their supervisor will not start again."""
     told: Mapping[str, str] = frozendict()
@@ -134,7 +133,7 @@ def _look_at(reading: Reading, names: list[str] | None) -> Look:
             figures = read([keys.published(SAVEPOINTS)]).get(keys.published(SAVEPOINTS))
             if figures is None:
                 return Look(count, run)
-            return Look(count, run, told={SAVEPOINTS: figures}, **_processes(read, set(), inside))
+            return _with_processes(Look(count, run, told={SAVEPOINTS: figures}), read, inside)
         record = parse_record(text)
         k = record.iteration
         lists, signed, counts = keys.members(record.epoch), keys.arrived(k), (keys.count(k), keys.count(k) + keys.ADDED)
@@ -143,17 +142,9 @@ def _look_at(reading: Reading, names: list[str] | None) -> Look:
             continue
         members = parse_members(record.epoch, found[lists]) if k else ()
         signatures = parse_signatures(k, found.get(signed, ""))
-        people = {member for member, _ in members} | {signature.member for signature in signatures}
-        look = Look(
-            count,
-            run,
-            record,
-            members,
-            signatures,
-            next((parse_counter(key, found[key]) for key in counts if key in found), 0),
-            told={name: found[keys.published(name)] for name in _TOLD if keys.published(name) in found},
-            **_processes(read, people, inside),
-        )
+        counted = next((parse_counter(key, found[key]) for key in counts if key in found), 0)
+        told = {name: found[keys.published(name)] for name in _TOLD if keys.published(name) in found}
+        look = _with_processes(Look(count, run, record, members, signatures, counted, told=told), read, inside)
         # A later note is of a rank that has joined since the register was read, and is missing in `members`.
         if all(note.first <= k for note in look.notes.values()):
             break
@@ -171,8 +162,9 @@ def _root(names: Iterable[str]) -> str:
     return roots[0] if roots else ""
 
 
-def _processes(read: Read, members: set[Member], names: list[str] | None) -> dict[str, Any]:
-    """What the store says of each process, as fields of a `Look`. `names`: the keys of the run, if they are known."""
+def _with_processes(look: Look, read: Read, names: list[str] | None) -> Look:
+    """Add what the store says of each process. `names`: the keys of the run, if they are known."""
+    members = {member for member, _ in (*look.members, *look.signatures)}
     ranks = {member.rank for member in members}
     for name in names or ():
         if name.startswith(keys.heartbeat("")):
@@ -180,57 +172,28 @@ def _processes(read: Read, members: set[Member], names: list[str] | None) -> dic
                 members.add(parse_member(name.removeprefix(keys.heartbeat(""))))
         elif match := _RANK.fullmatch(name):
             ranks.add(int(match[1]))
-    wanted = {keys.heartbeat(member) for member in members}
-    of_ranks = (
-        keys.process_note,
-        keys.incarnation,
-        keys.abandoned,
-        keys.eviction,
-        _health,
-        _storage,
-        _replaced,
-        _activity,
-    )
-    wanted |= {key(rank) for rank in ranks for key in of_ranks}
+    wanted = {*map(keys.heartbeat, members), *(key(rank) for rank in ranks for key in _OF_A_RANK.values())}
     found = read(wanted if names is None else wanted & set(names))
-    notes = {rank: parse_note(found.get(keys.process_note(rank), "")) for rank in sorted(ranks)}
-    beats = {member: keys.heartbeat(member) for member in sorted(members)}
-    for key in beats.values():
-        if key in found:
-            parse_heartbeat(key, found[key])
-    counters = {rank: keys.incarnation(rank) for rank in sorted(ranks)}
-    return {
-        "heartbeats": {member: found[key] for member, key in beats.items() if key in found},
-        "notes": {rank: note for rank, note in notes.items() if note is not None},
-        "joined": {rank: parse_counter(key, found[key]) for rank, key in counters.items() if key in found},
-        "abandoned": frozenset(rank for rank in ranks if keys.abandoned(rank) in found),
-        "storage": {rank: found[_storage(rank)] for rank in sorted(ranks) if _storage(rank) in found},
-        "activities": {rank: found[_activity(rank)] for rank in sorted(ranks) if found.get(_activity(rank))},
-        **{
-            field: {rank: note for rank in sorted(ranks) if (note := parse_as(kind, found.get(key(rank))))}
-            for field, kind, key in _NOTES
-        },
+    heartbeats = {each: found[keys.heartbeat(each)] for each in sorted(members) if keys.heartbeat(each) in found}
+    texts = {
+        what: {rank: found[key(rank)] for rank in sorted(ranks) if key(rank) in found}
+        for what, key in _OF_A_RANK.items()
     }
+    for member, text in heartbeats.items():  # these raise an error that names a corrupt key
+        parse_heartbeat(keys.heartbeat(member), text)
+    for rank, text in texts["incarnation"].items():
+        parse_counter(keys.incarnation(rank), text)
+    return look._replace(
+        heartbeats=heartbeats,
+        notes=_parsed(ProcessNote, texts["note"]),
+        abandoned=frozenset(texts["abandoned"]),
+        evictions=_parsed(Eviction, texts["eviction"]),
+        health=_parsed(HealthReport, texts["health"]),
+        storage=texts["storage"],
+        replaced=_parsed(ProcessNote, texts["replaced"]),
+        activities=texts["activity"],
+    )
 
 
-def _health(rank: int) -> str:
-    return keys.published(health_of(rank))
-
-
-def _storage(rank: int) -> str:
-    return keys.published(f"training_storage_of_rank_{rank}")
-
-
-def _activity(rank: int) -> str:
-    return keys.published(records.ACTIVITY.format(rank))
-
-
-def _replaced(rank: int) -> str:
-    return keys.published(replaced_of(rank))
-
-
-_NOTES: tuple[tuple[str, Any, Callable[[int], str]], ...] = (
-    ("evictions", Eviction, keys.eviction),
-    ("health", HealthReport, _health),
-    ("replaced", ProcessNote, _replaced),
-)
+def _parsed[Note: (ProcessNote, Eviction, HealthReport)](kind: type[Note], texts: dict[int, str]) -> dict[int, Note]:
+    return {rank: note for rank, text in texts.items() if (note := parse_as(kind, text))}

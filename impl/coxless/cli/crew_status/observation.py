@@ -41,6 +41,11 @@ class Observation:
         return self.at - self.began
 
     @property
+    def waited(self) -> float:
+        """For how long the crew has been in the present iteration."""
+        return self.at - self.waited_since
+
+    @property
     def rate(self) -> float | None:
         """Iterations per second; None before the second look."""
         (since, first), (until, last) = self.passed[0], self.passed[-1]
@@ -54,19 +59,13 @@ class Observation:
 def observe(before: Observation | None, look: Look, at: float) -> Observation:
     """Add a look to what was seen before. Another run, or a crew that begins anew, begins a new observation."""
     k = look.record.iteration if look.record is not None else -1
-    if before is not None and (before.look.run != look.run or k < before.passed[-1][1]):
-        before = None
-    spares = {each: before.spare_beats.get(each, at) if before else at for each in look.spares}
-    if before is None:
-        arrived = {signature.member: at for signature in look.signatures}
-        return Observation(
-            look, at, at, {m: (beat, at) for m, beat in look.heartbeats.items()}, at, arrived, ((at, k),), spares
-        )
+    if before is None or before.look.run != look.run or k < before.passed[-1][1]:
+        before = Observation(look, at, at, {}, at, {}, (), {})
     beats = {
         member: seen if (seen := before.beats.get(member)) is not None and seen[0] == beat else (beat, at)
         for member, beat in look.heartbeats.items()
     }
-    moved = k != before.passed[-1][1]
+    moved = not before.passed or k != before.passed[-1][1]
     known = {} if moved else before.arrived
     return Observation(
         look,
@@ -76,5 +75,5 @@ def observe(before: Observation | None, look: Look, at: float) -> Observation:
         at if moved else before.waited_since,
         {signature.member: known.get(signature.member, at) for signature in look.signatures},
         (*(each for each in before.passed if at - each[0] <= WINDOW), (at, k)),
-        spares,
+        {each: before.spare_beats.get(each, at) for each in look.spares},
     )

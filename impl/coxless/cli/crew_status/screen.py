@@ -9,7 +9,7 @@ from rich.table import Table
 from rich.text import Text
 
 from coxless._internal.words import listed, span
-from coxless.cli.crew_status.report import Fault, Process, Report, Savepoints
+from coxless.cli.crew_status.report import Process, Report, Savepoints
 from coxless.protocol.text import printable
 
 _TRANSFERS = 4
@@ -126,17 +126,15 @@ def _faults(told: Savepoints, most: int | None) -> RenderableType:
         table.add_column(name, justify="right", no_wrap=True)
     table.add_column("fault", overflow="fold")
     for fault in shown:
-        table.add_row(str(fault.position), *_costs(fault), plain(f"rank {fault.rank} {fault.reason}"))
+        table.add_row(
+            str(fault.position),
+            "none" if fault.age is None else f"{span(fault.age, fine=True)} old",
+            "" if fault.seconds is None else span(fault.seconds, fine=True),
+            "" if fault.repeated is None else str(fault.repeated),
+            plain(f"rank {fault.rank} {fault.reason}"),
+        )
     hidden = told.failures - len(shown)
     return Group(table, f"and {hidden} before these") if hidden > 0 else table
-
-
-def _costs(fault: Fault) -> tuple[str, str, str]:
-    return (
-        "none" if fault.age is None else f"{span(fault.age, fine=True)} old",
-        "" if fault.seconds is None else span(fault.seconds, fine=True),
-        "" if fault.repeated is None else str(fault.repeated),
-    )
 
 
 def _table(report: Report, most: int | None) -> RenderableType:

@@ -5,6 +5,7 @@ counts as present only once its counter was seen to grow: what a killed one has 
 """
 
 import json
+import math
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -25,6 +26,7 @@ SILENCE = 20.0
 """A doctor whose counter has not grown for so long (s) is gone, and so is a store that does not answer."""
 _BEAT = 0.5
 _POLL = 0.1
+_NOTICE_AFTER = 5.0
 _LEAVING = 5.0
 """How long (s) deleting the keys may wait for the store."""
 _HOSTS, _HELLO, _COUNTER = "hosts", "hello", "counter"
@@ -56,9 +58,9 @@ class Board:
         """For a PrefixStore in which the ranks of these hosts are alone."""
         return self._prefix + digest_of("".join(host.nonce for host in self.hosts))
 
-    def gather(self, limit: float, waiting: Callable[[], None]) -> None:
-        """Wait for the other hosts, for at most `limit` seconds. `waiting` is called after each look in vain."""
-        deadline = time.monotonic() + limit
+    def gather(self, limit: float, notice: Callable[[str], None]) -> None:
+        """Wait for the other hosts, for at most `limit` seconds. `notice` is told once if that takes a while."""
+        deadline, notice_at = time.monotonic() + limit, time.monotonic() + _NOTICE_AFTER
         self.post(_HELLO, self.me._asdict())
         first_seen: dict[str, str | None] = {}
         while True:
@@ -72,7 +74,9 @@ class Board:
                         self.hosts = sorted([*self.hosts, Host(**json.loads(self._read(f"{nonce}/{_HELLO}") or ""))])
             if all_here(self.hosts) or time.monotonic() > deadline:
                 return
-            waiting()
+            if time.monotonic() > notice_at:
+                notice_at = math.inf
+                notice(f"waiting for the other hosts, for at most {limit:g} s")
             time.sleep(_BEAT / 2)
 
     def post(self, topic: str, facts: object) -> None:

@@ -2,8 +2,6 @@
 
 import os
 import socket
-import sys
-import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
@@ -28,7 +26,6 @@ PROBE_LIMIT = 5.0
 """Seconds. A lost first packet is sent again after 1 s and after 3 s."""
 _TURN = 3 * HANG + SILENCE
 """How long (s) a host may take for a check without ranks."""
-_NOTICE_AFTER = 5.0
 
 
 class Job(NamedTuple):
@@ -81,11 +78,7 @@ class Examination:
     def run(self) -> bool:
         """Returns whether nothing has to be fixed."""
         with ExitStack() as opened:
-            try:
-                self._meet(opened)
-            except CoxlessError as error:
-                self._lose_the_store(error)
-            for check in (self._check_network, self._check_folder, self._drill):
+            for check in (self._meet, self._check_network, self._check_folder, self._drill):
                 try:
                     check(opened)
                 except CoxlessError as error:
@@ -123,7 +116,7 @@ class Examination:
             raise StoreUnreachableError(job.no_store)
         if job.serve_at is not None:
             self._serve(opened, *job.serve_at)
-        if sys.platform == "linux" and is_local(self._address):
+        if is_local(self._address):
             set_default(os.environ, INTERFACE, "lo")  # as `coxless run` does
         alone = job.ranks == job.world_size
         store = open_store(self._address, CONNECT_TIMEOUT.total_seconds() if alone else job.join_timeout)
@@ -134,14 +127,8 @@ class Examination:
         if failed(room):  # it may refuse every write. All hosts find that by themselves
             board.hurry()
         latency = board.ask(lambda connection: latency_of(connection, f"{self._me.nonce}/latency"))
-        self._board, notice_at = board, [time.monotonic() + _NOTICE_AFTER]
-
-        def waiting() -> None:
-            if notice_at and time.monotonic() > notice_at[0]:
-                notice_at.clear()
-                self._notice(f"waiting for the other hosts, for at most {job.join_timeout:g} s")
-
-        board.gather(job.join_timeout, waiting)
+        self._board = board
+        board.gather(job.join_timeout, self._notice)
         hosts = findings.judge_hosts(board.hosts, job.join_timeout)
         troubles = self._exchange_findings("store", [*room, *judge_latency(latency)])
         fine = f"{parse(self._address)} carries the protocol; a write takes {1000 * latency:.2g} ms"

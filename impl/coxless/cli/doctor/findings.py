@@ -122,7 +122,8 @@ def judge_hosts(hosts: Sequence[Host], waited: float) -> list[Finding]:
             "store and run name, and see what it prints there"
         )
         findings.append(Finding(Level.FAILED, text))
-    return findings or [Finding(Level.OK, f"{counted(size, 'rank')} on {listed(hosts)}, with {hosts[0].versions}")]
+    good = f"{size} rank{'s' * (size != 1)} on {listed(hosts)}, with {hosts[0].versions}"
+    return findings or [Finding(Level.OK, good)]
 
 
 def judge_interfaces(interfaces: Mapping[Host, Interface]) -> list[Finding]:
@@ -229,11 +230,6 @@ def ranks_text(ranks: Iterable[int]) -> str:
     runs = [[rank for _, rank in run] for _, run in groupby(enumerate(ordered), key=lambda each: each[1] - each[0])]
     told = listed(f"{run[0]}-{run[-1]}" if len(run) > 1 else run[0] for run in runs)
     return f"rank{'s' * (len(ordered) > 1)} {told}"
-
-
-def counted(number: int, noun: str) -> str:
-    """Such as "1 rank" or "2 ranks"."""
-    return f"{number} {noun}{'s' * (number != 1)}"
 
 
 def listed(things: Iterable[object], between: str = ", ") -> str:
