@@ -69,16 +69,16 @@ class Stream(Protocol):
     name: str
     pipe: IO[bytes]
 
-    def lines(self, data: bytes) -> list[bytes]:
+    def lines(self, data: bytes) -> list[str]:
         """The lines that `data` completes."""
 
-    def due(self, *, hurry: bool = False) -> list[bytes] | None:
+    def due(self, *, hurry: bool = False) -> list[str] | None:
         """The lines that time has completed; None if only more data can complete one.
 
         hurry: the rank's other stream has later lines.
         """
 
-    def rest(self) -> list[bytes]:
+    def rest(self) -> list[str]:
         """What is left at the end of the output."""
 
 
@@ -220,7 +220,7 @@ class OutputForwarder:
         stream.pipe.close()
         return False
 
-    def _queue(self, stream: Stream, lines: list[bytes]) -> None:
+    def _queue(self, stream: Stream, lines: list[str]) -> None:
         if not lines:
             return
         for other in self._streams.values():
@@ -228,13 +228,13 @@ class OutputForwarder:
                 self._append(other, other.due(hurry=True) or [])
         self._append(stream, lines)
 
-    def _append(self, stream: Stream, lines: list[bytes]) -> None:
+    def _append(self, stream: Stream, lines: list[str]) -> None:
         with self._changed:
             for line in lines:
                 if len(self._lines) >= QUEUED_LINES:
                     self._dropped += 1
                 else:
-                    self._lines.append((stream.rank, stream.name, line.decode(errors="replace")))
+                    self._lines.append((stream.rank, stream.name, line))
             self._changed.notify()
 
     def _write(self) -> None:
@@ -251,10 +251,10 @@ class OutputForwarder:
                     self._write_line(rank, stream, line)
             except (BrokenPipeError, ValueError) as error:  # nobody reads the output any more (`| head`)
                 logger.debug("the output of the ranks is not read any more: %s", error)
-                self._on_line = _discard
+                self._on_line = lambda *_: None
             except Exception:
                 logger.exception("the on_line callback failed; from now on the output of the ranks is discarded")
-                self._on_line = _discard
+                self._on_line = lambda *_: None
             for done in flushes:
                 done.set()
             if dropped:
@@ -275,20 +275,14 @@ class OutputForwarder:
             self._unwritten = 0
 
 
-def _discard(rank: int, stream: str, line: str) -> None:
-    pass
-
-
 class _Stream:
     """A pipe, with the incomplete line that was read last."""
 
     def __init__(self, rank: int, name: str, pipe: IO[bytes]) -> None:
-        self.rank = rank
-        self.name = name
-        self.pipe = pipe
+        self.rank, self.name, self.pipe = rank, name, pipe
         self._rest = b""
 
-    def lines(self, data: bytes) -> list[bytes]:
+    def lines(self, data: bytes) -> list[str]:
         """The lines that `data` completes. A carriage return ends one too (progress bars). Long lines are split."""
         data = self._rest + data
         held = b""
@@ -299,15 +293,15 @@ class _Stream:
             lines.append(rest[:LONGEST_LINE])
             rest = rest[LONGEST_LINE:]
         self._rest = rest + held
-        return lines
+        return [line.decode(errors="replace") for line in lines]
 
     def due(self, *, hurry: bool = False) -> None:
         """No line is held back for a time."""
 
-    def rest(self) -> list[bytes]:
+    def rest(self) -> list[str]:
         """The incomplete line at the end of the output, if there is one."""
         rest, self._rest = self._rest.rstrip(b"\r"), b""
-        return [rest] if rest else []
+        return [rest.decode(errors="replace")] if rest else []
 
 
 class FoldedTracebacks:
@@ -406,13 +400,13 @@ class _Traceback:
 
     @classmethod
     def begun_by(cls, rank: int, stream: str, line: str) -> _Traceback | None:
-        if _HEADER in line and (found := _BEGIN.search(plain := _COLOR.sub("", line))):
+        if _HEADER in line and (found := _BEGIN.search(plain := without_colors(line))):
             return cls(rank, stream, plain[: found.start()], line, found["text"])
         return None
 
     def take(self, line: str) -> bool:
         """Returns False for a line that shows that it has ended before."""
-        text, prefixes = _OF_TORCH.subn("", _COLOR.sub("", line), count=1)
+        text, prefixes = _OF_TORCH.subn("", without_colors(line), count=1)
         is_own, is_indented = True, text.startswith((" ", "\t"))
         if text in _CHAINS:
             self.ended, self._is_chained = math.inf, not text.endswith(_HEADER)

@@ -8,7 +8,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from coxless._internal.pytorch.error_texts import watchdog_error
 from coxless._internal.stacks import STACK_SIGNAL
@@ -40,23 +40,11 @@ class Hang(NamedTuple):
     reason: str
 
 
-class _Report(Protocol):
-    def __call__(
-        self,
-        kind: Kind,
-        rank: int | None = None,
-        *,
-        pid: int | None = None,
-        code: int | None = None,
-        signal: int | None = None,
-        detail: str = "",
-    ) -> None: ...
-
-
 class Rank:
     """The supervisor's thread calls its methods. The watcher's thread reads its attributes, and writes the findings."""
 
-    def __init__(self, number: int, policy: RestartPolicy, report: _Report) -> None:
+    def __init__(self, number: int, policy: RestartPolicy, report: Callable[..., None]) -> None:
+        """report: gets the kind and the rank of each event, and its other fields by name."""
         self.number = number
         self.process: RankProcess | None = None
         self.marker: DeadMarker | None = None
@@ -109,8 +97,7 @@ class Rank:
             self._end_file.unlink()
         self._signals, self._regroups, self._why_ended = None, False, self._why_ended and ""
         self.last_lines.clear()
-        self._last_output = ""
-        self.watchdog_line = ""
+        self._last_output = self.watchdog_line = ""
         self.process = start(self._end_file)
         if self.restarts.count:
             self._report(Kind.RESTARTED, self.number, pid=self.process.pid, detail=self.process.origin)
@@ -163,9 +150,7 @@ class Rank:
             self._end(Kind.FINISHED)
             self._report(Kind.FINISHED, self.number, pid=process.pid, detail="" if self.joined else NEVER_JOINED)
         else:
-            self.failed(
-                *_exit_status(process.returncode), ran=now - process.started, ending=read_ending(self._end_file)
-            )
+            self.failed(*_exit_status(process.returncode), ran=self._ran, ending=read_ending(self._end_file))
 
     def _mark_if_exiting(self, process: RankProcess) -> None:
         """The others need not wait until the kernel has freed its memory."""

@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from coxless._internal.processes import stat_fields
 from coxless.launcher.affinity import binding_children
@@ -28,6 +28,9 @@ from coxless.runtime.config import REJOIN_TIMEOUT
 from coxless.runtime.launchers import JOB_STORE, MEMBER_FILE
 from coxless.runtime.run_identity import without_run
 from coxless.stores.address import TcpAddress, is_local, parse
+
+if TYPE_CHECKING:
+    from coxless.launcher.standby.keeper import Keeper
 
 logger = logging.getLogger(__name__)
 
@@ -103,15 +106,13 @@ os.execvp(sys.argv[2], sys.argv[2:])
 def with_parent_death_signal(command: Sequence[str]) -> list[str]:
     """The command, extended so that the kernel kills it when the thread that starts it ends.
 
-    The OOM killer also prefers it to this process. On other systems than Linux the command is returned unchanged.
+    The OOM killer also prefers it to this process.
 
     Raises:
         FileNotFoundError: there is no such program.
     """
     if shutil.which(command[0]) is None:
         raise FileNotFoundError(f"there is no program {command[0]!r}")
-    if not sys.platform.startswith("linux"):
-        return list(command)
     return [sys.executable, "-I", "-S", "-c", _SET_PARENT_DEATH_SIGNAL, str(os.getpid()), *command]
 
 
@@ -121,26 +122,11 @@ def whole_environment(environment: Mapping[str, str]) -> dict[str, str]:
     quiet_torch(full)
     full |= malloc_thresholds(full)
     store = variable(JOB_STORE, full) or variable("COXLESS_STORE", full)
-    if sys.platform.startswith("linux") and is_local(store or ""):
+    if is_local(store or ""):
         # All ranks are on this machine. Gloo would look for an interface by the host name, which often has no
         # address.
         set_default(full, "GLOO_SOCKET_IFNAME", "lo")
     return full
-
-
-class Child(Protocol):
-    """A child of this process, as a Popen."""
-
-    pid: int
-
-    def wait(self) -> int:
-        """Reap it, and return its exit code, or minus the signal."""
-
-
-class _Standby(Protocol):
-    def fork(self, environment: Mapping[str, str], descriptors: Sequence[int]) -> Child | str: ...
-
-    def observed(self, environment: Mapping[str, str]) -> Mapping[str, str]: ...
 
 
 class RankProcess:
@@ -158,7 +144,7 @@ class RankProcess:
         environment: Mapping[str, str],
         forwarder: OutputForwarder,
         folder: Path,
-        standby: _Standby | None = None,
+        standby: Keeper | None = None,
     ) -> None:
         """Start the process.
 
@@ -178,7 +164,7 @@ class RankProcess:
         self.started = time.monotonic()
         self.returncode: int | None = None
         # Held while a signal is sent: once the process is reaped, its process id may belong to another program.
-        self._reaping = threading.Lock()
+        self._reaping = threading.RLock()
         # In a job of weeks something may clean up the temporary directory. So the folder is made again, and the file
         # stays open.
         folder.mkdir(mode=0o700, exist_ok=True)
@@ -194,7 +180,7 @@ class RankProcess:
                 self.origin = ", ".join(filter(None, (COLD, fork))) if isinstance(fork, str) else WARM
                 """Whether it came from the standby, or why not."""
                 with binding_children(full):
-                    self._process: Child = (None if isinstance(fork, str) else fork) or subprocess.Popen(
+                    self._process = (None if isinstance(fork, str) else fork) or subprocess.Popen(
                         with_parent_death_signal(command),
                         env=with_seeding(standby.observed(full) if standby else full, folder),
                         stdin=streams.descriptors[0],
@@ -219,10 +205,9 @@ class RankProcess:
             None while it runs; then its exit code, or minus the number of the signal that ended it.
         """
         with self._reaping:
-            if self.returncode is None and self._has_ended():
+            if self.returncode is None and self._status() is not None:
                 # Before it is reaped: until then no other process or group can get its id.
-                with contextlib.suppress(ProcessLookupError, PermissionError):
-                    os.killpg(self.pid, signal.SIGKILL)
+                self.signal(signal.SIGKILL, group=True)
                 self._streams.has_ended = True
                 self.returncode = self._process.wait()
             return self.returncode
@@ -239,7 +224,7 @@ class RankProcess:
             threading.Thread(target=wait, name="coxless-exit", daemon=True).start()
 
     def leftovers(self) -> tuple[int, ...]:
-        """After `poll` has killed its group: the processes that have not ended yet (Linux only)."""
+        """After `poll` has killed its group: the processes that have not ended yet."""
         try:
             os.killpg(self.pid, 0)
         except OSError:
@@ -250,11 +235,12 @@ class RankProcess:
         """Whether it can run no more code, although `poll` does not say so yet."""
         return is_exiting(self.pid)
 
-    def _has_ended(self) -> bool:
-        return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+    def _status(self) -> os.waitid_result | None:
+        """How it has ended; None while it runs. It is not reaped."""
+        return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
 
     def _died_of(self, number: int) -> bool:
-        ended = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        ended = self._status()
         return ended is not None and (ended.si_code, ended.si_status) == (os.CLD_KILLED, number)
 
     def signal(self, number: int, *, group: bool = False) -> bool:
@@ -287,7 +273,7 @@ class RankProcess:
                 os.kill(pid, number)
 
     def leaves_others(self) -> bool:
-        """Whether the process was ended by SIGTERM while others of its group still run (Linux only).
+        """Whether the process was ended by SIGTERM while others of its group still run.
 
         A shell script does this: the shell ends at once, and the program that it runs does not get the signal. So the
         first time the others get SIGTERM too. Call this before `poll`, which kills them.
@@ -300,8 +286,7 @@ class RankProcess:
                 return False
             if not self._group_terminated:
                 self._group_terminated = True
-                with contextlib.suppress(ProcessLookupError, PermissionError):
-                    os.killpg(self.pid, signal.SIGTERM)
+                self.signal(signal.SIGTERM, group=True)
             return True
 
     def tokens(self) -> list[str]:

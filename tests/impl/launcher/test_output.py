@@ -15,18 +15,11 @@ from coxless.stores.server import RotatingFile
 from tests.project.tiers.polling import until
 
 
-def stream() -> _Stream:
-    with open(os.devnull, "rb") as pipe:
-        return _Stream(0, "stdout", pipe)
-
-
 def test_a_line_is_whole_wherever_it_was_cut_and_a_carriage_return_ends_one() -> None:
     text = b"one\r\ntwo\rthree\n\nfive"
     for cut in range(len(text) + 1):
-        own = stream()
-        assert own.lines(text[:cut]) + own.lines(text[cut:]) + own.rest() == [b"one", b"two", b"three", b"", b"five"], (
-            cut
-        )
+        own = _Stream(0, "stdout", None)
+        assert own.lines(text[:cut]) + own.lines(text[cut:]) + own.rest() == ["one", "two", "three", "", "five"], cut
     assert own.rest() == []
 
 

@@ -31,11 +31,10 @@ def test_a_flood_neither_blocks_nor_mixes_lines(server: StoreServer) -> None:
 
 
 def test_a_line_without_an_end_is_cut() -> None:
-    with open(os.devnull, "rb") as pipe:
-        stream = _Stream(0, "stdout", pipe)
-        assert stream.lines(b"x" * LONGEST_LINE + b"y\r") == [b"x" * LONGEST_LINE]
-        assert stream.lines(b"\nz") == [b"y"]
-        assert stream.rest() == [b"z"]
+    stream = _Stream(0, "stdout", None)
+    assert stream.lines(b"x" * LONGEST_LINE + b"y\r") == ["x" * LONGEST_LINE]
+    assert stream.lines(b"\nz") == ["y"]
+    assert stream.rest() == ["z"]
 
 
 def test_a_quit_of_the_debugger_is_recognized_although_its_line_comes_after_the_exit(server):

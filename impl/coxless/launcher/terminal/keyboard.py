@@ -45,17 +45,13 @@ class Keyboard:
     def has_line(self) -> bool:
         """Whether a whole line has been typed. Not while a pager reads single keys."""
         with suppress(termios.error):
-            return bool(termios.tcgetattr(0)[LOCAL_MODES] & termios.ICANON) and self.wait(0)
+            return bool(termios.tcgetattr(0)[LOCAL_MODES] & termios.ICANON) and _is_typed()
         return False
-
-    def wait(self, seconds: float) -> bool:
-        """Wait until something is typed, and return whether it was."""
-        return bool(select.select([0], [], [], seconds)[0])
 
     def read(self) -> bytes:
         """What is typed, up to the end of a line: the next one may be for another rank."""
         keys = b""
-        while len(keys) < _MOST_KEYS and not keys.endswith(LINE_ENDS) and self.wait(0):
+        while len(keys) < _MOST_KEYS and not keys.endswith(LINE_ENDS) and _is_typed():
             try:
                 # Linux turns a Ctrl-D that was typed before `take` into a null byte.
                 keys += os.read(0, 1).strip(b"\0") or END_OF_INPUT
@@ -64,3 +60,7 @@ class Keyboard:
             except OSError:  # the terminal was closed
                 keys += END_OF_INPUT
         return keys
+
+
+def _is_typed() -> bool:
+    return bool(select.select([0], [], [], 0)[0])

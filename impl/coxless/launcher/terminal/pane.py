@@ -42,23 +42,23 @@ class Output:
         self._interval, self._log_at, self._read_at = _LOG_AFTER[0], math.inf, -math.inf
         self._logged: list[str] = []
 
-    def lines(self, data: bytes) -> list[bytes]:
+    def lines(self, data: bytes) -> list[str]:
         """The lines that `data` makes final."""
         if self.name == STDIN:  # only the echo, which the real terminal has shown
             return []
         with self._lock:
             self._read_at, self.shows_prompt = self._clock(), False
-            return _encoded(self._rows.feed(self._decoder.decode(data), self._read_at))
+            return self._rows.feed(self._decoder.decode(data), self._read_at)
 
-    def due(self, *, hurry: bool = False) -> list[bytes] | None:
+    def due(self, *, hurry: bool = False) -> list[str] | None:
         """The lines whose time has come; None if nothing is held back."""
         with self._lock:
             if self._rows.is_empty:
                 return None
             now = self._clock()
             if self.shows_prompt and now - self._read_at >= _QUIET:
-                return _encoded(self._rows.flush())
-            return _encoded(self._rows.settle(now, hurry=hurry) + ([] if self.is_displayed else self._bars_to_log(now)))
+                return self._rows.flush()
+            return self._rows.settle(now, hurry=hurry) + ([] if self.is_displayed else self._bars_to_log(now))
 
     def _bars_to_log(self, now: float) -> list[str]:
         self._log_at = min(self._log_at, now + self._interval)
@@ -67,10 +67,10 @@ class Output:
         self._interval, self._log_at, self._logged = min(2 * self._interval, _LOG_AFTER[1]), math.inf, bars
         return bars
 
-    def rest(self) -> list[bytes]:
+    def rest(self) -> list[str]:
         """All that is held back, at the end of the output."""
         with self._lock:
-            return _encoded(self._rows.feed(self._decoder.decode(b"", final=True), self._clock()) + self._rows.flush())
+            return self._rows.feed(self._decoder.decode(b"", final=True), self._clock()) + self._rows.flush()
 
     def live(self) -> list[LiveRow]:
         """See `Rows.live`."""
@@ -90,10 +90,6 @@ class Output:
         """See `Rows.wrap_at`."""
         with self._lock:
             self._rows.wrap_at = columns
-
-
-def _encoded(lines: list[str]) -> list[bytes]:
-    return [line.encode() for line in lines]
 
 
 class Pane:

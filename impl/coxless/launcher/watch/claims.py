@@ -120,11 +120,9 @@ def verdict(signs: Signs) -> Availability:
         return Availability.FREE
     if signs.beats > 1:  # one may have been on its way when the process died
         return Availability.BUSY
-    return (
-        Availability.UNKNOWN
-        if signs.silent < min(1.5 * note.heartbeat_interval + 1.0, _LONGEST_WAIT)
-        else Availability.FREE
-    )
+    if signs.silent < min(1.5 * note.heartbeat_interval + 1.0, _LONGEST_WAIT):
+        return Availability.UNKNOWN
+    return Availability.FREE
 
 
 class Claims:
@@ -241,14 +239,11 @@ class _Inquiry:
         self._signs = self._signs._replace(claim=claim, answered=answered and not claim.stopping, dead=dead)
 
     def _listen_to_process(self, crew: CrewView | None, now: float) -> None:
-        note = None if crew is None else parse_as(ProcessNote, crew.read(keys.process_note(self.rank)))
-        if crew is None or note is None:
-            self._signs = self._signs._replace(note=None, evicted=False)
+        self._signs = self._signs._replace(note=None, evicted=False)
+        if crew is None or (note := parse_as(ProcessNote, crew.read(keys.process_note(self.rank)))) is None:
             return
         member = parse_member(note.member)
-        beat = crew.read(keys.heartbeat(member))
-        if beat in (None, DEAD, LEFT):
-            self._signs = self._signs._replace(note=None, evicted=False)
+        if (beat := crew.read(keys.heartbeat(member))) in (None, DEAD, LEFT):
             return
         beats = self._signs.beats
         if beat != self._beat:

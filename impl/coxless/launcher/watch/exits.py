@@ -1,4 +1,4 @@
-"""Sees that a process is ending before `waitpid` does (Linux only).
+"""Sees that a process is ending before `waitpid` does.
 
 The kernel first frees the memory of a process, and then closes its sockets and tells its parent. The more memory it
 had, the later the others would learn of its death.

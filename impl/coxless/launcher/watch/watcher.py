@@ -68,8 +68,7 @@ class Watcher:
             CoxlessError: A rank runs elsewhere, the job has another token, or the store cannot be reached.
         """
         try:
-            # The ranks log an outage.
-            connection = connection_to(self.address, outage=Outage(logging.DEBUG), opener=self.opener)
+            connection = self._connect(self.address)
             # The thread releases the claims, so it runs whatever happens here.
             run = self.failure(self._run)
             self._thread = threading.Thread(target=run, args=(connection,), name="coxless-watcher", daemon=True)
@@ -90,6 +89,9 @@ class Watcher:
             raise StoreUnreachableError(
                 f"the store at {redacted(self.address)} failed before any rank was started, so start again: {reason}"
             ) from None
+
+    def _connect(self, address: str) -> Connection:
+        return connection_to(address, outage=Outage(logging.DEBUG), opener=self.opener)  # the ranks log an outage
 
     def _prepare(self, connection: Connection, cancelled: Callable[[], bool]) -> None:
         if self.listing is not None:
@@ -148,10 +150,7 @@ class Watcher:
                 break
             try:
                 if (address := self.address) != self._connected_to:
-                    old, connection = (
-                        connection,
-                        connection_to(address, outage=Outage(logging.DEBUG), opener=self.opener),
-                    )
+                    old, connection = connection, self._connect(address)
                     self._connected_to = address
                     old.close()
                 if connection.broken:

@@ -132,7 +132,7 @@ def logged(chunks, seconds=0):
         lines += output.lines(each)
         now += seconds
         lines += output.due() or []
-    return [each.decode() for each in lines + output.rest()]
+    return lines + output.rest()
 
 
 def test_a_log_gets_the_messages_and_the_last_state_of_a_short_bar():

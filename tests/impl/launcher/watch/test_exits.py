@@ -15,7 +15,7 @@ from coxless.stores.connect import connect
 from tests.impl.launcher.test_supervisor import FOREVER, MEMBER, Watch, gone, heartbeats, supervise
 from tests.project.tiers.polling import until
 
-pytestmark = [pytest.mark.processes, pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")]
+pytestmark = pytest.mark.processes
 
 FIRST_THREAD_ENDS = """
 import ctypes, sys, threading
