@@ -18,8 +18,9 @@ from coxless.hosts import steps
 from coxless.hosts.decision import KEY, decode
 from coxless.hosts.lane import Lane
 from coxless.hosts.membership import Membership, evict_after, left_until
+from coxless.protocol import keys
 from coxless.protocol.operations import ConnectionBroken
-from coxless.protocol.values import parse_published, published_text
+from coxless.protocol.values import DEAD, parse_published, published_text
 from coxless.runtime.abandoned_ranks import still_away
 from coxless.runtime.config import World, prepare_nccl
 from coxless.runtime.crew import Crew, LeaveCallbacks, checked_vote, driver_of, in_call, watch_deaths
@@ -273,7 +274,9 @@ class CrewOfHosts:
             self._membership.leave()
             first_that_stayed = local.iteration is not None and local.iteration.source == local.iteration.index
             if self.iteration is not None and first_that_stayed and local.rank > 0:
-                self._membership.mark_dead(self.iteration.me._replace(rank=self._membership.hosts.rank))
+                # Spare the other hosts a heartbeat timeout. If the leader is alive, this is a harmless false suspicion.
+                leader = self.iteration.me._replace(rank=self._membership.hosts.rank)
+                self._membership.set_best_effort(keys.heartbeat(leader), DEAD)
         present = local.iteration or self._round(True, deadline)
         while present.world_size < self._size:
             missing = sorted({*range(self._size)} - {member.rank for member in present.participants})

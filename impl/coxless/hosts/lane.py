@@ -28,8 +28,7 @@ class Lane:
         """
         self._crew, self._membership, self.meeting, self.relay = crew, membership, meeting, relay
         self.local, self.store, self.run_id, self.timing = crew.local, crew.store, crew.run_id, crew.timing
-        self.world, self.rank = membership.hosts, membership.hosts.rank
-        self._lanes = crew.local.world.world_size
+        self.world, self._lanes = membership.hosts, crew.local.world.world_size
         self.trouble, self.waited, self.published = crew.trouble, crew.waited, crew.published
         self.send_heartbeat, self.before_leave = crew.send_heartbeat, crew.before_leave
         self.expect_no_update = crew.expect_no_update

@@ -12,7 +12,6 @@ from coxless.errors import CoxlessError, IterationTimeoutError, StoreUnreachable
 from coxless.hosts.decision import encode, encode_error
 from coxless.protocol import keys
 from coxless.protocol.operations import ConnectionBroken
-from coxless.protocol.values import DEAD, Member
 from coxless.runtime.abandoned_ranks import still_away
 from coxless.runtime.config import Timing, World
 from coxless.runtime.crew import Crew, driver_of, limit_loop
@@ -135,14 +134,6 @@ class Membership:
         crew, self.crew = self.crew, None
         if crew is not None:
             crew.leave()
-
-    def mark_dead(self, member: Member) -> None:
-        """Write to the job's store that a host is dead, so that the other hosts need not wait for a heartbeat timeout.
-
-        `member` is the process of that host's leader (local rank 0), with the host's index as its rank. The call is
-        safe even if that process is alive: the protocol tolerates false suspicions. A failed write is only logged.
-        """
-        self.set_best_effort(keys.heartbeat(member), DEAD)
 
     def set_best_effort(self, key: str, value: str) -> None:
         """Set a key in the job's store, with best effort: a failure is only logged."""

@@ -7,6 +7,7 @@ shows these times. The driver adds the events of the training state machine, whi
 import logging
 import weakref
 from collections.abc import Mapping
+from typing import Any
 
 from coxless.errors import CoxlessError
 from coxless.runtime.recording import Recorder, now, recorder_from_env
@@ -28,7 +29,7 @@ class RecordedSteps:
         self._sent = (0, 0)
         """The iteration of the last gradient bucket that was sent, and the time of that."""
 
-    def __call__(self, name: str, iteration: IterationLike, details: Mapping[str, object]) -> None:
+    def __call__(self, name: str, iteration: IterationLike, details: Mapping[str, Any]) -> None:
         """Write the event `name` of `DataParallel` to the trace recording, if it is a failure or has a duration."""
         if not self._begun:
             self._begun = True
@@ -40,9 +41,9 @@ class RecordedSteps:
             self._sent = (iteration.number, ended)
         elif name == "failed":  # the all-reduce may have waited for a rank that was gone
             began = self._sent[1] if self._sent[0] == iteration.number else ended
-            self.recorder.write(name, k=iteration.number, b=began, e=ended, reason=str(details["reason"]))
+            self.recorder.write(name, k=iteration.number, b=began, e=ended, reason=details["reason"])
         elif name in LASTING:
-            began = ended - int(float(str(details["seconds"])) * 1e9)
+            began = ended - int(details["seconds"] * 1e9)
             self.recorder.write(name, k=iteration.number, b=began, e=ended)
 
     def awaited(self, number: int, ranks: frozenset[int], began: int) -> None:

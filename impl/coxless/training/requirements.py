@@ -45,17 +45,14 @@ def check_trainable(model: nn.Module, optimizers: Iterable[Optimizer]) -> None:
             closure.
     """
     for module in model.modules():
-        reason = _WRAPPERS.get(type(module).__name__)
-        if reason is not None:
+        if reason := _WRAPPERS.get(type(module).__name__):
             raise TypeError(f"a {type(module).__name__} cannot be trained by DataParallel: {reason}")
-    without = [name for name, parameter in model.named_parameters() if parameter.is_meta]
-    if without:
+    if without := [name for name, parameter in model.named_parameters() if parameter.is_meta]:
         raise ValueError(
             f"parameter {without[0]!r} is on the device 'meta' and has no numbers: move the model with to_empty(), and "
             "initialise it or load its weights"
         )
-    lazy = [name for name, parameter in model.named_parameters() if is_lazy(parameter)]
-    if lazy:
+    if lazy := [name for name, parameter in model.named_parameters() if is_lazy(parameter)]:
         raise ValueError(
             f"parameter {lazy[0]!r} has no shape yet: run one batch through the model, and make the optimizer after "
             "that"
@@ -193,10 +190,8 @@ class LoopBodyGuard:
             )
 
     def _trained(self) -> list[Tensor]:
-        parameters = [
-            each for optimizer in self._optimizers for group in optimizer.param_groups for each in group["params"]
-        ]
-        return [parameter for parameter in parameters if parameter.requires_grad]
+        groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
+        return [parameter for group in groups for parameter in group["params"] if parameter.requires_grad]
 
     def _look(self, parameter: Tensor) -> None:
         self._had_gradients = self._had_gradients or bool(_has_nonzero_gradient(parameter))

@@ -19,24 +19,19 @@ from coxless._internal.state.scaler import Scaler
 from coxless._internal.state.values import Values
 from coxless.errors import TrainingFinishedError
 from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings, check_duration, duration_from_env
-from coxless.runtime.fault_injection import observers_of_training
-from coxless.training.driver.attempt import OnError
-from coxless.training.driver.context import Policy
+from coxless.training.driver.context import OnError, Policy
 from coxless.training.driver.driver import Driver
 from coxless.training.driver.evaluation import Evaluation
 from coxless.training.driver.loop import Loop
 from coxless.training.driver.participants import Transport, barrier, sum_of
-from coxless.training.driver.replica import Replica
+from coxless.training.driver.replica import Replica, WholeReplica
 from coxless.training.driver.storage import Storage
-from coxless.training.driver.whole_replica import WholeReplica
 from coxless.training.group.bucket import BUCKET_BYTES
 from coxless.training.group.crew_interface import CrewLike, IterationLike
 from coxless.training.group.epoch_group import MakeBackend
 from coxless.training.group.nccl import default_backend
-from coxless.training.group.recovery_times import RecoveryTimes
 from coxless.training.health.monitor import Monitor
 from coxless.training.machine.state import Kind
-from coxless.training.recorded_steps import RecordedSteps
 from coxless.training.reports import Reported
 from coxless.training.requirements import (
     LoopBodyGuard,
@@ -52,7 +47,7 @@ from coxless.training.sharded.layout import is_sharded
 from coxless.training.sharded.replica import ShardedReplica
 from coxless.training.state.several import Optimizers, Schedulers, optimizers_of, schedulers_of
 from coxless.training.state.training_state import Stateful, TrainingState
-from coxless.training.step import Observer, Step, all_observers
+from coxless.training.step import Observer, Step
 
 __all__ = ["CrewLike", "DataParallel", "IterationLike", "Observer", "Step", "TrainingFinishedError"]
 
@@ -223,16 +218,12 @@ class DataParallel:
         self._state = replica.state
         _trainers[self.crew] = weakref.ref(self)
         until = math.inf if start_over else 0 if folder is None else every  # the first checkpoint may still be due
-        recorded = RecordedSteps()
         self._driver = Driver(
             replica,
             Transport(backend, timeout, bucket_bytes, reduce_dtype),
             Policy(max_attempts, compare_every, until, on_error, check_finite, seed_generators),
             LoopBodyGuard(optimizers, schedulers, scaler),
-            all_observers(
-                RecoveryTimes(), recorded, *([] if observer is None else [observer]), *observers_of_training()
-            ),
-            recorded,
+            observer,
         )
 
     @property

@@ -5,7 +5,7 @@ training loop, `evaluate`, `once`, or a sum outside a loop.
 
 driver.py           reports what the script does to the state machine, and performs the effects
 context.py          the objects that the effects share
-replica.py          the interface to this rank's copy of the model, whole (whole_replica.py) or sharded
+replica.py          the interface to this rank's copy of the model, whole or sharded
 crew_effects.py     vote, rendezvous, wait
 handover.py         the effect that sends the training state to the ranks that lack it
 step_effects.py     an optimizer update, and the end of a trainer call

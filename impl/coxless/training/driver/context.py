@@ -6,11 +6,11 @@ import os
 import time
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from coxless.errors import (
     CollectiveError,
@@ -30,24 +30,26 @@ from coxless.protocol.variables import variable
 from coxless.runtime import recording
 from coxless.runtime.config import REJOIN_TIMEOUT, duration_from_env
 from coxless.runtime.crew import Crew, driver_of
+from coxless.runtime.fault_injection import observers_of_training
 from coxless.runtime.moving import await_unless_lost
 from coxless.training.cuda_graphs import GraphGuard
 from coxless.training.data.generators import Generators
-from coxless.training.driver.attempt import Attempt, OnError
+from coxless.training.driver.attempt import Attempt
 from coxless.training.driver.journal import FinalState, Journal
 from coxless.training.driver.participants import Participants, Transport
 from coxless.training.driver.progress import Progress
 from coxless.training.driver.recorded_events import RecordedEvents
 from coxless.training.driver.replica import Replica
 from coxless.training.driver.retry_budget import RetryBudget
-from coxless.training.group.crew_interface import IterationLike
+from coxless.training.group.crew_interface import CrewLike, IterationLike
+from coxless.training.group.recovery_times import RecoveryTimes
 from coxless.training.health.keep_alive import KeepAlive
 from coxless.training.health.quarantine import SumCadence
 from coxless.training.health.waits import Waits
 from coxless.training.machine import state as machine
 from coxless.training.machine.overwrite import may_overwrite
 from coxless.training.machine.restore import Ending
-from coxless.training.machine.state import Event, Freshness, Kind, Need, Phase, Plan, Waiting
+from coxless.training.machine.state import Event, Freshness, Kind, Need, Phase, Plan
 from coxless.training.machine.steps import has_result, may_save, transition
 from coxless.training.recorded_steps import RecordedSteps
 from coxless.training.reports import Names, without_flags
@@ -62,6 +64,7 @@ from coxless.training.update import Update
 
 logger = logging.getLogger(__name__)
 
+OnError = Literal["retry", "leave"]
 REJOIN_PATIENCE = timedelta(minutes=1)
 """How long a sum waits for a dead rank, unless the launcher sets `--rejoin-timeout`."""
 FLUSH = 1.0
@@ -98,22 +101,19 @@ class Context(ABC):
     """One rank's training state machine, training state, process group and storage, and the operations on them."""
 
     def __init__(
-        self,
-        replica: Replica,
-        transport: Transport,
-        policy: Policy,
-        body_guard: LoopBodyGuard,
-        observer: Observer,
-        recorded_steps: RecordedSteps,
+        self, replica: Replica, transport: Transport, policy: Policy, guard: LoopBodyGuard, observer: Observer | None
     ) -> None:
         crew, state, storage = replica.crew, replica.state, replica.storage
         self.replica, self.crew, self.state, self.storage = replica, crew, state, storage
-        self.policy, self.body_guard, self.observer = policy, body_guard, observer
+        self.policy, self.body_guard, self.recorded_steps = policy, guard, RecordedSteps()
+        observers: list[Observer] = [RecoveryTimes(), self.recorded_steps, *([] if observer is None else [observer])]
+        self.tell = partial(_tell, crew, [*observers, *observers_of_training()])
+        """Calls the observers with an event's name, the present iteration, and its keyword arguments as details."""
         self.termination = storage.termination
         self.health = replica.monitor()
         """Evicts hung or unreachable ranks. None in a crew of hosts, except on the leader of a sharded replica."""
         waits = Waits(crew, self.termination.or_trouble(replica.trouble), partial(getattr, self.termination, "asked"))
-        self.participants = Participants(replica, transport, observer, waits)
+        self.participants = Participants(replica, transport, self.tell, waits)
         self.keep_alive = KeepAlive(crew, self.termination.or_trouble(lambda: None), replica.monitor)
         self.size_hints = SizeHints(crew)
         self.prepared: Base | None = None
@@ -127,7 +127,6 @@ class Context(ABC):
         self.cadence = SumCadence()
         """Tracks at which global steps the loop body calls `sum`. Its inputs depend on the gradient average."""
         self.machine = machine.State(rank=-1)
-        self.recorded_steps = recorded_steps
         self.recorded_events: RecordedEvents | None = None
         self.rejoin_timeout = duration_from_env(REJOIN_TIMEOUT, REJOIN_PATIENCE, zero=True)
         self.budget = RetryBudget(policy.max_attempts, transport.timeout)
@@ -239,11 +238,6 @@ class Context(ABC):
         """The outcome of the latest attempt's gradient average; None if there is none."""
         return None if self.attempt is None else self.attempt.update
 
-    @property
-    def average_needs(self) -> Need | None:
-        """`Need.ROSTER` if a failed `step.average()` waits for all ranks that share the batch; None if it does not."""
-        return Need.ROSTER if self.cadence.last is not None and self.machine.waiting is not Waiting.NEVER else None
-
     def can_suspend(self) -> bool:
         """Return whether the loop body may block in a failed collective to wait for its retry (see `suspend`).
 
@@ -278,10 +272,6 @@ class Context(ABC):
             self.prepared = None
         if self.recorded_events is not None and not self.recorded_events.take(self, before, event):
             self.recorded_events = None
-
-    def tell(self, name: str, **details: object) -> None:
-        """Call the observers with the event `name`, the present iteration and `details`."""
-        self.observer(name, self.crew.iteration, details)
 
     def count_attempt(self) -> None:
         """Start the clock of an attempt at a step or a rendezvous, and check that another attempt is allowed.
@@ -462,3 +452,9 @@ class Context(ABC):
 
         `need` says which ranks the retry needs, and `reach` is the collective's 1-based number in the loop body.
         """
+
+
+def _tell(crew: CrewLike, observers: Iterable[Observer], name: str, **details: object) -> None:
+    iteration = crew.iteration
+    for observer in observers:
+        observer(name, iteration, details)

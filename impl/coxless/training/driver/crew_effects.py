@@ -9,7 +9,6 @@ from coxless.runtime.iteration import Iteration
 from coxless.training.driver import recovery
 from coxless.training.driver.context import Context
 from coxless.training.group.crew_interface import IterationLike
-from coxless.training.health.monitor import Standing
 from coxless.training.machine import rendezvous
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Ballot, Event, Freshness, Kind
@@ -50,9 +49,9 @@ def vote(context: Context) -> Event:
     )
     if iteration.rejoined:
         context.budget.forget()
-    if not vote_takes_effect(now, decided):
+    if not (takes_effect := vote_takes_effect(now, decided)):
         context.budget.failed()
-    context.tell("decided", committed=vote_takes_effect(now, decided) and now.ballot is Ballot.UPDATE, ready=now.ready)
+    context.tell("decided", committed=takes_effect and now.ballot is Ballot.UPDATE, ready=now.ready)
     context.iteration = iteration
     return decided
 
@@ -78,9 +77,10 @@ def _advance(context: Context) -> IterationLike:
 def _cast_vote(context: Context, advance: Callable[[], Iteration]) -> Iteration:
     now, health = context.machine, context.health
     if health is not None and context.iteration is not None:
-        health.before_vote(Standing(now.position, _stake(now), context.budget.attempt))
-    if not now.ready:
-        _back_off(context)
+        health.before_vote(now.position, _stake(now), context.budget.attempt)
+    if not now.ready and (seconds := context.budget.pause(context.crew.timing.heartbeat_interval.total_seconds())):
+        time.sleep(seconds)
+        context.crew.waited(seconds)
     if health is None or now.kind is Kind.CLOSE:  # the code after the script's last call has no time limit
         return advance()
     return health.advance(advance, in_loop=now.kind is Kind.LOOP and not now.gap)
@@ -94,12 +94,6 @@ def _stake(now: machine.State) -> int:
     """
     brings = now.position if now.freshness in (Freshness.STALE, Freshness.CURRENT) else 0
     return brings + (now.kind is Kind.CLOSE and now.owner == now.rank)
-
-
-def _back_off(context: Context) -> None:
-    if seconds := context.budget.pause(context.crew.timing.heartbeat_interval.total_seconds()):
-        time.sleep(seconds)
-        context.crew.waited(seconds)
 
 
 def meet(context: Context) -> Event:

@@ -7,6 +7,7 @@ the gathered tensor. Each rank takes its own rows of that, divided by its w, whi
 import weakref
 import zlib
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -20,36 +21,27 @@ from coxless.training.group.gradients import checked_weight
 from coxless.training.step import Step
 
 
+@dataclass
 class Gathers:
     """The all-gathers of one attempt at an update."""
 
-    def __init__(
-        self,
-        step: Step,
-        participants: Participants,
-        rank: int | None,
-        collective: Callable[[str, Callable[[], Any]], Any],
-    ) -> None:
-        """Prepares the all-gathers of one step.
-
-        Args:
-            step: Gives this rank's weight in the gradient average.
-            participants: Has the process group.
-            rank: This process's global rank; None if it has no part of the batch.
-            collective: Runs a function as a named collective of the loop body, and returns its result.
-        """
-        self._step, self._participants, self._rank, self._collective = step, participants, rank, collective
-        self.weights: set[float] = set()
-        """The values of `step.weight` that the backward passes have used."""
+    step: Step
+    participants: Participants
+    rank: int | None
+    """This process's global rank; None if it has no part of the batch."""
+    collective: Callable[[str, Callable[[], Any]], Any]
+    """Runs a function as a named collective of the loop body, and returns its result."""
+    weights: set[float] = field(default_factory=set)
+    """The values of `step.weight` that the backward passes have used."""
 
     def gather(self, tensor: Tensor) -> Tensor:
         """Concatenates the tensors of all ranks along dimension 0, differentiably. See `Step.all_gather`."""
         if not isinstance(tensor, Tensor) or not tensor.dim():
             told = "a tensor without dimensions" if isinstance(tensor, Tensor) else f"a {type(tensor).__name__}"
             raise ValueError(f"step.all_gather() got {told}: give a tensor with one row for each sample")
-        perform = partial(_gather_rows, self._participants, tensor, counts=self._rank is not None)
-        starts, whole = self._collective("step.all_gather()", perform)
-        rows = None if self._rank is None else slice(starts[self._rank], starts[self._rank] + len(tensor))
+        perform = partial(_gather_rows, self.participants, tensor, counts=self.rank is not None)
+        starts, whole = self.collective("step.all_gather()", perform)
+        rows = None if self.rank is None else slice(starts[self.rank], starts[self.rank] + len(tensor))
         # The traceback of a failed attempt holds the graph, and Python frees no cycle that passes through a graph.
         backward = partial(Gathers._own_gradient, weakref.proxy(self), rows, tensor.shape)
         result: Tensor = _Gathered.apply(tensor, whole, backward)
@@ -61,11 +53,11 @@ class Gathers:
         `rows` locates that input in the gathered tensor. It is None if this rank has no part of the batch, and the
         result is then zero. Raises RuntimeError if `step.weight` is 0 although those rows have a gradient.
         """
-        weight = 0.0 if rows is None else checked_weight(self._step.weight)
+        weight = 0.0 if rows is None else checked_weight(self.step.weight)
         self.weights.add(weight)
         weighted = gradient.to(torch.promote_types(gradient.dtype, torch.float32)) * weight  # half would overflow
-        perform = partial(sum_of, self._participants, weighted, counts=weight > 0)
-        total = self._collective("the backward pass of step.all_gather()", perform)
+        perform = partial(sum_of, self.participants, weighted, counts=weight > 0)
+        total = self.collective("the backward pass of step.all_gather()", perform)
         if rows is not None and weight > 0:
             return (total[rows] / weight).to(gradient)
         if rows is not None and total[rows].any():

@@ -73,6 +73,7 @@ def _hand_over(context: Context) -> None:
     base = context.base() if me in receivers else None
     came = participants.send(context.state_dict, [source, *helpers], receivers, base, replaces=True)
     participants.confirm_load(source, _load(context, came, source) if me in receivers else None)
+    del came, base  # the observers may need their memory
     if me in lacking:
         context.tell("received", seconds=time.monotonic() - started, source=source, position=context.state.position)
     context.tell("shared", seconds=time.monotonic() - started)

@@ -29,7 +29,6 @@ from coxless.training.state.delta.replica import replicated_in
 from coxless.training.state.delta.transfer import UnreceivedStateError, UnsendableStateError
 from coxless.training.state.refusals import ranks_of, refuse_odd_ones
 from coxless.training.state.transfer import broadcast_state
-from coxless.training.step import Observer
 from coxless.training.update import Averager
 from coxless.training.update.bucket_pool import BucketPool
 
@@ -55,14 +54,14 @@ class _Digests(NamedTuple):
 class Participants:
     """One rank's process group with the other participants, and its collectives. These raise CollectiveError."""
 
-    def __init__(self, replica: Replica, transport: Transport, observer: Observer, waits: Waits) -> None:
+    def __init__(self, replica: Replica, transport: Transport, tell: Callable[..., None], waits: Waits) -> None:
         """Keep the options, without creating a process group yet: `rendezvous` does that.
 
-        A rank that waits in a collective polls `waits` for a reason to abort it. `observer` is told of each rendezvous,
-        state transfer and gradient bucket.
+        A rank that waits in a collective polls `waits` for a reason to abort it. `tell` is `Context.tell`, which
+        reports each rendezvous and gradient bucket to the observers.
         """
-        self.replica, self._state, self._transport, self._observer = replica, replica.state, transport, observer
-        self._crew = crew = replica.crew
+        self.replica, self._state, self._transport, self._tell = replica, replica.state, transport, tell
+        crew = replica.crew
         elsewhere: Watch | None = None
         # With a whole model on a crew of hosts, the participants are ranks, and the store has only hosts' heartbeats.
         if transport.backend != "gloo" and (replica.is_sharded or isinstance(crew, Crew)):
@@ -110,14 +109,14 @@ class Participants:
         It is built from this rank's model on first use, so all ranks must have the same training state by then.
         """
         if self._averager is None:
-            crew, observer = self._crew, self._observer
+            tell = self._tell  # the averager must not refer to this object
             self._averager = Averager(
                 self.group,
                 self._state,
                 device=self.device,
                 bucket_bytes=self._transport.bucket_bytes,
                 reduce_dtype=self._transport.reduce_dtype,
-                on_bucket=lambda number: observer("bucket", crew.iteration, {"bucket": number}),
+                on_bucket=lambda number: tell("bucket", bucket=number),
                 overlap=self._overlap,
                 pool=self._pool,
                 is_agreed=self._is_agreed,
@@ -127,9 +126,7 @@ class Participants:
     @property
     def device(self) -> torch.device:
         """The device of the tensors in collectives: the CPU for Gloo, otherwise the model's."""
-        if self._transport.backend == "gloo":
-            return torch.device("cpu")
-        return self._state.device
+        return torch.device("cpu") if self._transport.backend == "gloo" else self._state.device
 
     def rendezvous(self, iteration: IterationLike, mine: Status, *, compares: bool) -> tuple[Status, ...]:
         """Replace the process group by a new one of the participants of `iteration`, and return each rank's status.
@@ -148,7 +145,7 @@ class Participants:
         rows = [list(map(int, row)) for row in table]
         self.rows = tuple(Status._make(row[: len(mine)]) for row in rows)
         self._digests = [_Digests(*zip(row[len(mine) :: 2], row[len(mine) + 1 :: 2], strict=True)) for row in rows]
-        self._observer("opened", iteration, {"seconds": time.monotonic() - started})
+        self._tell("opened", seconds=time.monotonic() - started)
         return self.rows
 
     @property
@@ -232,7 +229,7 @@ class Participants:
                 f"{type(failure).__name__}: {failure}"
             ) from failure
         if failed := [index for index, (lacks,) in enumerate(table) if lacks]:
-            raise CollectiveError(f"{ranks_of(self._crew.iteration, failed)} could not take over the state")
+            raise CollectiveError(f"{ranks_of(self.replica.crew.iteration, failed)} could not take over the state")
 
     def is_built_like(self, index: int) -> bool:
         """Whether this rank has the frozen parameters, parameter groups and buffers of group index `index`.

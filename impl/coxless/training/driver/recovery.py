@@ -53,7 +53,8 @@ def restore(context: Context) -> Event:
 
 
 def _ending(context: Context) -> Ending | None:
-    return applicable_ending(context.progress.ending(), context.machine)
+    progress, now = context.progress, context.machine
+    return applicable_ending(progress.ending(), now) or progress.loop_ending(now.total)
 
 
 def _take_checkpoint(context: Context, ending: Ending | None) -> Event | None:
@@ -81,7 +82,7 @@ def too_late(context: Context) -> Event:
     store does not answer, or has no record that the training has ended.
     """
     with suppress(CollectiveError):
-        if ending := _ending(context) or context.progress.loop_ending(context.machine.total):
+        if ending := _ending(context):
             behind = _take_checkpoint(context, ending)
             return behind if isinstance(behind, machine.Behind) and behind.detached else _late(context, ending)
     raise
@@ -242,7 +243,7 @@ def fail(context: Context) -> NoReturn:
             f"this rank has come to {CALLS[now.kind]}, and rank {context.plan.source.rank} to "
             f"{CALLS[Kind(context.plan.source.kind)]}: make these calls on all ranks, in the same order"
         )
-    if ending := _ending(context) or context.progress.loop_ending(now.total):
+    if ending := _ending(context):
         _late(context, ending)
     if context.plan.source.freshness == Freshness.TORN:
         raise StateLostError(

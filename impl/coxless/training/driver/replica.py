@@ -5,11 +5,12 @@ rank, and `sharded.replica.ShardedReplica` for the ranks of one host.
 """
 
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
-from typing import Any, Protocol
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, Protocol, override
 
 from torch import Tensor
 
+from coxless.runtime.crew import Crew
 from coxless.runtime.iteration import Iteration
 from coxless.training.driver.storage import Storage
 from coxless.training.group.crew_interface import CrewLike
@@ -28,6 +29,8 @@ class Replica(Protocol):
 
     All ranks of a replica call the methods in the same order, since most are collectives among them. The argument
     `place` names such a call, so that ranks that are in different calls are noticed.
+
+    The methods' bodies are those for a replica of one rank, which has nobody to agree with.
     """
 
     crew: CrewLike
@@ -45,9 +48,11 @@ class Replica(Protocol):
 
     def gather(self, place: str, value: Any = None, *, patient: bool = False) -> list[Any]:
         """All-gather a JSON value, and return the values by rank. With `patient`, the wait has no time limit."""
+        return [value]
 
     def decide[T](self, place: str, function: Callable[[], T]) -> T:
         """Call `function` on the first rank, and return its result, a JSON value, or raise its CollectiveError."""
+        return function()
 
     def together(self, place: str) -> AbstractContextManager[Callable[[bool], bool]]:
         """Return a context for collectives with other replicas, in which a CollectiveError is raised on all or none.
@@ -55,15 +60,19 @@ class Replica(Protocol):
         The ranks exchange their errors at the block's end. To do so earlier, before an action that cannot be undone,
         they call the yielded `agree(flag)`, which returns whether `flag` is true on all. A later error is not shared.
         """
+        return nullcontext(bool)
 
     def add_up(self, tensor: Tensor) -> None:
         """Sum a tensor in place over this replica. Tensor-parallel ranks, which have the same samples, count once."""
+        return
 
     def leave(self, error: BaseException | None) -> bool:
         """Tell the other ranks that this one ends, normally or with `error`. Return whether all of them end too."""
+        return True
 
     def common_error(self, own: BaseException) -> BaseException:
         """Return, after `leave(own)`, the exception by which all ranks decide alike what to save at their exit."""
+        return own
 
     # -- health
 
@@ -81,23 +90,28 @@ class Replica(Protocol):
             vote: Sends this rank's vote with `advance` of the crew, and returns the next iteration.
             has_failed: Whether this rank votes no.
         """
+        return cast(vote)
 
     # -- a step
 
     def reshard(self) -> None:
         """Free the full parameters that FSDP has all-gathered."""
+        return
 
     def begin_step(self, step: Step, share: Callable[[], float | None]) -> tuple[Step, bool]:
         """Return the `Step` that has the whole replica's weight and metric, and whether its average may overlap.
 
         `share` returns the fraction of `step.weight` in the backward pass that is running; None outside the loop body.
         """
+        return step, True
 
     def before_average(self, report: list[Number]) -> list[Number]:
         """Ready the gradients for the average across replicas, and return the ranks' `step.report` rows as one."""
+        return report
 
-    def reported(self, totals: Mapping[str, Any]) -> Mapping[str, Any]:
+    def reported(self, totals: Mapping[str, Any], /) -> Mapping[str, Any]:
         """Return the totals of `step.report`, given `totals_of` the rows that `before_average` has returned."""
+        return totals
 
     def aligned_buffers(self, before: Snapshot | None, pending: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
         """Return the values that this rank's model buffers need, to equal those of the first data-parallel rank.
@@ -105,12 +119,34 @@ class Replica(Protocol):
         `before` has the buffers from when they were last equal; with None, all are compared. `pending` has values that
         count in place of the model's.
         """
+        return {}
 
     def conclude(self, step: Step, snapshot: StepSnapshot, is_finite: bool) -> tuple[bool, dict[str, Any] | None]:
         """End a step: make the model buffers equal, and compare the data source and `snapshot.settings()`.
 
         Return whether `is_finite` is true on all ranks, and the first rank's settings if any rank has other ones.
         """
+        return is_finite, None
+
+
+class WholeReplica(Replica):
+    """The replica of a rank that has the whole model. In a crew of hosts it has no health monitor."""
+
+    is_sharded, index, part, parts = False, 0, 0, 1
+
+    def __init__(
+        self, crew: CrewLike, state: TrainingState, storage: Storage, monitor_of: Callable[[Crew], Monitor]
+    ) -> None:
+        self.crew, self.state, self.storage = crew, state, storage
+        self._monitor = monitor_of(crew) if isinstance(crew, Crew) else None
+
+    @override
+    def monitor(self) -> Monitor | None:
+        return self._monitor
+
+    @override
+    def trouble(self) -> str | None:
+        return (self._monitor or self.crew).trouble()
 
 
 def place_of(replica: Replica, index: int, size: int, first: bool) -> tuple[int, int, bool]:

@@ -39,16 +39,12 @@ class RetryBudget:
                 participants, or this many skipped updates in a row.
             timeout: The collectives' timeout. It is not enforced here: `took` warns of a loop body that takes longer.
         """
-        self._most = most
-        self._timeout = timeout
-        self._position = -1
-        self._participants: tuple[object, ...] = ()
-        self._count = 0
-        self._since = 0.0
-        self._reason = ""
-        self._pending = False
-        self._retried_at = -1
-        self._void = 0
+        self._most, self._timeout = most, timeout
+        self._place: tuple[int, tuple[object, ...]] | None = None  # the global step and the participants of the count
+        self._count, self._since, self._reason = 0, 0.0, ""
+        self._pending = False  # whether the present attempt counts if it fails
+        self._retried_at = -1  # the last global step whose gradients were not finite
+        self._void = 0  # the skipped updates in a row
 
     def took(self, position: int, iteration: IterationLike, seconds: float) -> tuple[str, str] | None:
         """Warn if `seconds`, the duration of the loop body at global step `position`, exceeds the collectives' timeout.
@@ -69,21 +65,11 @@ class RetryBudget:
         """Log why an attempt at global step `position` failed on this rank, and keep that for AttemptsFailedError."""
         self._reason = reason
         # Single failures are normal. Several at one global step are probably not caused by the network.
-        level = logging.INFO if self._count + 1 < TOLERATED else logging.WARNING
-        happened(
-            "attempt_failed",
-            logger,
-            level,
-            "iteration %d, attempt %d at position %d failed here: %s",
-            iteration.number,
-            self._count + 1,
-            position,
-            reason,
-            rank=iteration.participants[iteration.index].rank,
-            iteration=iteration.number,
-            position=position,
-            reason=reason,
-        )
+        level = logging.INFO if self.attempt < TOLERATED else logging.WARNING
+        rank, number = iteration.participants[iteration.index].rank, iteration.number
+        message = "iteration %d, attempt %d at position %d failed here: %s"
+        details = {"iteration": number, "position": position, "reason": reason}
+        happened("attempt_failed", logger, level, message, number, self.attempt, position, reason, rank=rank, **details)
 
     def failed(self) -> None:
         """Count the present attempt at a step as failed, unless it is counted already, or `excuse` has exempted it."""
@@ -107,7 +93,7 @@ class RetryBudget:
 
         Call it when this rank rejoins the crew: the others see a change of participants then, and reset their counts.
         """
-        self._participants = ()
+        self._place = None
 
     def excuse(self) -> None:
         """Keep the present attempt from counting as failed: it only waits for restarted ranks to join or catch up."""
@@ -152,9 +138,8 @@ class RetryBudget:
         Raises:
             AttemptsFailedError: Too many attempts have failed. The count is then reset, for a later loop.
         """
-        participants = tuple(iteration.participants)
-        if (position, participants) != (self._position, self._participants):
-            self._position, self._participants, self._count = position, participants, 0
+        if (place := (position, iteration.participants)) != self._place:
+            self._place, self._count = place, 0
             self._since, self._reason = time.monotonic(), "it failed on another rank"
         self._pending = self._count < self._most
         if self._pending:

@@ -52,9 +52,9 @@ class Bucket:
         self._flat = like.detach().new_empty(length, dtype=dtype) if lend is None else lend(length, dtype, like.device)
         self._dtype = like.dtype
         self._wider = dtype.itemsize > like.dtype.itemsize
-        self._sums, self.extra = torch.split(self._flat, [sum(sizes), extra])
+        self.flat_sums, self.extra = torch.split(self._flat, [sum(sizes), extra])  # gradients, then metadata
         self.extra.zero_()  # the rest is written whenever the bucket is sent
-        parts = torch.split(self._sums, sizes)
+        parts = torch.split(self.flat_sums, sizes)
         small = _SMALL if like.is_cpu else _SMALL_ON_DEVICE
         self._small = sum(sizes) < small * len(sizes) and dtype.itemsize >= like.dtype.itemsize
         # The stride of a dimension of size 1 is free, and `with_strides_of` would make a copy for it.
@@ -94,7 +94,7 @@ class Bucket:
         # Scaled before the sum, which keeps half precision from overflowing.
         if self._small and all(self._present):
             copy_each(self._views, [parameter.grad for parameter in self.parameters])
-            torch.mul(self._sums, scale, out=self._sums)
+            torch.mul(self.flat_sums, scale, out=self.flat_sums)
         else:
             for parameter, view, present in zip(self.parameters, self._views, self._present, strict=True):
                 if present and self._wider:
@@ -205,11 +205,7 @@ class Bucket:
     def gradients(self) -> list[Tensor | None]:
         """Returns each parameter's `.grad`; if all are views of the buffer, a list of one flat tensor spanning them."""
         gradients = [parameter.grad for parameter in self.parameters]
-        return [self._sums] if all(map(operator.is_, gradients, self._views, strict=False)) else gradients
-
-    def flat_sums(self) -> Tensor:
-        """Returns the part of the buffer that has the gradients."""
-        return self._sums
+        return [self.flat_sums] if all(map(operator.is_, gradients, self._views, strict=False)) else gradients
 
     def free(self) -> None:
         """Frees a GPU's buffer until `reclaim`, unless the script may hold a view of it. No collective may use it."""

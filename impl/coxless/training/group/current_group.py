@@ -3,8 +3,8 @@
 import os
 import weakref
 from collections.abc import Iterable
-from datetime import timedelta
 from functools import partial
+from typing import Any
 
 import torch
 from torch.distributed.distributed_c10d import Store
@@ -14,7 +14,7 @@ from coxless.protocol.variables import variable
 from coxless.runtime.peers.links import INTERFACE
 from coxless.stores.connection import LazyConnection, quiet_connection
 from coxless.training.group.crew_interface import CrewLike, IterationLike
-from coxless.training.group.epoch_group import EpochGroup, IsCalm, MakeBackend, Watch, open_group, prefix_of_meeting
+from coxless.training.group.epoch_group import EpochGroup, MakeBackend, open_group, prefix_of_meeting
 from coxless.training.group.pending_work import Background
 from coxless.training.group.spare_connections import Spares
 
@@ -24,42 +24,21 @@ RECONNECT_LIMIT = 5.0  # seconds
 class CurrentGroup:
     """Creates and drops a crew's process groups, one at a time, and deletes their keys from the store."""
 
-    def __init__(
-        self,
-        crew: CrewLike,
-        *,
-        backend: str | MakeBackend,
-        timeout: timedelta,
-        watch: Watch,
-        lookout: Watch | None = None,
-        is_calm: IsCalm = lambda waited, usual: False,
-        suffix: str = "",
-    ) -> None:
+    def __init__(self, crew: CrewLike, *, backend: str | MakeBackend, suffix: str = "", **options: Any) -> None:
         """Keeps the options for the crew's process groups, without creating one yet: `meet` does that.
 
-        Args:
-            crew: The ranks that form the groups.
-            backend: "gloo", "nccl", or a function that creates a backend from store, rank, size and timeout.
-            timeout: How long a collective may take.
-            watch: Returns the reason to abort a collective, or None. The thread that waits for one polls it.
-            lookout: As `watch`, but polled by a watchdog thread while no thread waits. Unused with Gloo.
-            is_calm: Takes the seconds waited and the seconds of a usual wait. If it returns True, `watch` is skipped.
-            suffix: Ends the name of each rendezvous, for a crew that has several groups at once.
+        `suffix` ends the name of each rendezvous, for a crew that has several groups at once. `backend` and `options`,
+        such as `watch` and `timeout`, are for `open_group`.
         """
         self.group: EpochGroup | None = None
         """The present process group. None before the first `meet`, and after `close_group`."""
         self.met: IterationLike | None = None
         """The iteration of the last `meet`, even if that failed."""
-        self._crew, self._suffix = crew, suffix
-        self._backend = backend
-        self._timeout = timeout
-        self._watch = watch
-        self._background = Background()
+        self._crew, self._backend, self._suffix, self._options = crew, backend, suffix, options
+        self._background, self._spares = Background(), Spares()
         self._cleaner = Cleaner(crew.store)
         weakref.finalize(self, self._background.end, self._cleaner.close).atexit = False
         self._tried = False  # whether the backend was used once
-        self._lookout, self._is_calm = lookout, is_calm
-        self._spares = Spares()
 
     def meet(self, iteration: IterationLike, device: torch.device | None = None) -> EpochGroup:
         """Runs the rendezvous of an iteration's participants, and returns their new process group.
@@ -75,15 +54,12 @@ class CurrentGroup:
             _meeting(iteration) + self._suffix,
             iteration.index,
             len(iteration.participants),
-            watch=self._watch,
             background=self._background,
             backend="gloo" if needless else self._backend,
-            timeout=self._timeout,
             device=device,
-            lookout=self._lookout,
             spares=self._spares,
-            is_calm=self._is_calm,
             silence=self._crew.timing.heartbeat_timeout.total_seconds(),
+            **self._options,
         )
         return self.group
 
@@ -117,7 +93,6 @@ class Cleaner:
     """
 
     def __init__(self, store: Store) -> None:
-        self._store = store
         self._connection = LazyConnection(partial(quiet_connection, store), RECONNECT_LIMIT)
 
     def delete(self, epoch: str, indices: Iterable[int], *, backend: str | MakeBackend = "gloo") -> None:

@@ -7,7 +7,6 @@ timeout. The sockets are found by the addresses that the participants have publi
 import logging
 import socket
 import struct
-import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
@@ -29,17 +28,13 @@ def keep_gloo_alive(published: Iterable[bytes], silence: float) -> None:
     A connection fails after `silence` seconds without progress, or TIMEOUT if that is longer. Linux also counts the
     time in which a living peer reads nothing, so `silence` must be as long as a rank may be frozen.
 
-    Warn once if there is no such socket. It does nothing except on Linux.
+    Warn once if there is no such socket.
     """
-    if sys.platform != "linux":
-        return
     addresses, found = b"".join(published), False
     with suppress(OSError):
         for each in tcp.sockets_of_this_process():
             with suppress(OSError):  # it listens, or is not connected
-                if _packed(each.family, each.getsockname()) in addresses or (
-                    _packed(each.family, each.getpeername()) in addresses
-                ):
+                if any(_packed(each.family, end()) in addresses for end in (each.getsockname, each.getpeername)):
                     tcp.keep_alive(each, IDLE, timeout=max(silence, TIMEOUT))
                     found = True
     if not found:

@@ -3,6 +3,7 @@
 import logging
 import time
 from collections.abc import Mapping
+from typing import Any
 
 from coxless.events import happened
 from coxless.training.group.crew_interface import IterationLike
@@ -47,7 +48,7 @@ class RecoveryTimes:
             if name == "shared" or all(iteration.holders):
                 self._end(iteration)
         if name == "received" and details["source"] != iteration.index:  # else this rank is the source
-            self._received(iteration, details)
+            _log_received(iteration, details)
 
     def _is_disturbed(self, iteration: IterationLike, *, ready: bool) -> bool:
         """Whether `iteration` begins a new membership epoch because of a fault.
@@ -60,22 +61,6 @@ class RecoveryTimes:
             return False
         return ready or before.participants != iteration.participants
 
-    def _received(self, iteration: IterationLike, details: Mapping[str, object]) -> None:
-        position, source = details["position"], iteration.participants[int(str(details["source"]))].rank
-        happened(
-            "state_received",
-            logger,
-            logging.INFO,
-            "got the state of position %s from rank %d",
-            position,
-            source,
-            rank=_rank(iteration),
-            iteration=iteration.number,
-            position=position,
-            source=source,
-            seconds=round(float(str(details["seconds"])), 3),
-        )
-
     def _add(self, part: str, seconds: float) -> None:
         parts = self._parts = self._parts or dict.fromkeys(("detection", "agreement", "group", "transfer"), 0.0)
         parts[part] += seconds
@@ -83,22 +68,17 @@ class RecoveryTimes:
     def _end(self, iteration: IterationLike) -> None:
         assert self._parts is not None
         parts, self._parts = {name: round(seconds, 3) for name, seconds in self._parts.items()}, None
-        total = round(sum(parts.values()), 3)
-        happened(
-            "recovered",
-            logger,
-            logging.INFO,
-            "recovered within %.1f s: %d ranks train in iteration %d",
-            total,
-            len(iteration.participants),
-            iteration.number,
-            rank=_rank(iteration),
-            iteration=iteration.number,
-            seconds=total,
-            **parts,
-        )
+        total, number = round(sum(parts.values()), 3), iteration.number
+        message = "recovered within %.1f s: %d ranks train in iteration %d"
+        _log("recovered", iteration, message, total, len(iteration.participants), number, seconds=total, **parts)
 
 
-def _rank(iteration: IterationLike) -> int:
-    rank: int = iteration.participants[iteration.index].rank
-    return rank
+def _log_received(iteration: IterationLike, details: Mapping[str, Any]) -> None:
+    position, source = details["position"], iteration.participants[details["source"]].rank
+    message, seconds = "got the state of position %s from rank %d", round(details["seconds"], 3)
+    _log("state_received", iteration, message, position, source, position=position, source=source, seconds=seconds)
+
+
+def _log(event: str, iteration: IterationLike, message: str, *arguments: object, **details: object) -> None:
+    rank = iteration.participants[iteration.index].rank
+    happened(event, logger, logging.INFO, message, *arguments, rank=rank, iteration=iteration.number, **details)

@@ -7,7 +7,6 @@ cores, that was a tenth of a small model's step.
 
 import logging
 import os
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
@@ -22,7 +21,7 @@ def batch_threads() -> Iterator[None]:
     """
     with ExitStack() as stack:
         try:
-            if sys.platform == "linux" and os.sched_getscheduler(0) == os.SCHED_OTHER:
+            if os.sched_getscheduler(0) == os.SCHED_OTHER:
                 os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # 0: this thread, not the process
                 stack.callback(os.sched_setscheduler, 0, os.SCHED_OTHER, os.sched_param(0))
         except OSError as error:  # some containers forbid it

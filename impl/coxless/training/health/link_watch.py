@@ -32,15 +32,7 @@ class LinkWatch:
     connected does not: a firewall may block it, or the backend uses another network. Such a peer is not probed.
     """
 
-    def __init__(
-        self,
-        evidence: Evidence,
-        deaths: DeathWatch,
-        *,
-        gloo: bool,
-        timeout: float,
-        patience: float,
-    ) -> None:
+    def __init__(self, evidence: Evidence, deaths: DeathWatch, *, gloo: bool, timeout: float, patience: float) -> None:
         """Set up the network probes between this rank and its peers. `listen` starts to answer them.
 
         Args:

@@ -5,7 +5,6 @@ import socket
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import NamedTuple
 
 from coxless._internal.pytorch.error_texts import is_of_a_peer
 from coxless._internal.reasons import Elsewhere, InLoopBody, reason_in
@@ -24,17 +23,6 @@ from coxless.training.health.verdict import FailedAttempt, Reaction, patience_wi
 _LONGEST_REASON = 600
 _NEW_WAIT = 1.0
 """A longer gap between polls, in seconds, marks a new wait: a waiting collective polls far more often."""
-
-
-class Standing(NamedTuple):
-    """The facts about a failed attempt that the driver gives to the `Monitor`."""
-
-    position: int
-    """This rank's global step."""
-    stake: int
-    """How much the job would lose with this rank: its state's global step, plus 1 if it must write the results."""
-    attempt: int
-    """The number of this failed attempt, from 1 on."""
 
 
 class Monitor:
@@ -164,35 +152,35 @@ class Monitor:
             own = isinstance(reason, InLoopBody) or not elsewhere
             self._own_errors = self._own_errors + 1 if own else 0
 
-    def before_vote(self, standing: Standing) -> None:
+    def before_vote(self, position: int, stake: int, attempt: int) -> None:
         """If this attempt at a step has failed, look for the cause before the vote, and evict this rank if at fault.
 
         This may block: to wait for a network link, or to stay out for a while after the eviction. A step's first
         failure is usually not examined, so that the recovery from a peer's crash does not wait for network probes.
-        `standing` has this rank's global step, the attempt's number, and how much the job would lose with this rank.
+        `position` is this rank's global step, `stake` is as in `meets`, and `attempt` counts the attempts from 1.
 
         Raises:
             PeerUnreachableError: This rank causes the failures, and has never connected to a peer.
             AttemptsFailedError: Only this rank's loop body keeps raising errors, and the other ranks have gone on.
         """
-        error, self._failure, self._told, self._stake = self._failure, None, False, standing.stake
+        error, self._failure, self._told, self._stake = self._failure, None, False, stake
         iteration = self._iteration
         if error is None:
             self._own_errors = 0
             return
-        if standing.attempt == 1:
+        if attempt == 1:
             self._failing_since = time.monotonic()
-        last = max(standing.attempt, self._own_errors) >= self._most
+        last = max(attempt, self._own_errors) >= self._most
         if len(iteration.participants) == 1:
             return
         with in_call(self._crew), suppress(StoreUnreachableError):
             if self._own_errors:
                 self._evidence.publish(self._report(str(error)))
             # One failure is what a crash looks like, and recovery from that must not wait for probes.
-            if standing.attempt > 1 or last or self._probed_in == iteration.number or not self._ever_connected:
-                self._diagnose(error, standing, last)
+            if attempt > 1 or last or self._probed_in == iteration.number or not self._ever_connected:
+                self._diagnose(error, position, attempt, last)
 
-    def _diagnose(self, error: CollectiveError, standing: Standing, last: bool) -> None:
+    def _diagnose(self, error: CollectiveError, position: int, number: int, last: bool) -> None:
         iteration, in_body = self._iteration, isinstance(reason_in(error), InLoopBody)
         ranks = [member.rank for member in iteration.participants]
         attempt = FailedAttempt(
@@ -200,7 +188,7 @@ class Monitor:
             frozenset(ranks),
             frozenset(rank for rank, holds in zip(ranks, iteration.holders, strict=True) if holds),
             self._crew.world.min_ranks,
-            standing.attempt,
+            number,
             time.monotonic() - self._failing_since,
             last,
             in_body,
@@ -220,11 +208,11 @@ class Monitor:
                 case Reaction.CUT_OFF:
                     accusers = [rank for rank, each in reports.items() if self._crew.rank in unreached(each)]
                     reason = self._watch.reason if self._watch.failed else f"ranks {accusers} cannot reach it"
-                    self._step_aside(CUT_OFF, reason, standing.position)
+                    self._step_aside(CUT_OFF, reason, position)
                 case Reaction.FAILING if in_body:
-                    self._leave_to_the_others(error, standing.position)
+                    self._leave_to_the_others(error, position)
                 case Reaction.FAILING:
-                    self._step_aside(FAILING, _failing(error, reports, self._own_errors), standing.position)
+                    self._step_aside(FAILING, _failing(error, reports, self._own_errors), position)
             return
 
     def _refuse_loopback(self) -> None:

@@ -1,7 +1,7 @@
 """The `Replica` of a rank that has one shard of the model. The rest of the training knows this package only by it."""
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, cast
 
@@ -72,7 +72,7 @@ class ShardedReplica:
         self.gather, self.decide, self.together = siblings.gather, siblings.decide, siblings.together
         self.add_up, self.leave, self.common_error = siblings.add_up, siblings.leave, siblings.common_error
         self.monitor, self.trouble, self.advance = health.monitor, health.trouble, health.advance
-        self.reshard, self.aligned_buffers = layout.reshard, self._buffers.aligned
+        self.reshard, self.aligned_buffers, self.reported = layout.reshard, self._buffers.aligned, reported_of
 
     def begin_step(self, step: Step, share: Callable[[], float | None]) -> tuple[Step, bool]:
         """Weight the gradients of this step's backward passes by this rank's share of the replica's samples."""
@@ -88,10 +88,6 @@ class ShardedReplica:
         if self._state.complete_gradients():
             self._overlaps = False  # the hooks would send the partial sums
         return combined
-
-    def reported(self, totals: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Decode the means of the reports, which were sent as two sums each."""
-        return reported_of(totals)
 
     def conclude(self, step: Step, snapshot: StepSnapshot, is_finite: bool) -> tuple[bool, dict[str, Any] | None]:
         """End a step, usually with a single all-gather. Raises StateMismatchError if the ranks' data loaders differ."""

@@ -1,6 +1,5 @@
 """The consistency check: all participants train the same model, on the same samples, from the same weights."""
 
-import operator
 import zlib
 from collections import Counter
 from collections.abc import Sequence
@@ -9,6 +8,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from coxless._internal.identity import Identities
 from coxless.errors import StateMismatchError
 from coxless.training.divergence.comparison import compare, first_difference
 from coxless.training.group.agreement import halves, odd_ones
@@ -78,12 +78,8 @@ class Consistency:
         the two hashes of the model's and optimizer's structure, and of `digest`. `digest` is the checksum of the
         weights, or None (sent as 0) if they are not compared in this step.
         """
-        fingerprints, now, then = self._state.fingerprints(), self._state.parameters(), self.parameters
-        same = (
-            fingerprints == self._fingerprints
-            and len(now) == len(then)
-            and all(map(operator.is_, now, then, strict=False))
-        )
+        fingerprints, now = self._state.fingerprints(), self._state.parameters()
+        same = fingerprints == self._fingerprints and Identities(now) == Identities(self.parameters)
         return same, (*halves(fingerprints[0]), *halves(fingerprints[1]), *halves(digest or 0))
 
     def check_structure(self, iteration: IterationLike, rows: Sequence[Row]) -> None:

@@ -268,7 +268,7 @@ class Reducer:
             self._on_side = self._on_side or side_stream(self.buckets[-1].extra.device)
             with self._on_side():
                 if self._group.order_stream():
-                    norm = get_total_norm([bucket.flat_sums() for bucket in self.buckets])
+                    norm = get_total_norm([bucket.flat_sums for bucket in self.buckets])
                     tail = self._attachment.followed_by(norm.isfinite())
         drain()
         if self._group.may_be_stale:

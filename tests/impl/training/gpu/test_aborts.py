@@ -115,7 +115,7 @@ def test_a_wait_ends_after_the_timeout_and_the_crew_is_asked_meanwhile(store, mo
     monkeypatch.setattr(sentinel, "LOOK_AFTER", LIMIT)
     asked = []
     group = opened(store, backend := Scripted("", "hang"))
-    group._timeout, group._watch = 0.1, lambda: asked.append(1)
+    group.timeout, group._watch = 0.1, lambda: asked.append(1)
     with pytest.raises(CollectiveError, match=r"not completed within 0\.1 s"):
         group.all_reduce(torch.ones(3))
     assert asked

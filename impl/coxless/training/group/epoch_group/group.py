@@ -75,6 +75,10 @@ class EpochGroup:
         """
         self.index = index
         self.size = size
+        self.timeout: float = timeout.total_seconds()
+        """The longest time that a collective may take, in seconds."""
+        self.closed: bool = False
+        """Whether the group is closed, so that each collective raises `CollectiveError`."""
         self.waited = 0.0
         """The seconds spent so far in waiting for collectives."""
         self.progressed: Callable[[], object] = lambda: None
@@ -82,8 +86,7 @@ class EpochGroup:
         self._is_calm: IsCalm = never_calm
         self._backend = backend  # None when closed, or in a group of one
         self._watch, self._schedule, self._background = watch, WatchSchedule(size), background
-        self._timeout, self._device = timeout.total_seconds(), device
-        self._closed = False
+        self._device = device
         self._pending: deque[_Pending] = deque()
         self._sentinel: Sentinel | None = None
         self._token = zlib.crc32(name.encode())  # the number that the latest `confirm` has sent
@@ -91,7 +94,7 @@ class EpochGroup:
         self._unconfirmed = False
         self._used = torch.device("cpu")  # the device of the latest collective
         if backend is not None and type(backend) is not dist.ProcessGroupGloo:
-            self._sentinel = Sentinel(backend, self._timeout, lookout, device)
+            self._sentinel = Sentinel(backend, self.timeout, lookout, device)
         self._park = partial(_park, self._pending, background, self._sentinel)
         if backend is not None:
             background.start()  # no thread can be started any more when the process ends
@@ -109,19 +112,9 @@ class EpochGroup:
         return self._sentinel is None
 
     @property
-    def timeout(self) -> float:
-        """The longest time that a collective may take, in seconds."""
-        return self._timeout
-
-    @property
     def backend(self) -> Any:
         """The underlying torch backend, for a caller that runs collectives itself; None if closed or of size 1."""
         return self._backend
-
-    @property
-    def closed(self) -> bool:
-        """Whether the group is closed, so that each collective raises `CollectiveError`."""
-        return self._closed
 
     def all_reduce(self, tensor: torch.Tensor) -> None:
         """Replaces `tensor` by the sum over all participants, bit-identical on all of them."""
@@ -177,7 +170,7 @@ class EpochGroup:
                 f"all_gather needs flat tensors of one dtype, the output {self.size} times as long as the input: got "
                 f"{output.dtype} {tuple(output.shape)} and {input.dtype} {tuple(input.shape)}"
             )
-        if self.size == 1 and not self._closed:
+        if self.size == 1 and not self.closed:
             output.copy_(input)
         self._start_in_place(
             lambda backend, came: backend.allgather(
@@ -199,7 +192,7 @@ class EpochGroup:
         Raises:
             CollectiveError: The group is closed, or was aborted.
         """
-        if self._closed:
+        if self.closed:
             raise CollectiveError(Elsewhere("the process group of this epoch is closed"))
         if self._sentinel is None:
             return self.size == 1
@@ -284,7 +277,7 @@ class EpochGroup:
         Set `last` if the process may exit next. An idle group is then freed at once, since a background thread that is
         inside torch at the exit would crash the process.
         """
-        self._closed, self._tokens = True, {}
+        self.closed, self._tokens = True, {}
         abort = self._sentinel is None and not all(each.work.is_completed() for each in self._pending)
         self._park()
         owned, self._backend = [self._backend], None
@@ -328,7 +321,7 @@ class EpochGroup:
             self._start(lambda backend: launch(backend, copy), copy, partial(tensor.detach().copy_, copy))
 
     def _start(self, launch: Callable[[Any], Any], tensor: torch.Tensor, then: Callable[[], object] = _nothing) -> None:
-        if self._closed:
+        if self.closed:
             raise CollectiveError(Elsewhere("the process group of this epoch is closed"))
         if self.size == 1:
             return
@@ -380,7 +373,7 @@ class EpochGroup:
         # work at a timeout, so they are polled.
         sentinel, began = self._sentinel, time.monotonic()
         has_ended = work.is_completed if sentinel is None else partial(sentinel.has_ended, work)
-        deadline = began + self._timeout
+        deadline = began + self.timeout
         for seconds, early in self._schedule.pauses():
             if wait_in_gloo(work, seconds) if sentinel is None else poll_until(has_ended, seconds, began):
                 break
@@ -391,7 +384,7 @@ class EpochGroup:
             if sentinel is not None:
                 sentinel.looked()
                 trouble = trouble or sentinel.link_error()
-                trouble = trouble or (overdue(self._timeout) if time.monotonic() > deadline else None)
+                trouble = trouble or (overdue(self.timeout) if time.monotonic() > deadline else None)
             if trouble is not None and not has_ended():
                 return trouble
         try:
