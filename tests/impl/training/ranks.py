@@ -3,7 +3,7 @@
 import hashlib
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
@@ -173,6 +173,12 @@ def together(bodies: list[Callable[[], object]], timeout: float = 60) -> list[An
     return results
 
 
+def on_ranks(store: Any, body: Callable[[int, Crew], Any], size: int = 2) -> list[Any]:
+    """What `body(rank, crew)` returns or raises on each rank of a new job."""
+    harbour = Harbour(store, size)
+    return together([partial(lambda rank: body(rank, Crew(harbour, rank)), rank) for rank in range(size)])
+
+
 def with_groups(store: Any, size: int, body: Callable[[EpochGroup], object], **options: Any) -> list[Any]:
     def rank(index: int) -> object:
         settings: dict[str, Any] = {"watch": lambda: None, "background": Background(), "timeout": TIMEOUT} | options
@@ -209,6 +215,17 @@ def rows_at(position: int) -> torch.Tensor:
 
 def loss_of(model: nn.Module, rows: torch.Tensor) -> torch.Tensor:
     return nn.functional.mse_loss(model(X[rows]), Y[rows])
+
+
+def plainly_trained(
+    model: nn.Module, optimizer: torch.optim.Optimizer, batches: Iterable[torch.Tensor], loss: Any = loss_of
+) -> nn.Module:
+    """The model after one update for each batch of rows, without coxless."""
+    for rows in batches:
+        optimizer.zero_grad()
+        loss(model, rows).backward()
+        optimizer.step()
+    return model
 
 
 @dataclass

@@ -8,7 +8,18 @@ from torch import nn
 
 from coxless.training import DataParallel, StateMismatchError
 from tests.impl.training.loops.returning import assert_close, dies, job, loop
-from tests.impl.training.ranks import TIMEOUT, Crew, Harbour, X, Y, build, build_with_sgd, loss_of, rows_at
+from tests.impl.training.ranks import (
+    TIMEOUT,
+    Crew,
+    Harbour,
+    X,
+    Y,
+    build,
+    build_with_sgd,
+    loss_of,
+    plainly_trained,
+    rows_at,
+)
 
 pytestmark = pytest.mark.usefixtures("loopback")
 TOTAL = 5
@@ -24,12 +35,8 @@ def towers(model, rows):
 
 
 def plain(length):
-    model, optimizer = build_with_sgd(0)
-    for position in range(TOTAL):
-        rows = rows_at(position)[:length]
-        optimizer.zero_grad()
-        contrast(*towers(model, rows), rows, rows).backward()
-        optimizer.step()
+    batches = (rows_at(position)[:length] for position in range(TOTAL))
+    model = plainly_trained(*build_with_sgd(0), batches, lambda model, rows: contrast(*towers(model, rows), rows, rows))
     return model.state_dict()
 
 

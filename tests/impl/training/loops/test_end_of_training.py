@@ -18,7 +18,7 @@ from coxless.training import AttemptsFailedError, CollectiveError, DataParallel,
 from coxless.training.driver.participants import Participants
 from coxless_traces.testkit import RunCrew, kill_at
 from tests.impl.training.joining import COMES_AT, TOTAL, Trained, learn, same, train, with_a_joiner
-from tests.impl.training.ranks import OVERHEAD, Crew, Harbour, Killed, break_connection, build, together
+from tests.impl.training.ranks import OVERHEAD, Crew, Harbour, Killed, break_connection, build, on_ranks, together
 
 pytestmark = pytest.mark.usefixtures("loopback")
 
@@ -98,13 +98,12 @@ def test_a_misspelt_on_error_is_refused(store):
 
 def test_reduce_lr_on_plateau_goes_by_the_mean_of_what_the_ranks_give(store: Any) -> None:
     """It failed at the first step with a TypeError."""
-    harbour = Harbour(store, 2)
 
-    def rank(number: int) -> list[float]:
+    def rank(number: int, crew: Crew) -> list[float]:
         model, _ = build(number)
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
         plateau = ReduceLROnPlateau(optimizer, factor=0.5, patience=0)
-        trainer = DataParallel(Crew(harbour, number), model, optimizer, plateau)
+        trainer = DataParallel(crew, model, optimizer, plateau)
         rates = []
         for step in trainer.steps(6):
             learn(trainer, step, number)
@@ -113,24 +112,22 @@ def test_reduce_lr_on_plateau_goes_by_the_mean_of_what_the_ranks_give(store: Any
             rates.append(optimizer.param_groups[0]["lr"])
         return [*rates, optimizer.param_groups[0]["lr"]]
 
-    first, second = together([partial(rank, 0), partial(rank, 1)])
+    first, second = on_ranks(store, rank)
     # The means at positions 1, 3, 5 grow: the second and the third halve the rate.
     assert first == second == [1.0, 1.0, 1.0, 1.0, 0.5, 0.5, 0.25]
 
 
 def test_the_mean_of_the_metric_is_by_the_number_of_samples(store: Any) -> None:
-    harbour = Harbour(store, 3)
-
-    def rank(number: int) -> float:
+    def rank(number: int, crew: Crew) -> float:
         model, _ = build(number)
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
         plateau = ReduceLROnPlateau(optimizer)
-        for step in DataParallel(Crew(harbour, number), model, optimizer, plateau).steps(1):
+        for step in DataParallel(crew, model, optimizer, plateau).steps(1):
             model(torch.ones(1, 6)).sum().backward()
             step.weight, step.metric = [(1, 0.0), (3, 4.0), (9, None)][number]
         return float(plateau.best)
 
-    assert together([partial(rank, number) for number in range(3)]) == [3.0] * 3
+    assert on_ranks(store, rank, 3) == [3.0] * 3
 
 
 def test_two_trainers_on_one_crew_are_refused_when_the_second_is_made(store: Any) -> None:

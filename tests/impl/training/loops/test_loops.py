@@ -2,7 +2,6 @@
 
 import gc
 import weakref
-from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
 from typing import Any
@@ -23,25 +22,17 @@ from tests.impl.training.ranks import (
     break_connection,
     build_with_sgd,
     loss_of,
+    on_ranks,
+    plainly_trained,
     rows_at,
     same_as,
     seeding,
-    together,
     with_groups,
 )
 
 pytestmark = pytest.mark.usefixtures("loopback")
 
 TOTAL = 5
-
-
-def on_ranks(store: Any, body: Callable[[int, Crew], Any], size: int = 2) -> list[Any]:
-    harbour = Harbour(store, size)
-
-    def run(rank: int) -> Any:
-        return body(rank, Crew(harbour, rank))
-
-    return together([partial(run, rank) for rank in range(size)])
 
 
 @pytest.mark.parametrize(
@@ -96,11 +87,7 @@ def test_gradients_are_summed_in_the_type_that_was_asked_for(store: Any) -> None
 
 @pytest.mark.parametrize("sent", [torch.bfloat16, torch.float64])
 def test_a_crew_trains_with_gradients_that_are_sent_in_another_type(store: Any, sent: torch.dtype) -> None:
-    reference, optimizer = build_with_sgd(0)
-    for position in range(TOTAL):
-        optimizer.zero_grad()
-        loss_of(reference, rows_at(position)).backward()
-        optimizer.step()
+    reference = plainly_trained(*build_with_sgd(0), map(rows_at, range(TOTAL)))
 
     def rank(number: int, crew: Crew) -> nn.Module:
         model, optimizer = build_with_sgd(number)

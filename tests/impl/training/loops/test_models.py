@@ -9,11 +9,10 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from coxless.training import DataParallel, batch_at
+from coxless.training import DataParallel
 from tests.impl.training.ranks import (
     BATCH,
     OVERHEAD,
-    SAMPLES,
     TIMEOUT,
     Crew,
     Harbour,
@@ -22,6 +21,9 @@ from tests.impl.training.ranks import (
     break_connection,
     build_with_sgd,
     loss_of,
+    on_ranks,
+    plainly_trained,
+    rows_at,
     same_as,
     seeding,
     together,
@@ -191,7 +193,7 @@ def test_a_crew_trains_it_like_one_process_although_a_step_fails(store: Any, mak
     reference, optimizer = build()
     for position in range(TOTAL):
         optimizer.zero_grad()
-        loop(reference, batch_at(position, samples=SAMPLES, batch_size=BATCH), optimizer)
+        loop(reference, rows_at(position), optimizer)
         optimizer.step()
     harbour = Harbour(store, 2)
 
@@ -200,7 +202,7 @@ def test_a_crew_trains_it_like_one_process_although_a_step_fails(store: Any, mak
         trainer = DataParallel(Crew(harbour, number), model, optimizer, timeout=TIMEOUT, bucket_bytes=32)
         fails = [3] if number else []
         for step in trainer.steps(TOTAL):
-            loop(model, step.shard(batch_at(step.position, samples=SAMPLES, batch_size=BATCH)), optimizer)
+            loop(model, step.shard(rows_at(step.position)), optimizer)
             if step.position in fails:
                 fails.clear()
                 break_connection(trainer)
@@ -219,14 +221,9 @@ def test_a_crew_trains_it_like_one_process_although_a_step_fails(store: Any, mak
 @pytest.mark.parametrize("in_place", [True, False])
 def test_a_compiled_model_trains_like_the_model_itself(store: Any, in_place: bool) -> None:
     """aot_eager shows what torch.compile does to a backward pass, and needs no compiler of C++."""
-    reference, optimizer = build_with_sgd(1)
-    for position in range(TOTAL):
-        optimizer.zero_grad()
-        loss_of(reference, batch_at(position, samples=SAMPLES, batch_size=BATCH)).backward()
-        optimizer.step()
-    harbour = Harbour(store, 2)
+    reference = plainly_trained(*build_with_sgd(1), map(rows_at, range(TOTAL)))
 
-    def rank(number: int) -> nn.Module:
+    def rank(number: int, crew: Crew) -> nn.Module:
         model, _ = build_with_sgd(1)
         with seeding:  # one thread at a time may compile
             if in_place:
@@ -235,10 +232,10 @@ def test_a_compiled_model_trains_like_the_model_itself(store: Any, in_place: boo
                 model = torch.compile(model, backend="aot_eager")
             loss_of(model, torch.arange(BATCH // 2)).backward()
         trainer = DataParallel(
-            Crew(harbour, number), model, torch.optim.SGD(model.parameters(), lr=0.5), timeout=TIMEOUT, bucket_bytes=32
+            crew, model, torch.optim.SGD(model.parameters(), lr=0.5), timeout=TIMEOUT, bucket_bytes=32
         )
         for step in trainer.steps(TOTAL):
-            loss_of(model, step.shard(batch_at(step.position, samples=SAMPLES, batch_size=BATCH))).backward()
+            loss_of(model, step.shard(rows_at(step.position))).backward()
         return model
 
-    same_as(reference, together([partial(rank, 0), partial(rank, 1)]))
+    same_as(reference, on_ranks(store, rank))

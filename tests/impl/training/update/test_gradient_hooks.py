@@ -10,7 +10,7 @@ from torch import nn
 
 from coxless.training import DataParallel, batch_at, shard
 from coxless.training.group.bucket import Bucket
-from tests.impl.training.ranks import BATCH, SAMPLES, TIMEOUT, Crew, Harbour, X, same_as, together
+from tests.impl.training.ranks import BATCH, SAMPLES, TIMEOUT, Crew, Harbour, X, on_ranks, same_as
 
 pytestmark = pytest.mark.usefixtures("loopback")
 
@@ -39,22 +39,20 @@ def trained(store, body, *, plain=None, per_bucket=2):
 
     body: gets the model, the samples, the position and the rank. plain: the same for plain torch, if it differs.
     """
-    harbour, early = Harbour(store, 2), []
+    early = []
 
-    def rank(number):
+    def rank(number, crew):
         model, optimizer = experts()
         events = []
         options = {"timeout": TIMEOUT, "bucket_bytes": per_bucket * BYTES}
-        trainer = DataParallel(
-            Crew(harbour, number), model, optimizer, observer=lambda name, *_: events.append(name), **options
-        )
+        trainer = DataParallel(crew, model, optimizer, observer=lambda name, *_: events.append(name), **options)
         for step in trainer.steps(TOTAL):
             events.clear()
             body(model, step.shard(batch_of(step.position)), step.position, number)
             early.extend([events.count("bucket")] if number == 0 else [])
         return model
 
-    models = together([partial(rank, 0), partial(rank, 1)])
+    models = on_ranks(store, rank)
     assert not [each for each in models if isinstance(each, BaseException)]
     reference, optimizer = experts()
     for position in range(TOTAL):

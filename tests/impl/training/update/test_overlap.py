@@ -18,6 +18,7 @@ from tests.impl.training.ranks import (
     Harbour,
     build_with_sgd,
     loss_of,
+    plainly_trained,
     rows_at,
     same_as,
     together,
@@ -31,12 +32,7 @@ Body = Callable[[nn.Module, Step, torch.Tensor], None]
 
 def by_itself(lengths: Callable[[int], int] = lambda position: BATCH) -> nn.Module:
     """One process that makes the same updates, from rank 0's first state. lengths: of the batch at each position."""
-    model, optimizer = build_with_sgd(0)
-    for position in range(TOTAL):
-        optimizer.zero_grad()
-        loss_of(model, rows_at(position)[: lengths(position)]).backward()
-        optimizer.step()
-    return model
+    return plainly_trained(*build_with_sgd(0), (rows_at(position)[: lengths(position)] for position in range(TOTAL)))
 
 
 def backward(model: nn.Module, step: Step, rows: torch.Tensor) -> None:

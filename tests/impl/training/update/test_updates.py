@@ -19,6 +19,7 @@ from tests.impl.training.ranks import (
     build_with_sgd,
     digest,
     loss_of,
+    plainly_trained,
     same_as,
     together,
 )
@@ -42,12 +43,7 @@ def build():
 
 
 def plain(*skipped):
-    model, optimizer = build()
-    for position in sorted({*range(TOTAL)} - {*skipped}):
-        optimizer.zero_grad()
-        loss_of(model, rows_at(position)).backward()
-        optimizer.step()
-    return model
+    return plainly_trained(*build(), (rows_at(position) for position in range(TOTAL) if position not in skipped))
 
 
 class Job:
