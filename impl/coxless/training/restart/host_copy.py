@@ -10,6 +10,7 @@ from torch import Tensor
 
 from coxless._internal.page_lock import can_lock_for
 from coxless._internal.trees.packing import pack, unpack
+from coxless._internal.trees.pieces import identity
 from coxless.training.restart.staging import Overlap, Staging, size_for
 
 _OFTEN_WRITTEN = ("buffers", "registered", "values")
@@ -48,7 +49,7 @@ class Memory:
         used only after its `wait` and `check`.
         """
         shape, tensors = pack(state)
-        keys = list(map(_identity, tensors))
+        keys = list(map(identity, tensors))
         sources = dict(zip(keys, tensors, strict=True))
         staged, overlap = _staged(sources), None
         with torch.inference_mode(False):
@@ -82,10 +83,4 @@ def _staged(sources: Mapping[object, Tensor]) -> dict[object, Tensor]:
 
 
 def _distinct(tensors: Iterable[Tensor]) -> dict[object, Tensor]:
-    return {_identity(each): each for each in tensors}
-
-
-def _identity(tensor: Tensor) -> object:
-    if not tensor.numel():  # all empty tensors have the same address
-        return id(tensor)
-    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+    return {identity(each): each for each in tensors}

@@ -3,6 +3,7 @@
 import threading
 
 import torch
+from torch.testing._internal.two_tensor import TwoTensor
 
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.host_copy import Memory
@@ -44,3 +45,14 @@ def test_a_checkpoint_takes_the_memory_of_the_last_one_only_once_that_is_written
     assert written[1] is not written[2] is written[3]
     saved = [torch.load(path)["model"]["weight"].tolist() for path in sorted(tmp_path.glob("position-*.pt"))]
     assert saved == [[1] * 4, [2] * 4, [3] * 4]
+
+
+def test_a_conjugate_view_is_not_taken_for_tied_to_its_tensor():
+    phases = torch.tensor([1 + 2j, 3 - 1j])
+    copies, _ = Memory().copy([phases, phases.conj()])
+    assert [each.tolist() for each in copies] == [[1 + 2j, 3 - 1j], [1 - 2j, 3 + 1j]]
+
+
+def test_wrapper_subclasses_of_one_shape_are_not_taken_for_tied_although_they_have_no_address():
+    copies, _ = Memory().copy([TwoTensor(each, each.clone()) for each in (torch.ones(2), torch.zeros(2))])
+    assert [each.tolist() for each in copies] == [[1, 1], [0, 0]]
