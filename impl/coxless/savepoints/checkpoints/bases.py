@@ -18,7 +18,7 @@ import re
 from collections import deque
 from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
@@ -161,7 +161,7 @@ class StoredBases:
         """The bytes of a base's file, with their offsets. The checksum is compared after the last."""
         path = self.root / data_of(key)
         expect(expected.size)
-        content = _read(path) if isinstance(path, Path) else path.pieces(0, expected.size)
+        content = stored_slots.read_range(path, 0, expected.size)
         yield from stored_slots.verified(content, expected, path, data_of(key))
         self._trust(key)
 
@@ -211,8 +211,3 @@ class SlotWithBase(StoredSlot):
     def _raw(self) -> dict[int, int]:
         assert self.base is not None
         return {each.offset: each.raw for each in self._bases.contents(self.base.key).tensors}
-
-
-def _read(path: Path) -> Iterator[bytes]:
-    with path.open("rb", buffering=0) as file:
-        yield from iter(partial(file.read, files.PIECE_BYTES), b"")

@@ -117,7 +117,9 @@ class Folder:
             except CheckpointError:
                 known = None
             if known is None:
-                self._acquire(progress)
+                self._check_mount()
+                requirements.prepare(self.path)
+                self.acquire(progress)
             damaged, names = set(known or ()), files.names_in(self.path)
             self.released = legacy.has_elastic(self.path)
             if not any(map(STEP.fullmatch, names)) and not self.released:
@@ -141,11 +143,6 @@ class Folder:
         except OSError as error:
             raise requirements.refusal(self.path, error) from error
         return newest
-
-    def _acquire(self, progress: Callable[[], None]) -> None:
-        self._check_mount()
-        requirements.prepare(self.path)
-        self.acquire(progress)
 
     def _check_mount(self) -> None:
         if warning := mounts.check(self.path, allow_delayed_writes=self.allow_delayed_writes):

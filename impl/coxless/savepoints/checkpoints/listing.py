@@ -12,7 +12,7 @@ import xxhash
 from coxless.errors import CheckpointError
 from coxless.savepoints.checkpoints import rollbacks
 from coxless.savepoints.checkpoints.bases import FROZEN, StoredBases
-from coxless.savepoints.checkpoints.catalogue import Found, Step, cover, key_of
+from coxless.savepoints.checkpoints.catalogue import Found, Step, cover, key_of, step_of
 from coxless.savepoints.entropy import Entropy
 from coxless.storage import files
 from coxless.storage.files import Place
@@ -69,10 +69,10 @@ def stored_entropy(folder: Place) -> Entropy:
 
 
 def _steps(folder: Place) -> Iterator[Step]:
-    names, damaged = sorted(filter(STEP.fullmatch, files.names_in(folder)), key=lambda name: (len(name), name)), set()
+    names, damaged = sorted(filter(STEP.fullmatch, files.names_in(folder)), key=step_of, reverse=True), set()
     with suppress(FileNotFoundError):
         damaged = set(read_owner(folder).damaged)
-    return (Step(folder, name, damaged) for name in reversed(names))
+    return (Step(folder, name, damaged) for name in names)
 
 
 def _damage_of_base(bases: StoredBases, key: str) -> str | None:

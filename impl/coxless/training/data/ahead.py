@@ -19,11 +19,11 @@ Numbers = Callable[[Part], list[int]]
 class Ahead:
     """Loads a rank's part of a batch, and prefetches its parts of the following steps.
 
-    The workers start with `start`, or else with the first part. They live as long as this object.
+    Its workers live as long as this object.
     """
 
     def __init__(self, dataset: Any, numbers: Numbers, *, seed: int, **options: Any) -> None:
-        """Create the DataLoader, without starting its workers.
+        """Create the DataLoader, and start its workers, each with a copy of the dataset as it is now.
 
         Args:
             dataset: A map-style dataset.
@@ -41,12 +41,6 @@ class Ahead:
         self._tasks = _Tasks(numbers)
         self._expected: Part | None = None
         """The part that the workers deliver next."""
-        self.length = 0
-        """The number of samples in an IterableDataset, once it has been read to its end; otherwise 0."""
-        self.stream_checksum = 0
-        """The checksum of the last global batch from an IterableDataset."""
-        self.batch_digest = 0
-        """The `Loaded.batch_digest` of the last part."""
         options.pop("persistent_workers", None)  # the DataLoader sees one endless epoch
         self._begin: Callable[[int], None] | None = options.pop("worker_init_fn", None)
         # A clone, or the loader would draw from the default generator, and so change the model's initial weights.
@@ -54,14 +48,11 @@ class Ahead:
         self._loader: DataLoader[Any] = DataLoader(
             self._loading, batch_size=None, sampler=self._tasks, collate_fn=_as_it_is, **options
         )
-        self._results: Iterator[Loaded] | None = None
+        # Not at the first step, where the other ranks would wait for the workers to start.
+        self._results: Iterator[Loaded] | None = self._start()
 
-    def start(self) -> None:
-        """Starts the DataLoader's workers, each with a copy of the dataset as it is now."""
-        self._results = self._start()
-
-    def load(self, part: Part) -> Any:
-        """Returns the collated samples of `part`, one rank's share of a global batch.
+    def load(self, part: Part) -> Loaded:
+        """Loads and collates the samples of `part`, one rank's share of a global batch.
 
         Prefetched batches are dropped unless `part` follows the previous one: the next global step, split the same way.
 
@@ -90,9 +81,7 @@ class Ahead:
                 # end.
                 raise error.with_traceback(None) from None
         self._expected = part.following()
-        self.length, self.stream_checksum = loaded.length, loaded.stream_checksum
-        self.batch_digest = loaded.batch_digest
-        return loaded.batch
+        return loaded
 
     def _start(self) -> Iterator[Loaded]:
         if not self._loader.num_workers and not self._loader.pin_memory:  # the DataLoader would only take time

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sized
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 from torch.utils.data import Dataset, IterableDataset
 
@@ -12,34 +12,7 @@ from coxless.training.data.loading import Part
 from coxless.training.data.repeatable import Repeatable
 from coxless.training.data.sharding import numbers_in, places_of
 from coxless.training.data.streams import NumberedStream
-
-
-class StepLike(Protocol):
-    """The part of a `Step` that `Batches` uses."""
-
-    @property
-    def position(self) -> int:
-        """The global step: the number of updates committed so far."""
-
-    @property
-    def index(self) -> int:
-        """This rank's index among the ranks of this step."""
-
-    @property
-    def size(self) -> int:
-        """The number of ranks that share this step's global batch."""
-
-    def weigh(self, own: int, whole: int) -> None:
-        """Sets this rank's weight in the gradient average to `own`, its number of samples.
-
-        `whole` is the number of samples in the global batch.
-        """
-
-    def loads(self, samples: str, length: int) -> None:
-        """Declares the dataset of this step's batch, so that the ranks can check that they all use the same.
-
-        `samples` describes the dataset. `length` is the number of samples in an IterableDataset; 0 if unknown.
-        """
+from coxless.training.step import Step
 
 
 class Batches:
@@ -113,8 +86,8 @@ class Batches:
                 "with __len__ and __getitem__, or an IterableDataset"
             )
         self._ahead = Ahead(dataset, partial(_numbers_of, numbers, batch_size), seed=seed, **options)
-        self._ahead.start()  # not at the first step, where the other ranks would wait for the workers to start
         self._last: tuple[Part, Repeatable] | None = None
+        self._stream_length = self._stream_checksum = 0  # as `Loaded` has given them last
 
     def steps(self, epochs: float) -> int:
         """Returns the number of updates needed for `epochs` passes over the dataset, rounded up.
@@ -135,7 +108,7 @@ class Batches:
             raise TypeError("nobody knows how long an IterableDataset is: give steps() a number of updates")
         return self._samples
 
-    def __call__(self, step: StepLike) -> Any:
+    def __call__(self, step: Step) -> Any:
         """Returns this rank's collated part of the step's global batch, and sets `step.weight` to its sample count.
 
         Returns None if this rank has no samples, which happens when there are more ranks than samples in a batch.
@@ -145,7 +118,7 @@ class Batches:
                 loads the same part again, if need be with new workers.
         """
         if not self._compares:
-            step.loads(self._source, self._ahead.length)
+            step.loads(self._source, self._stream_length)
         part = Part(step.position, step.index, step.size)
         own = len(places_of(self._batch_size, part.participant, part.size))
         step.weigh(own, self._batch_size)
@@ -153,7 +126,7 @@ class Batches:
             return None
         batch = self._load(part)
         if self._compares:
-            step.loads(f"{self._source}, checksum {self._ahead.stream_checksum:x}", self._ahead.length)
+            step.loads(f"{self._source}, checksum {self._stream_checksum:x}", self._stream_length)
         return batch
 
     def _load(self, part: Part) -> Any:
@@ -162,9 +135,10 @@ class Batches:
             if batch is not None:
                 return batch
         self._last = None  # free the last batch before the next one is loaded
-        batch = self._ahead.load(part)
-        self._last = part, Repeatable(batch, self._ahead.batch_digest)
-        return batch
+        loaded = self._ahead.load(part)
+        self._stream_length, self._stream_checksum = loaded.length, loaded.stream_checksum
+        self._last = part, Repeatable(loaded.batch, loaded.batch_digest)
+        return loaded.batch
 
 
 def _numbers_of(numbers: Callable[[range], list[int]], batch_size: int, part: Part) -> list[int]:

@@ -1,13 +1,12 @@
 """Seeds the global random generators of torch, Python and numpy, so that a repeated step draws the same numbers."""
 
 import random
-import sys
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
-from typing import Any
 
+import numpy as np
 import torch
 
 from coxless.training.data.sharding import seed_of
@@ -23,13 +22,12 @@ class Generators:
     def __init__(self, device: torch.device) -> None:
         """Record the script's seeds: that of torch, and hashes of the present RNG states of Python and numpy.
 
-        Later seeding covers torch on the CPU and on `device`, Python, and numpy if it is imported by now.
+        Later seeding covers torch on the CPU and on `device`, Python and numpy.
         """
         self._device = None if device.type == "cpu" else torch.get_device_module(device)
-        self._numpy = sys.modules.get("numpy")
         # Python and numpy do not expose their seeds, so their states are hashed.
-        numpy = self._numpy and zlib.crc32(repr(self._numpy.random.get_bit_generator().state).encode())
-        self._seeds = torch.initial_seed(), hash(random.getstate()[1]), numpy or 0
+        of_numpy = zlib.crc32(repr(np.random.get_bit_generator().state).encode())
+        self._seeds = torch.initial_seed(), hash(random.getstate()[1]), of_numpy
 
     def seed(self, *place: int | str) -> None:
         """Seed the global generators of torch, Python and numpy from the script's own seeds and `place`.
@@ -52,11 +50,9 @@ class Generators:
         of_torch, of_python, of_numpy = seeds
         torch.default_generator.manual_seed(of_torch ^ salt)
         if self._device is not None:
-            # `manual_seed` is for the current device, which need not be the model's.
-            (getattr(self._device, "manual_seed_all", None) or self._device.manual_seed)(of_torch ^ salt)
+            self._device.manual_seed_all(of_torch ^ salt)  # the current device need not be the model's
         random.seed(of_python ^ salt)
-        if self._numpy:
-            self._numpy.random.seed((of_numpy ^ salt) % 2**32)
+        np.random.seed((of_numpy ^ salt) % 2**32)
 
 
 def seed_generators(seed: int) -> None:
@@ -66,10 +62,9 @@ def seed_generators(seed: int) -> None:
     """
     torch.default_generator.manual_seed(seed)
     random.seed(seed)
-    if numpy := sys.modules.get("numpy"):
-        # Swap in another bit generator, which is nearly free. Saving and restoring numpy's state takes 90 microseconds.
-        numpy.random.set_bit_generator(_for_samples())
-        numpy.random.seed(seed % 2**32)
+    # Swap in another bit generator, which is nearly free. Saving and restoring numpy's state takes 90 microseconds.
+    np.random.set_bit_generator(_for_samples())
+    np.random.seed(seed % 2**32)
 
 
 @contextmanager
@@ -80,19 +75,17 @@ def generators_kept() -> Iterator[None]:
     generator back, so the block must call `seed_generators` before it draws. If numpy has cached the second of a pair
     of normal numbers, that number is lost.
     """
-    numpy = sys.modules.get("numpy")
     state, numbers = torch.default_generator.get_state(), random.getstate()
-    own = numpy and numpy.random.get_bit_generator()
+    own = np.random.get_bit_generator()
     try:
         yield
     finally:
         torch.default_generator.set_state(state)
         random.setstate(numbers)
-        if numpy:
-            numpy.random.set_bit_generator(own)
+        np.random.set_bit_generator(own)
 
 
 @cache
-def _for_samples() -> Any:
+def _for_samples() -> np.random.MT19937:
     """Returns the bit generator that `seed_generators` swaps into numpy, so that the script's own keeps its state."""
-    return sys.modules["numpy"].random.MT19937()
+    return np.random.MT19937()

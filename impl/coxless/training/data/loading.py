@@ -101,13 +101,10 @@ class Loading(Dataset[Any]):  # type: ignore[misc]  # torch's types are not foll
         if isinstance(self.dataset, NumberedStream):
             checksum = self.dataset.batch(task.part.position)[1]
             length = self.dataset.length
-        batch = self._load(task)
-        return Loaded(task.series, batch, length=length, stream_checksum=checksum, batch_digest=batch_digest(batch))
-
-    def _load(self, task: Task) -> Any:
         seed_generators(seed_of(self._seed, "load", task.part.position, task.part.participant))
         several = getattr(self.dataset, "__getitems__", None)  # torch's protocol for batched reads
-        return self._collate(several(task.numbers) if several else self._samples(task))
+        batch = self._collate(several(task.numbers) if several else self._samples(task))
+        return Loaded(task.series, batch, length=length, stream_checksum=checksum, batch_digest=batch_digest(batch))
 
     def _samples(self, task: Task) -> list[Any]:
         dataset, current, series, samples = self.dataset, self._series, task.series, []

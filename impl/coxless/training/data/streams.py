@@ -1,7 +1,7 @@
 """Makes an IterableDataset indexable, so that it can be sharded by the global step."""
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any
 
@@ -53,7 +53,7 @@ class NumberedStream:
 
     def _begin(self, position: int) -> None:
         self._kept.clear()
-        self._next, self._samples = position, samples_from(self.stream, position * self._batch_size, self._ended)
+        self._next, self._samples = position, self._samples_from(position * self._batch_size)
 
     def _draws(self) -> bool:
         """Read and cache the next global batch, and return whether the stream drew from the global RNGs for it."""
@@ -70,35 +70,25 @@ class NumberedStream:
         self._kept.append((batch, checksum(batch)[0]))
         self._next, self._samples = self._next + 1, samples
 
-    def _ended(self, count: int) -> None:
-        self.length = self.length or count
+    def _samples_from(self, start: int) -> Iterator[Any]:
+        """Yields the stream's samples from index `start` on, and repeats it when it ends. Raises ValueError if empty.
 
-
-def samples_from(stream: Any, start: int, ended: Callable[[int], None]) -> Iterator[Any]:
-    """Yields a stream's samples from index `start` on, and repeats the stream when it ends.
-
-    A `start` above 0 needs a method `skip`, as the streams of Hugging Face have.
-
-    Args:
-        stream: An iterable that can be read several times.
-        start: How many samples to skip. It may exceed the stream's length, and then reaches into a later pass.
-        ended: Called with the number of samples after each pass that was read as a whole.
-
-    Raises:
-        ValueError: The stream has no samples.
-    """
-    if start:
-        rest = iter(stream.skip(start))
-        for first in islice(rest, 1):  # empty if the stream ends before `start`
-            yield first
-            yield from rest
-            start = 0
-    while True:
-        count = 0
-        for count, sample in enumerate(stream, 1):
-            if count > start:
-                yield sample
-        if not count:
-            raise ValueError(f"the {type(stream).__name__} has no samples")
-        ended(count)
-        start = max(0, start - count)
+        A `start` above 0 needs a method `skip`, as the streams of Hugging Face have. It may exceed the stream's length,
+        and then reaches into a later pass.
+        """
+        stream: Any = self.stream
+        if start:
+            rest = iter(stream.skip(start))
+            for first in islice(rest, 1):  # empty if the stream ends before `start`
+                yield first
+                yield from rest
+                start = 0
+        while True:
+            count = 0
+            for count, sample in enumerate(stream, 1):
+                if count > start:
+                    yield sample
+            if not count:
+                raise ValueError(f"the {type(stream).__name__} has no samples")
+            self.length = self.length or count
+            start = max(0, start - count)

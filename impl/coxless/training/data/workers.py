@@ -66,10 +66,8 @@ def drop_connections() -> None:
     mine, other = socket.socketpair()
     other.close()
     with mine:
-        for name in os.listdir("/dev/fd"):
-            number = int(name)
-            if _is_ip_socket(number):
-                os.dup2(mine.fileno(), number, inheritable=False)
+        for number in filter(_is_ip_socket, map(int, os.listdir("/dev/fd"))):
+            os.dup2(mine.fileno(), number, inheritable=False)
 
 
 def _is_ip_socket(number: int) -> bool:

@@ -17,8 +17,8 @@ import math
 import os
 import re
 import time
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from errno import EINVAL, ENOENT, ENOSYS, ENOTSUP, EOPNOTSUPP, EPERM, ESTALE, EXDEV
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -168,7 +168,7 @@ class Checkpoints:
             runs = self._runs()
             self._remove_debris(math.inf)  # partial files may fill the space that the first write needs
         if runs[-1:] != [run]:
-            self._put("\n".join([*runs, run][-_MOST_RUNS:]), self.folder / _RUNS)
+            self._put(_RUNS, "\n".join([*runs, run][-_MOST_RUNS:]))
         self._replaces = []
 
     def _check_once(self) -> None:
@@ -201,38 +201,27 @@ class Checkpoints:
         doing("trying it with a small file", SLOW)
         requirements.prepare(self.folder)
         if isinstance(self.folder, Path):  # savepoints need no rename
-            self._put("trial", trial := self._partial("trial"))
-            with suppress(OSError):
-                trial.unlink()
+            self._try_rename(self.folder)
 
-    def _put(self, text: str, path: Path | Url) -> None:
-        if isinstance(path, Url):
-            doing(f"writing {path.name}", SLOW)
-            path.write_bytes(text.encode("ascii"))
-            return
-        partial = self._partial(path.name)
-        try:
+    def _try_rename(self, folder: Path) -> None:
+        with _partial(folder, "trial") as trial, _partial(folder, "trial") as renamed:
             doing("making a file")
-            disks.make_folder(path.parent)
-            with partial.open("x", encoding="ascii") as file:
-                file.write(text)
-                file.flush()
-                os.fsync(file.fileno())
-            disks.confirm_size(partial, len(text))
+            trial.write_bytes(b"trial")
             doing("renaming a file")
             try:
-                partial.replace(path)
+                trial.replace(renamed)
             except OSError as error:
                 if error.errno not in _NO_RENAME:
                     raise
                 raise CheckpointError(
-                    f"no checkpoint can be saved in {printable(str(self.folder))}: files cannot be renamed there "
+                    f"no checkpoint can be saved in {printable(str(folder))}: files cannot be renamed there "
                     f"({error.strerror}), as in most buckets under Mountpoint for S3. Give the bucket's URL instead, "
                     "such as s3://bucket/folder"
                 ) from error
-        finally:
-            with suppress(OSError):
-                partial.unlink()
+
+    def _put(self, name: str, text: str) -> None:
+        doing(f"writing {name}", SLOW if isinstance(self.folder, Url) else None)
+        files.put(self.folder, name, text.encode("ascii"))
 
     def write(self, state: Mapping[str, Any], trains: Words) -> None:
         """Write a checkpoint, and delete the older ones beyond `keep`.
@@ -261,23 +250,31 @@ class Checkpoints:
         content["digest"] = digest_of(content)
         if isinstance(self.folder, Url):
             self._upload(self.folder / _name(position), content, own)
-            return
-        partial = self._partial(_name(position))
+        else:
+            self._write_file(self.folder / _name(position), content, own)
+        try:
+            self._clean_up(position, own)
+        except (OSError, CheckpointError) as error:
+            logger.warning("an earlier checkpoint cannot be deleted: %s", error)
+
+    def _write_file(self, path: Path, content: dict[str, Any], own: NonFinite) -> None:
+        position = int(content["position"])
         try:
             doing("making a file")
-            self.folder.mkdir(parents=True, exist_ok=True)
-            with partial.open("xb") as file:
-                doing(f"writing {_name(position)}", SLOW)
-                serialization.save(content, InPieces(file, _name(position)))
-                size = file.tell()
-                doing(f"flushing {_name(position)}", SLOW)
-                file.flush()
-                flush(file.fileno(), size)
-                self._counted[position] = os.fstat(file.fileno()).st_mtime_ns, own
-            disks.confirm_size(partial, size)
-            self._fence()
-            doing(f"renaming {_name(position)}", SLOW, size=size)  # over an object store it is a copy
-            disks.confirm_size(partial.replace(self.folder / _name(position)), size)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with _partial(path.parent, path.name) as partial:
+                with partial.open("xb") as file:
+                    doing(f"writing {path.name}", SLOW)
+                    serialization.save(content, InPieces(file, path.name))
+                    size = file.tell()
+                    doing(f"flushing {path.name}", SLOW)
+                    file.flush()
+                    flush(file.fileno(), size)
+                    self._counted[position] = os.fstat(file.fileno()).st_mtime_ns, own
+                disks.confirm_size(partial, size)
+                self._fence()
+                doing(f"renaming {path.name}", SLOW, size=size)  # over an object store it is a copy
+                disks.confirm_size(partial.replace(path), size)
         except CheckpointError:
             raise
         except (OSError, RuntimeError) as error:  # torch raises the latter for a file that cannot be written
@@ -286,14 +283,8 @@ class Checkpoints:
                 if isinstance(cause, OSError):
                     raise cause from None
                 raise OSError(str(error).partition("\n")[0]) from error
-        finally:
-            with suppress(OSError):
-                partial.unlink()
-        _flush_folder(self.folder)
-        try:
-            self._clean_up(position, own)
-        except (OSError, CheckpointError) as error:
-            logger.warning("an earlier checkpoint cannot be deleted: %s", error)
+        doing("flushing it", SLOW)
+        disks.sync_folder(path.parent)
 
     def _is_overtaken(self, position: int, own: NonFinite) -> bool:
         """Whether the folder has a checkpoint of step `position` or later with no more NaN and infinity than `own`.
@@ -319,11 +310,7 @@ class Checkpoints:
                 with suppress(OSError, CheckpointError):  # else it stays without a manifest, and is not counted
                     self._delete_if_short(position, size)
             raise
-        self._put(json.dumps({"format": FORMAT, "non_finite": own}), self.folder / _manifest(position))
-        try:
-            self._clean_up(position, own)
-        except (OSError, CheckpointError) as error:
-            logger.warning("an earlier checkpoint cannot be deleted: %s", error)
+        self._put(_manifest(position), json.dumps({"format": FORMAT, "non_finite": own}))
 
     def _delete_if_short(self, position: int, size: int) -> None:
         """After a failed upload, delete the checkpoint of step `position` if it is not `size` bytes and is unreadable.
@@ -480,10 +467,6 @@ class Checkpoints:
         kinds = [_NAME] if isinstance(self.folder, Path) else [_NAME, _MANIFEST]
         return sorted({int(found[1]) for kind in kinds for found in map(kind.fullmatch, names) if found}, reverse=True)
 
-    def _partial(self, name: str) -> Path:
-        assert isinstance(self.folder, Path)
-        return self.folder / _partial_name(name)
-
     def _runs(self) -> list[str]:
         doing(f"reading {_RUNS}", SLOW if isinstance(self.folder, Url) else None)
         try:
@@ -569,8 +552,15 @@ def _manifest(position: int) -> str:
     return f"position-{position:09d}.json"
 
 
-def _partial_name(name: str) -> str:
-    return f"{_PARTIAL}{os.urandom(4).hex()}-{name}"
+@contextmanager
+def _partial(folder: Path, name: str) -> Iterator[Path]:
+    """Give a temporary path for the file `name`. What is still there after the block is deleted."""
+    path = folder / f"{_PARTIAL}{os.urandom(4).hex()}-{name}"
+    try:
+        yield path
+    finally:
+        with suppress(OSError):
+            path.unlink()
 
 
 def non_finite(state: Mapping[str, Any]) -> NonFinite:
@@ -632,9 +622,3 @@ def _read(path: Path | Url) -> dict[str, Any]:
     if digest_of({name: value for name, value in saved.items() if name != "digest"}) != saved["digest"]:
         raise ValueError("its contents do not match its digest")
     return saved
-
-
-def _flush_folder(path: Path) -> None:
-    """Calls fsync on a folder, so that a rename in it is durable, if the file system supports that."""
-    doing("flushing it", SLOW)
-    disks.sync_folder(path)

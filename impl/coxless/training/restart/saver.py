@@ -124,8 +124,8 @@ class Saver:
         """The global step of the newest complete checkpoint, from which a restart would resume."""
         self._given_up = False
         """Whether the disk takes so long that the training does not wait for it, until a checkpoint is complete."""
-        self._first = False
-        """Whether this rank was the writer of checkpoints in the previous step."""
+        self.was_first = False
+        """Whether this rank was the writer of checkpoints at the start of its latest step, as told to `due`."""
         self._seen = 0
         """The global step at the previous call of `due`."""
         self._due = False
@@ -176,7 +176,7 @@ class Saver:
                 logger.error("no checkpoints can be written, and the training goes on: %s", self._failure)
         else:
             self.is_open = True
-            if not self._first:  # this rank makes no write that could clear the failure
+            if not self.was_first:  # this rank makes no write that could clear the failure
                 self._failure = ""
 
     def _in_passing(self, work: Callable[[], object]) -> None:
@@ -204,7 +204,7 @@ class Saver:
         `first` says whether this rank is the writer now, and `position` is the global step. Nothing has to be written
         at step 0, or at the step that this rank has last loaded or begun to save.
         """
-        return first and not self._first and position not in (0, self._saved)
+        return first and not self.was_first and position not in (0, self._saved)
 
     def due(self, position: int, *, first: bool) -> bool:
         """Whether this rank has to copy the state for a checkpoint. Call it once at the start of each step.
@@ -216,7 +216,7 @@ class Saver:
             position: The global step.
             first: Whether this rank is the one that writes checkpoints.
         """
-        was_first, self._first = self._first, first
+        was_first, self.was_first = self.was_first, first
         self._drop_last_before(position)
         if not first:
             self._spare = None
@@ -265,7 +265,7 @@ class Saver:
 
     def prepare(self, state: Callable[[], Mapping[str, Any]]) -> None:
         """Begin to page-lock memory for the next copy of `state()`, if this rank is the writer and has none for it."""
-        if self._spare is not None or not self._first or self._copy or self._unchecked or self.last:
+        if self._spare is not None or not self.was_first or self._copy or self._unchecked or self.last:
             return
         if not self._watchers and all(each.ended for each in self._writes) and self._spare is None:
             self._spare = Memory()
@@ -352,7 +352,7 @@ class Saver:
         Args:
             reached: The global step after the update that is about to be committed.
         """
-        if self._given_up or not self._first or reached - self._whole <= self._every:
+        if self._given_up or not self.was_first or reached - self._whole <= self._every:
             return
         self.write()  # a copy may still wait for the ranks to compare their weights, which takes another update
         if (writing := self._writing) is None:
@@ -381,11 +381,6 @@ class Saver:
     def unsaved_position(self) -> int | None:
         """The global step given to `write_last`, until its checkpoint is written or training passes it; else None."""
         return None if self._wanted == self._written else self._wanted
-
-    @property
-    def was_first(self) -> bool:
-        """Whether this rank was the one that writes checkpoints at the start of its latest step, as told to `due`."""
-        return self._first
 
     def has_written(self, position: int) -> bool:
         """Whether this rank has completely written, or loaded, a checkpoint of step `position` or later."""

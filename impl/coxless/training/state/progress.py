@@ -27,10 +27,6 @@ class Parties(NamedTuple):
     ranks: Sequence[int] | None = None
     """The global rank for each group index; None if not known."""
 
-    def logs(self, index: int) -> bool:
-        """Whether the rank with this group index logs the transfer: the first sender and the first receiver do."""
-        return bool(self.receivers) and index in (self.sources[0], self.receivers[0])
-
     def named(self, indices: Sequence[int]) -> str:
         """Return the ranks with these group indices in words, such as "ranks 0, 1", for a log message."""
         word, numbers = ("participant", indices) if self.ranks is None else ("rank", [self.ranks[at] for at in indices])
@@ -50,7 +46,8 @@ class Progress:
             index: This rank's index in the process group.
         """
         self.total = total
-        self._what, self._parties, self._logs = what, parties, parties.logs(index)
+        self._what, self._parties = what, parties
+        self._logs = bool(parties.receivers) and index in (parties.sources[0], parties.receivers[0])
         self._began, self._due, self._has_spoken = time.monotonic(), 0.0 if total >= LARGE else LONG, False
         self.note(0)
 

@@ -4,14 +4,11 @@ from collections.abc import Sequence
 
 import torch
 
-from coxless.errors import (
-    CollectiveError,
-    StateMismatchError,
-)
+from coxless.errors import CollectiveError, StateMismatchError
 from coxless.training.group.agreement import odd_ones
 from coxless.training.group.crew_interface import IterationLike
 from coxless.training.group.epoch_group import EpochGroup
-from coxless.training.state.structure import Words, differences
+from coxless.training.state.structure import differences
 from coxless.training.state.training_state import TrainingState
 from coxless.training.state.transfer import broadcast_state
 
@@ -33,17 +30,17 @@ def refuse_odd_ones(
     if not odd:
         return
     structure = state.structure()
-    mine: dict[str, Words] = {"agreed": structure.agreed, "carried": structure.carried}
+    mine = {"agreed": structure.agreed, "carried": structure.carried}
     theirs = broadcast_state(group, mine, reference, device=device)
-    other = rank_of(iteration, reference)
+    other = ranks_of(iteration, [reference])
     if group.index not in odd:
-        raise CollectiveError(f"{ranks_of(iteration, odd)} trains something else than rank {other}, and was told so")
+        raise CollectiveError(f"{ranks_of(iteration, odd)} trains something else than {other}, and was told so")
     # A load overwrites the `carried` part, so it counts only if this rank has the training state, or just received it.
     holds = iteration.holders[group.index] or mine["agreed"] == theirs["agreed"]
     halves_ = [half for half in mine if half == "agreed" or holds]
     told = "; ".join(filter(None, (differences(mine[half], theirs[half]) for half in halves_)))
     raise StateMismatchError(
-        f"rank {rank_of(iteration, group.index)} trains something else than rank {other}, which holds the state: "
+        f"{ranks_of(iteration, [group.index])} trains something else than {other}, which holds the state: "
         f"{told}. Build the same model, optimizer, scheduler and DataParallel on every rank, and change them at "
         "the same position on all"
     )
@@ -71,21 +68,16 @@ def refuse_other_samples(
         return
     reference, odd = odd_ones(said, [index for index, number in enumerate(said) if number])
     theirs = broadcast_state(group, mine, reference, device=device)
-    other = rank_of(iteration, reference)
+    other = ranks_of(iteration, [reference])
     if group.index not in odd:
-        raise CollectiveError(f"{ranks_of(iteration, odd)} loads other samples than rank {other}, and was told so")
+        raise CollectiveError(f"{ranks_of(iteration, odd)} loads other samples than {other}, and was told so")
     raise StateMismatchError(
-        f"rank {rank_of(iteration, group.index)} loads other samples than rank {other}, so some would be lost, "
+        f"{ranks_of(iteration, [group.index])} loads other samples than {other}, so some would be lost, "
         f"and others would count twice. Here: {mine}. There: {theirs}. {advice}"
     )
 
 
-def rank_of(iteration: IterationLike, index: int) -> int:
-    """Returns the global rank of the participant with this group index."""
-    return int(iteration.participants[index].rank)
-
-
 def ranks_of(iteration: IterationLike, indices: Sequence[int]) -> str:
     """Names the participants with these group indices for a message, such as "ranks 0, 2"."""
-    ranks = [str(rank_of(iteration, index)) for index in indices]
+    ranks = [str(iteration.participants[index].rank) for index in indices]
     return f"rank {ranks[0]}" if len(ranks) == 1 else f"ranks {', '.join(ranks)}"

@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Collection, Iterator, Mapping
 from itertools import filterfalse
 from operator import attrgetter
-from typing import Any, Protocol
+from typing import Any
 
 from torch import Tensor
 
@@ -43,17 +43,8 @@ _NOT_PUT_BACK = (
 )
 
 
-class Part(Protocol):
-    """A part of the training state that a loop body may change, and that can be rolled back."""
-
-    def snapshot(self) -> None:
-        """Save the present value of this part of the training state, for `roll_back`."""
-
-    def roll_back(self) -> None:
-        """Restore this part of the training state to the value that `snapshot` has saved."""
-
-    def put_into(self, state: dict[str, Any]) -> None:
-        """Write the value that `snapshot` has saved into the training state dict, for a transfer or a checkpoint."""
+type Part = _Weights | _Buffers | HyperparameterSnapshot | _Modes | _Object
+"""A part of the training state that a loop body may change. Each has `snapshot`, `roll_back` and `put_into`."""
 
 
 class StepSnapshot:
@@ -337,11 +328,10 @@ class _Object:
                 elif key not in self._shared and can_be_watched(tensor):
                     self._shared[key] = WatchedTensor(tensor, was_changed=watched is not None)
         self._kept = self._copied(state)
-        self._clone()
+        if self._shared:
+            self._clone()
 
     def _clone(self) -> None:
-        if not self._shared:
-            return
         # All keys first: asking for the address of a tensor that has a clone copies it.
         shared = [(each, key) for each in _tensors(self._kept) if (key := key_of(each)) in self._shared]
         for tensor, _ in shared if self._may_clone() else ():

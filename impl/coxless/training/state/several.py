@@ -8,11 +8,24 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 
-class Optimizers:
-    """Several optimizers as one. Their parameter groups follow one another."""
+class _Several:
+    """Several optimizers or schedulers with one state dict."""
 
-    def __init__(self, each: Sequence[Optimizer]) -> None:
+    def __init__(self, each: Sequence[Optimizer] | Sequence[LRScheduler]) -> None:
         self.each = tuple(each)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the state dict of each, by its index as a string."""
+        return {str(number): each.state_dict() for number, each in enumerate(self.each)}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Loads into each its part of what `state_dict` has returned."""
+        for number, each in enumerate(self.each):
+            each.load_state_dict(state[str(number)])
+
+
+class Optimizers(_Several):
+    """Several optimizers as one. Their parameter groups follow one another."""
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
@@ -29,30 +42,9 @@ class Optimizers:
         for optimizer in self.each:
             optimizer.zero_grad()
 
-    def state_dict(self) -> dict[str, Any]:
-        """Returns the state dict of each optimizer, by its index as a string."""
-        return {str(number): optimizer.state_dict() for number, optimizer in enumerate(self.each)}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Loads each optimizer's part of what `state_dict` has returned."""
-        for number, optimizer in enumerate(self.each):
-            optimizer.load_state_dict(state[str(number)])
-
-
-class Schedulers:
+class Schedulers(_Several):
     """Several learning rate schedulers with one `state_dict`."""
-
-    def __init__(self, each: Sequence[LRScheduler]) -> None:
-        self.each = tuple(each)
-
-    def state_dict(self) -> dict[str, Any]:
-        """Returns the state dict of each scheduler, by its index as a string."""
-        return {str(number): scheduler.state_dict() for number, scheduler in enumerate(self.each)}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Loads each scheduler's part of what `state_dict` has returned."""
-        for number, scheduler in enumerate(self.each):
-            scheduler.load_state_dict(state[str(number)])
 
 
 def optimizers_of(optimizer: Optimizer | Optimizers) -> tuple[Optimizer, ...]:

@@ -72,7 +72,7 @@ def broadcast_state(
             raise
         header = json.dumps({"digest": digest, "cpu": [t.device.type == "cpu" for t in tensors], "shape": shape})
         broadcast_header(group, header.encode(), source, device)
-        _broadcast_bytes(group, tensors, source, device, sum(map(_size, tensors)))
+        _broadcast_bytes(group, tensors, source, device, sum(each.nbytes for each in tensors))
         return tree
     digest, on_cpu, shape = _header(broadcast_header(group, b"", source, device))
     described = list(tensors_of(shape))
@@ -123,17 +123,14 @@ def _broadcast_text(
     `kind` and `text` are ignored. A text that does not fit into `_FIRST_BYTES` takes a second collective.
     """
     whole = _PREFIX.pack(kind, len(text)) + text
-    first = _broadcast_block(group, whole[:_FIRST_BYTES], _FIRST_BYTES, source, device)
-    kind, size = _PREFIX.unpack_from(first)
+    came = _broadcast_block(group, whole[:_FIRST_BYTES], _FIRST_BYTES, source, device)
+    kind, size = _PREFIX.unpack_from(came)
     if group.index != source and not (kind in (_STATE, _REFUSED) and 0 < size <= LONGEST_SHAPE):
         raise CorruptStateError(f"the state is announced with {size} bytes of shape; 1 to {LONGEST_SHAPE} can be")
     end = _PREFIX.size + size
-    rest = (
-        b""
-        if end <= _FIRST_BYTES
-        else _broadcast_block(group, whole[_FIRST_BYTES:], end - _FIRST_BYTES, source, device)
-    )
-    return kind, (first + rest)[_PREFIX.size : end].decode(errors="replace")
+    if end > _FIRST_BYTES:
+        came += _broadcast_block(group, whole[_FIRST_BYTES:], end - _FIRST_BYTES, source, device)
+    return kind, came[_PREFIX.size : end].decode(errors="replace")
 
 
 def _broadcast_block(group: EpochGroup, data: bytes, size: int, source: int, device: torch.device | str) -> bytes:
@@ -183,10 +180,6 @@ def _parts(views: Iterable[Tensor], start: int, size: int) -> Iterator[Tensor]:
         if first < last:
             yield view[first:last]
         offset += view.numel()
-
-
-def _size(tensor: Tensor) -> int:
-    return int(tensor.numel() * tensor.element_size())
 
 
 def _header(text: str) -> tuple[str, list[bool], str]:

@@ -42,6 +42,7 @@ from tests.impl.savepoints.checkpoints.common import (
     resumed,
     slot_file,
 )
+from tests.impl.savepoints.checkpoints.storage.strikes import files_in
 from tests.s3 import KEY, SECRET
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is .*unavailable or uninitialized")
@@ -81,10 +82,6 @@ def copy(place, request, tmp_path):
     return download
 
 
-def contents(path):
-    return {str(each.relative_to(path)): each.read_bytes() for each in path.rglob("*") if each.is_file()}
-
-
 def test_the_last_machine_commits_and_a_second_write_changes_nothing(place, copy, save):
     one = opened(place)
     other, saved, location = peer(one), Saved(6, 5, 5, 2), f"{place}/savepoint-000000005"
@@ -93,9 +90,9 @@ def test_the_last_machine_commits_and_a_second_write_changes_nothing(place, copy
     with pytest.raises(CheckpointError, match="it has only 1 of 2 ranks"):
         one.take()
     assert str(save(one, 5, [FIRST])) == committed(other, saved) == location
-    before = contents(copy())
+    before = files_in(copy())
     assert str(save(other, 5, [FIRST, SECOND])) == location
-    assert contents(copy()) == before
+    assert files_in(copy()) == before
     assert sum(name.endswith(".slot") for name in before) == 2
     found = one.take()
     assert (found.saved, found.parts) == (saved, (FIRST, SECOND))

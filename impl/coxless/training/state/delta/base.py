@@ -1,6 +1,6 @@
 """The receiver's side of a delta transfer: the tensors that it has, and the assembly of the new state."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -12,6 +12,7 @@ from coxless._internal.trees.pieces import Piece, checksum, cut, identity
 from coxless.errors import DamagedStateError
 from coxless.training.state.delta.manifest import Manifest, Path, tensors_by_path
 from coxless.training.state.delta.memory import Reserve
+from coxless.training.state.delta.schedule import Message
 
 STAGED_BYTES = 32 << 20
 """A state up to this size is never written in place, so a transfer that fails leaves the receiver as it was."""
@@ -59,7 +60,10 @@ class Base:
 
 
 class Assembly:
-    """Builds the sender's state on a receiver, from the tensors that it has and the pieces that arrive."""
+    """Builds the sender's state on a receiver, from the tensors that it has and the pieces that arrive.
+
+    It raises a local error only at the end, so as not to break the collectives.
+    """
 
     def __init__(self, manifest: Manifest, base: Base, home: torch.device | str) -> None:
         """Plans which of the receiver's tensors (`base`) are reused for the sender's state, which `manifest` lists.
@@ -77,20 +81,36 @@ class Assembly:
         self._in_place = base.before_write is not None and manifest.nbytes > STAGED_BYTES
         self._is_torn = False
         self._targets: dict[int, Tensor] = {}
+        self.failure: Exception | None = None
+        """Why a piece could not be stored."""
 
-    def new_sizes(self) -> Iterable[int]:
-        """Return the size in bytes of each incoming tensor that is not received in place, and so may need memory."""
+    def reserve(self, buffers: Iterable[int]) -> Reserve:
+        """Return the preallocated memory, with only what the new tensors and `buffers` of these sizes need."""
         in_place = self._writable if self._in_place else ()
-        return (entry.nbytes for at, entry in self._manifest.sent().items() if at not in in_place)
+        new = (entry.nbytes for at, entry in self._manifest.sent().items() if at not in in_place)
+        self._base.reserve.keep_only([*new, *buffers])
+        return self._base.reserve
 
-    def own_checksum(self, piece: Piece) -> int | None:
+    def own_checksum(self, piece: Piece) -> int:
         """Return the checksum of the receiver's own data for `piece`, a chunk of one of the sender's tensors.
 
-        Return None if the receiver has no tensor with the same path, dtype and shape, or if that tensor's memory
-        overlaps that of another such tensor.
+        Return 0 if the receiver has no tensor with the same path, dtype and shape, or if that tensor's memory overlaps
+        that of another such tensor. A real 64-bit checksum of 0 is as unlikely as any other collision.
         """
         path = self._manifest.entries[piece.tensor].path
-        return self._base.checksum(path, piece) if piece.tensor in self._own else None
+        return self._base.checksum(path, piece) if piece.tensor in self._own else 0
+
+    def deliver(self, messages: Sequence[Message], body: Tensor) -> None:
+        """Store the pieces of received `messages`. `body` has their concatenated bytes."""
+        first = 0
+        for piece, expected in (pair for each in messages for pair in zip(each.pieces, each.checksums, strict=True)):
+            came, first = body[first : first + piece.nbytes], first + piece.nbytes
+            # A piece that this rank has already was broadcast for another receiver.
+            if self.failure is None and self.own_checksum(piece) != expected:
+                try:
+                    self.put(piece, came, expected)
+                except Exception as error:  # noqa: BLE001  (raised by `tree`)
+                    self.failure = error
 
     def put(self, piece: Piece, came: Tensor, expected: int) -> None:
         """Write the received bytes `came` into `piece`, a chunk of one of the state's tensors.
@@ -106,6 +126,8 @@ class Assembly:
 
     def tree(self) -> Any:
         """Return the sender's state dict, built from received and reused tensors. Call it once all data has arrived."""
+        if self.failure is not None:
+            raise self.failure
         whole = {
             at: self._own[at] if at in self._writable and at not in self._targets else self._target(at, whole=False)
             for at in self._manifest.sent()

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from coxless._internal.trees import pieces
-from coxless._internal.trees.pieces import Piece, checksum
+from coxless._internal.trees.pieces import checksum
 from coxless.errors import CollectiveError, StateTransferError
 from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.state.delta import base as bases
@@ -80,17 +80,20 @@ def synchronize(
         tensors = tensors or own
     else:
         sources = sources[:1]
-    receiver = _Receiver(manifest, base or Base(), home or device) if group.index in receivers else None
+    receiver = Assembly(manifest, base or Base(), home or device) if group.index in receivers else None
     messages = _messages(group, manifest, tensors, receiver, Parties(sources, receivers, ranks), device)
     room = min(LARGEST_QUANTUM, manifest.nbytes)
-    wire = Wire(group, device, room, Reserve() if receiver is None else receiver.reserve(room))
+    wire = Wire(group, device, room, Reserve() if receiver is None else receiver.reserve([room] * BUFFERS))
     senders, served = {each.source for each in messages}, {each.receiver for each in messages}
     lacking = [each for each in receivers if {each, EVERYBODY} & served]
     parties = Parties([each for each in sources if each in senders], lacking, ranks)
     progress = Progress(SENDING, sum(each.nbytes for each in messages), parties, group.index)
-    pace = Pace(group, device, progress, manifest.quantum, lambda: receiver is not None and not receiver.has_failed)
+    pace = Pace(group, device, progress, manifest.quantum, lambda: receiver is not None and receiver.failure is None)
     wire.carry(messages, tensors, (lambda *_: None) if receiver is None else receiver.deliver, pace)
-    return None if receiver is None else receiver.tree()
+    try:
+        return None if receiver is None else receiver.tree()
+    except Exception as error:
+        raise UnreceivedStateError(f"{type(error).__name__}: {error}") from error
 
 
 def _announce(
@@ -144,7 +147,7 @@ def _messages(
     group: EpochGroup,
     manifest: Manifest,
     tensors: Mapping[int, Tensor],
-    receiver: _Receiver | None,
+    receiver: Assembly | None,
     parties: Parties,
     device: torch.device | str,
 ) -> list[Message]:
@@ -161,7 +164,7 @@ def _messages(
         dealt = schedule.deal(window, parties.sources, is_replicated)
         mine = zip(window, dealt, strict=True)
         sums = [checksum(tensors[p.tensor][p.place]) if by == group.index else 0 for p, by in mine]
-        held = None if receiver is None else receiver.checksums(window)
+        held = None if receiver is None else list(map(receiver.own_checksum, window))
         sums, wanted = _compare(group, sums, held, parties.receivers, device)
         messages += schedule.messages(window, dealt, sums, wanted, pieces.PIECE_BYTES)
         group.progressed()
@@ -215,45 +218,3 @@ def _sum(group: EpochGroup, rows: Sequence[Sequence[int]], device: torch.device 
         group.start_direct(direct)
     group.finish()
     return list(total.tolist())
-
-
-class _Receiver:
-    """Stores the pieces that arrive. It raises a local error only at the end, so as not to break the collectives."""
-
-    def __init__(self, manifest: Manifest, base: Base, home: torch.device | str) -> None:
-        self._base, self._assembly = base, Assembly(manifest, base, home)
-        self._failure: Exception | None = None
-
-    @property
-    def has_failed(self) -> bool:
-        return self._failure is not None
-
-    def reserve(self, room: int) -> Reserve:
-        self._base.reserve.keep_only([*self._assembly.new_sizes(), *[room] * BUFFERS])
-        return self._base.reserve
-
-    def checksums(self, window: Sequence[Piece]) -> list[int]:
-        """Returns the checksum of this rank's own data for each tensor chunk in `window`, or 0 if it has no such data.
-
-        0 is safe as that marker: a real 64-bit checksum of 0 is as unlikely as any other collision.
-        """
-        return [self._assembly.own_checksum(piece) or 0 for piece in window]
-
-    def deliver(self, messages: Sequence[Message], body: Tensor) -> None:
-        first = 0
-        for piece, expected in (pair for each in messages for pair in zip(each.pieces, each.checksums, strict=True)):
-            came, first = body[first : first + piece.nbytes], first + piece.nbytes
-            # A piece that this rank has already was broadcast for another receiver.
-            if self._failure is None and self._assembly.own_checksum(piece) != expected:
-                try:
-                    self._assembly.put(piece, came, expected)
-                except Exception as error:  # noqa: BLE001  (raised by `tree`)
-                    self._failure = error
-
-    def tree(self) -> Any:
-        try:
-            if self._failure is not None:
-                raise self._failure
-            return self._assembly.tree()
-        except Exception as error:
-            raise UnreceivedStateError(f"{type(error).__name__}: {error}") from error
