@@ -45,6 +45,11 @@ def key_of(tensor: Tensor) -> tuple[object, ...]:
     return tuple((each.device, each.data_ptr(), each.dtype, each.shape, each.stride()) for each in _plain(tensor))
 
 
+def addresses_of(tensor: Tensor) -> list[int]:
+    """Returns where a tensor's data lies. The own address of a wrapper subclass is always 0."""
+    return [each.data_ptr() for each in _plain(tensor)]
+
+
 def _plain(tensor: Tensor) -> list[Tensor]:
     """Returns the plain tensors that hold a tensor's data. A subclass, such as a quantized weight, may wrap several."""
     if not hasattr(tensor, "__tensor_flatten__"):

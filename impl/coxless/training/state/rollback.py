@@ -15,7 +15,7 @@ from coxless._internal.identity import Identities
 from coxless._internal.pytorch.private import version_of
 from coxless._internal.state.originals import IN_PLACE, Places
 from coxless._internal.trees.packing import pack
-from coxless.training.divergence.writes import WatchedTensor, can_be_watched, key_of
+from coxless.training.divergence.writes import WatchedTensor, addresses_of, can_be_watched, key_of
 from coxless.training.state.backup import ParameterBackup, copy_on_write, end_copy_on_write, shares_memory
 from coxless.training.state.flat_groups import layout_of
 from coxless.training.state.hyperparameters import HyperparameterSnapshot
@@ -287,7 +287,7 @@ class _Frozen:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         parameters = self._contents.parameters()
         for name, value in state.items():
-            if name in parameters and parameters[name].data_ptr() != value.data_ptr():
+            if name in parameters and addresses_of(parameters[name]) != addresses_of(value):
                 parameters[name].detach().copy_(value)
 
 

@@ -3,6 +3,7 @@
 import pytest
 import torch
 from torch import nn
+from torch.testing._internal.two_tensor import TwoTensor
 
 from coxless.training.state import rollback
 from coxless.training.state.buffers import Snapshot
@@ -45,6 +46,16 @@ def test_a_first_write_that_cannot_be_rolled_back_is_logged(caplog):
     model.teacher.data.add_(1)
     snapshot.roll_back()
     assert "had changed frozen parameters, which is too much to be put back" in caplog.text
+
+
+def test_a_frozen_wrapper_subclass_is_rolled_back_although_it_has_no_address():
+    model = nn.Linear(2, 1)
+    model.teacher = nn.Parameter(TwoTensor(torch.zeros(2), torch.zeros(2)), requires_grad=False)
+    snapshot = StepSnapshot(TrainingState(model, torch.optim.SGD([model.weight], lr=0.1), None))
+    snapshot.snapshot()
+    model.teacher.data.add_(1)
+    snapshot.roll_back()
+    assert model.teacher.a.tolist() == model.teacher.b.tolist() == [0, 0]
 
 
 def with_a_large_teacher():
