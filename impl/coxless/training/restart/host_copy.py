@@ -50,7 +50,7 @@ class Memory:
         """
         shape, tensors = pack(state)
         keys = list(map(identity, tensors))
-        sources = dict(zip(keys, tensors, strict=True))
+        sources: dict[object, Tensor] = dict(zip(keys, tensors, strict=True))
         staged, overlap = _staged(sources), None
         with torch.inference_mode(False):
             copies = self._copy_blocking({key: each for key, each in sources.items() if key not in staged})
