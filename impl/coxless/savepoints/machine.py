@@ -174,14 +174,6 @@ def ranks_ended(ledger: Ledger) -> Ledger:
     return fail(replace(ledger, round=replace(current, writing=frozenset())))
 
 
-def pin(ledger: Ledger, slot: int | None = None) -> Ledger:
-    """Keep a slot from being written, until `unpin`: by default that of the committed savepoint."""
-    if slot is None:
-        assert ledger.committed is not None
-        slot = ledger.committed.slot
+def pin(ledger: Ledger, slot: int | None) -> Ledger:
+    """Keep a slot from being written. None: the checkpoint is written, or given up."""
     return replace(ledger, pinned=slot)
-
-
-def unpin(ledger: Ledger) -> Ledger:
-    """The checkpoint is written, or given up."""
-    return replace(ledger, pinned=None)

@@ -63,7 +63,7 @@ def blocks_of(dtensor: dict[str, Any], shards: Mapping[int, Stored]) -> list[Blo
             held, stored = _held(dtensor["shape"], cuts, strided_last=strided_last), shards[rank]
             if [sum(map(len, runs)) for runs in held] != list(stored.shape):
                 break
-            blocks += _blocks(stored, held)
+            blocks += [_block(stored, box) for box in boxes(held)]
         else:
             return blocks
     raise ValueError(
@@ -181,13 +181,6 @@ def _starts(runs: list[range]) -> list[int]:
     return [0, *itertools.accumulate(map(len, runs))][:-1]
 
 
-def _blocks(stored: Stored, held: Held) -> list[Block]:
-    return [
-        Block(
-            stored,
-            tuple(start for start, _ in box),
-            tuple(run.start for _, run in box),
-            tuple(len(run) for _, run in box),
-        )
-        for box in boxes(held)
-    ]
+def _block(stored: Stored, box: tuple[tuple[int, range], ...]) -> Block:
+    starts, runs = tuple(start for start, _ in box), [run for _, run in box]
+    return Block(stored, starts, tuple(run.start for run in runs), tuple(map(len, runs)))

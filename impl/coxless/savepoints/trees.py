@@ -113,12 +113,9 @@ def _layout(
 
 
 def _division(tensor: Any) -> dict[str, Any]:
+    keys = "dim", "split_factor", "reduce_op"
     placements = [
-        [
-            type(each).__name__,
-            *(getattr(each, key) for key in ("dim", "split_factor", "reduce_op") if hasattr(each, key)),
-        ]
-        for each in tensor.placements
+        [type(each).__name__, *(getattr(each, key) for key in keys if hasattr(each, key))] for each in tensor.placements
     ]
     whole = {"shape": [*tensor.shape], "stride": [*tensor.stride()]}
     return whole | {"mesh": _ranks_of(tensor.device_mesh), "placements": placements}

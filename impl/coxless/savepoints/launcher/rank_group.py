@@ -35,7 +35,7 @@ class RankGroup:
         console: Console | None = None,
     ) -> None:
         """launch: starts a rank's process. write: adds text to a rank's stream."""
-        self._ranks, self._keeper, self._driver = ranks, keeper, keeper.driver
+        self._ranks, self._answers, self._driver = ranks, keeper.answers, keeper.driver
         self._launch, self._write = launch, write
         self.store: str | None = None
         """The address at which the ranks of a restart meet. The job's store has the keys of the first start."""
@@ -56,9 +56,8 @@ class RankGroup:
     def is_calm(self) -> bool:
         """Whether all ranks train."""
         state = self._driver.state
-        return state.group.phase is GroupPhase.RUNNING and all(
-            each.in_loop and not each.signalled for each in state.ranks
-        )
+        trains = all(each.in_loop and not each.signalled for each in state.ranks)
+        return trains and state.group.phase is GroupPhase.RUNNING
 
     def wait(self, seconds: float) -> None:
         """Sleep so long, unless a rank ends or fails, or the start is halted."""
@@ -79,7 +78,7 @@ class RankGroup:
             driver.dispatch(on.Fatal("another launcher has taken over a rank"))
         with driver.lock:
             start, processes = driver.start, tuple(map(self._process, range(len(self._ranks))))
-            self._keeper.settle_exits(processes)
+            self._answers.settle_exits(processes)
             told = tuple(start.raised.items()), start.refusal, start.drilled, start.timeout
             stall = driver.board.get(0, vitals.Kind.HUNG)
             stalled = stall.ranks if stall else ()

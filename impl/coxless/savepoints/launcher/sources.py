@@ -5,19 +5,27 @@ import threading
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
 from coxless.launcher.source_snapshot.inputs import digest_of, is_written, sample_of
 from coxless.launcher.source_snapshot.ledger import Fact, Ledger
 from coxless.launcher.source_snapshot.sources import text_of
-from coxless.savepoints.launcher.drivers.cluster.gossip import Note
 
 _MARKS = (Fact.VOLATILE, Fact.WRITTEN)
 _NOT_THE_SAME = "{} is not the same on all machines of the job"
 _NAMED = 5
 
 
+class Note(NamedTuple):
+    """A fact about a file. It never has the contents: no machine runs code that another has sent."""
+
+    fact: str
+    name: str
+    digest: str = ""
+
+
 class LedgerManifest:
-    """A `Manifest` of the ledger. Files in the project's folder have relative names, since that may differ."""
+    """What a launcher knows of the job's files, for any thread. Names in the project's folder are relative to it."""
 
     def __init__(self, ledger: Ledger, project: str) -> None:
         self._ledger, self._project, self._lock = ledger, os.path.join(project, ""), threading.Lock()
@@ -28,7 +36,7 @@ class LedgerManifest:
         """How many of the ledger's facts have a note."""
 
     def notes(self) -> Sequence[Note]:
-        """This machine's, and those that it has learned."""
+        """This machine's, and those that it has learned. The list only grows."""
         self._ledger.refresh()
         with self._lock:
             for fact, taken in self._taken.items():

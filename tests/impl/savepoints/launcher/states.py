@@ -54,10 +54,6 @@ def with_ranks(state, *ranks, **fields):
     return state._replace(ranks=tuple(changed))
 
 
-def with_stop(state, **fields):
-    return state._replace(stop=state.stop._replace(**fields))
-
-
 def later(state, seconds):
     return state._replace(now=state.now + seconds)
 

@@ -230,7 +230,10 @@ class Answers:
         return reason
 
     def settle_exits(self, processes: Sequence[on.Process]) -> None:
-        """Count the last weights of the ranks that have ended well, and drop those of the others. Hold the lock."""
+        """Count the last weights of the ranks that have ended well, and drop those of the others.
+
+        Call it with the lock, before the state machine sees these processes.
+        """
         start = self._driver.start
         for rank in list(start.exiting):
             process = processes[rank]
@@ -239,9 +242,8 @@ class Answers:
                 self._copied(rank, start.exiting.pop(rank))
             elif code is not None:
                 del start.exiting[rank]
-                self._copied(
-                    rank, calls.NotWritten(f"rank {start.ranks[rank]} has failed, so its last weights do not count")
-                )
+                reason = f"rank {start.ranks[rank]} has failed, so its last weights do not count"
+                self._copied(rank, calls.NotWritten(reason))
 
     def _copied(self, rank: int, call: calls.Written | calls.NotWritten) -> None:
         driver = self._driver

@@ -199,11 +199,11 @@ class Archiver:
 
     def open(self, past: Past, fallback: Fallback, progress: Progress) -> Fallback:
         """Take the checkpoint folder over, and add its newest checkpoint to the fallback."""
-        if self.folder is None:
+        if (folder := self.folder) is None:
             return fallback
-        fallback = self._take(self.folder, past, fallback, progress)
-        parts = [(saved, each) for saved, stored in self.folder.incomplete.items() for each in stored]
-        return fallback._replace(incomplete=tuple((saved, Part(each.start, each.stop)) for saved, each in parts))
+        fallback = self._take(folder, past, fallback, progress)
+        parts = ((saved, Part(each.start, each.stop)) for saved, stored in folder.incomplete.items() for each in stored)
+        return fallback._replace(incomplete=tuple(parts))
 
     def _take(self, folder: Folder, past: Past, fallback: Fallback, progress: Progress) -> Fallback:
         folder.job = past.job
@@ -212,9 +212,8 @@ class Archiver:
         try:
             found = folder.take(dict(past.damaged), progress, resume_from)
         except CheckpointError as error:
-            return fallback._replace(
-                error=str(error), unread=isinstance(error.__cause__ or error, OSError | FolderTakenError)
-            )
+            unread = isinstance(error.__cause__ or error, OSError | FolderTakenError)
+            return fallback._replace(error=str(error), unread=unread)
         if self._driver.job.entropy and not past.entropy and (not found.entropy if found else folder.released):
             logger.warning("the checkpoint stores no random seed. %s", UNSEEDED)
         if found is None:

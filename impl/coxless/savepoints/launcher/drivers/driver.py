@@ -81,10 +81,9 @@ class Driver:
             self.phases.follow(after)
             if after.group.fault is not None and after.group.fault.hung and before.group.fault is None:
                 COUNTS.add(HANGS, None, [1])
+            pinning = {each.number for each in after.checkpoints.writes if each.pinned is not None}
             for write in before.checkpoints.writes:
-                if write.pins and not any(
-                    each.pins and each.number == write.number for each in after.checkpoints.writes
-                ):
+                if write.pinned is not None and write.number not in pinning:
                     self.journal("release", write=write.number)
             if any(isinstance(each, do.SendReport) for each in effects):
                 self.journal("report")
@@ -250,15 +249,5 @@ class Driver:
 
 def _awaited(state: Launcher) -> tuple[object, ...]:
     """What other threads wait for. The steps of the ranks wake nobody."""
-    group = state.group
-    return (
-        state.rounds,
-        state.ring,
-        state.control,
-        state.checkpoints,
-        state.stop,
-        state.fatal,
-        group.phase,
-        group.loads,
-        group.loads_passed,
-    )
+    group = state.group.phase, state.group.loads, state.group.loads_passed
+    return state.rounds, state.ring, state.control, state.checkpoints, state.stop, state.fatal, group

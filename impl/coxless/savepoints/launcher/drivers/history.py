@@ -116,12 +116,8 @@ class History:
         self._outage = outage._replace(step=max(step, outage.step))
         # At the fault: the time that it has taken to notice it and to end the ranks counts as pause.
         age = None if self.latest is None else round(max(since - self.latest.at, 0.0), 3)
-        facts = {
-            "position": step,
-            "reason": fault.reason[:500],
-            "savepoint": self.latest and self.latest.step,
-            "age": age,
-        }
+        savepoint = self.latest and self.latest.step
+        facts = {"position": step, "reason": fault.reason[:500], "savepoint": savepoint, "age": age}
         shown = {"rank": fault.rank, "reason": fault.reason[:_SHOWN_REASON], "seconds": None, "repeated": None}
         self._faults.append(facts | shown)
         when = f"after step {step}, " if step else ""  # a script that tracks nothing counts no steps

@@ -10,11 +10,11 @@ from coxless.launcher.identity import Line
 from coxless.launcher.tenancy import Tenancy
 from coxless.runtime.config import REJOIN_TIMEOUT, SETUP_TIMEOUT, STALL_TIMEOUT, Settings, Timing
 from coxless.savepoints.entropy import Entropy
-from coxless.savepoints.launcher.drivers.cluster.gossip import Manifest
 from coxless.savepoints.launcher.drivers.history import Report
 from coxless.savepoints.launcher.drivers.memory import is_other_disk
 from coxless.savepoints.launcher.lifecycle.events import Config
 from coxless.savepoints.launcher.lifecycle.planning import Limits
+from coxless.savepoints.launcher.sources import LedgerManifest
 from coxless.storage.files import Place
 
 if TYPE_CHECKING:  # a job on one machine does not load it
@@ -56,7 +56,7 @@ class Job(NamedTuple):
     """Moves the store, if one of the launchers runs it."""
     entropy: Entropy = ()
     """See `Report.entropy`."""
-    manifest: Manifest | None = None
+    manifest: LedgerManifest | None = None
     """None: this launcher does not start its ranks itself."""
     auth_token: AuthToken | None = None
     tenancy: Tenancy | None = None

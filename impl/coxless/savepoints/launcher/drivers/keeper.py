@@ -3,7 +3,7 @@
 import logging
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 from coxless.errors import CheckpointError, CoxlessError
@@ -37,7 +37,7 @@ class Keeper:
         self.protects = False
         """Whether the script is known to keep savepoints."""
         self._node, self._lock = Node(self.driver), self.driver.lock
-        self._answers = Answers(self.driver, self._node.messenger)
+        self.answers = Answers(self.driver, self._node.messenger)
         self._told_unseeded = False
         self.server = Server(self._answer)
 
@@ -82,17 +82,13 @@ class Keeper:
             self.protects = True
             self._node.start()
 
-    def settle_exits(self, processes: Sequence[on.Process]) -> None:
-        """See `Answers.settle_exits`. Call it before the state machine sees these processes."""
-        self._answers.settle_exits(processes)
-
     # --- In the threads of the ranks
 
     def _answer(self, peer: Peer, call: calls.Call[Any]) -> Reply:
         if peer.start is self.start and isinstance(call, calls.RollBack):
             return self._roll_back(call), ()
         if peer.start is not None:
-            return self._answers.answer(peer.start, peer.rank, call)
+            return self.answers.answer(peer.start, peer.rank, call)
         with self._lock:
             if not isinstance(call, calls.Hello) or call.start != str(self.start.number):
                 raise ConnectionAbortedError("its start is over")
@@ -123,7 +119,7 @@ class Keeper:
         start.attached.update(() if hello.only_asks else [rank])
         row = start.rows[rank]
         self.protect(started=True)
-        self._answers.wait(start, lambda: driver.state.group.planned and not driver.state.fatal)
+        self.answers.wait(start, lambda: driver.state.group.planned and not driver.state.fatal)
         state, job, saved = driver.state, driver.job, driver.state.latest
         if not start.begun:
             start.begun, driver.history.resumed_at = True, state.saved_step
@@ -157,9 +153,8 @@ class Keeper:
     def _rank_of(self, hello: calls.Hello) -> int | None:
         """Counted from 0 here."""
         ranks = list(map(str, self.start.ranks))
-        return (
-            ranks.index(hello.rank) if hello.world_size == str(self.start.world_size) and hello.rank in ranks else None
-        )
+        is_here = hello.world_size == str(self.start.world_size) and hello.rank in ranks
+        return ranks.index(hello.rank) if is_here else None
 
     # --- In the supervisor's thread
 
@@ -202,7 +197,7 @@ class Keeper:
 
     def say_last_words(self) -> None:
         """Tell again which resumes and replicas have differed, and how the drill has gone."""
-        for line in filter(None, [*self._answers.verdicts.last_words(), self.driver.board.first_drift]):
+        for line in filter(None, [*self.answers.verdicts.last_words(), self.driver.board.first_drift]):
             logger.warning("%s", line)
 
     def _warn_of_later_steps(self, *, finished: bool) -> None:

@@ -67,9 +67,8 @@ class Verdicts:
     def add(self, start: Start, rank: int, checked: Checked) -> str:
         """A rank of this machine has compared its step. Returns the sentence for a start's first difference, or ""."""
         step, text = self.step_of(start), ""
-        if checked.result is Result.DIFFERS and all(
-            each.result is not Result.DIFFERS for each in start.verdicts.values()
-        ):
+        has_differed = any(each.result is Result.DIFFERS for each in start.verdicts.values())
+        if checked.result is Result.DIFFERS and not has_differed:
             reason = _with_changes(checked.reason, checked)
             text = printable(f"{self._subject(start)} differs from the first run on rank {start.ranks[rank]}: {reason}")
             self._differences.append(text)

@@ -66,7 +66,7 @@ def begin(state: Launcher, order: Order, out: Effects) -> Launcher:
     slot = _slot_of(state, order.saved) if order.parts and not order.fingerprints else None
     if slot is not None:
         state = state.with_rounds(ledger=machine.pin(ledger, slot))
-    write = Write(own.begun + 1, order, state.now, state.now, pins=slot is not None, slot=slot)
+    write = Write(own.begun + 1, order, state.now, state.now, pinned=slot)
     out.append(do.BeginWrite(write.number, order))
     return state.with_checkpoints(writes=(*own.writes, write), begun=write.number)
 
@@ -80,14 +80,14 @@ def _slot_of(state: Launcher, saved: Saved) -> int | None:
 
 def cancel(state: Launcher, write: Write) -> Launcher:
     """Give a write up, and free its slot at once. Its thread ends when it next moves."""
-    return _changed(state, write.number, write._replace(cancelled=True, pins=False, moved_at=state.now))
+    return _changed(state, write.number, write._replace(cancelled=True, pinned=None, moved_at=state.now))
 
 
 def _changed(state: Launcher, number: int, *new: Write) -> Launcher:
     writes = (*(each for each in state.checkpoints.writes if each.number != number), *new)
-    ledger, slots = state.rounds.ledger, [each.slot for each in writes if each.pins]
+    ledger, slots = state.rounds.ledger, [each.pinned for each in writes if each.pinned is not None]
     if ledger.pinned is not None and ledger.pinned not in slots:
-        state = state.with_rounds(ledger=machine.pin(ledger, slots[0]) if slots else machine.unpin(ledger))
+        state = state.with_rounds(ledger=machine.pin(ledger, slots[0] if slots else None))
     return state.with_checkpoints(writes=writes)
 
 
@@ -100,8 +100,8 @@ def moved(state: Launcher, event: WriteMoved) -> Launcher:
     """A write has made progress."""
     if (write := write_of(state, event.number)).cancelled:
         return state
-    pins = write.pins and not event.released
-    return _changed(state, write.number, write._replace(moved_at=state.now, pins=pins, silent_bytes=event.silent_bytes))
+    write = write._replace(moved_at=state.now, silent_bytes=event.silent_bytes)
+    return _changed(state, write.number, write._replace(pinned=None) if event.released else write)
 
 
 def after_pause(state: Launcher, seconds: float) -> Launcher:
@@ -190,7 +190,7 @@ def settle(state: Launcher, out: Effects) -> Launcher:
             state = _stalled(cancel(state, write), write, limit, out)
         elif _is_exposed(state, write):
             state = cancel(state, write)
-        elif write.pins and state.now - write.began >= QUICK:
+        elif write.pinned is not None and state.now - write.began >= QUICK:
             state = _make_room(state, write, out)
     own = state.checkpoints
     if own.order is not None:
@@ -204,7 +204,7 @@ def _is_exposed(state: Launcher, write: Write) -> bool:
     """Whether the next savepoint would overwrite its slot, since a later write has taken the ledger's only pin."""
     own = state.rounds
     goes_on = state.ring.phase is Phase.TRAINING and state.training.halt is None and not own.last_taken
-    return goes_on and write.pins and write.slot == machine.free_slot(own.ledger) != own.ledger.pinned
+    return goes_on and write.pinned == machine.free_slot(own.ledger) != own.ledger.pinned
 
 
 def _patience(state: Launcher, write: Write) -> float:
@@ -277,7 +277,11 @@ def _serve(state: Launcher, order: Order, out: Effects) -> Launcher:
 
 def _begin_periodic(state: Launcher, saved: Saved, out: Effects) -> Launcher:
     ring = state.ring
-    if ring.phase is not Phase.TRAINING or ring.start is None or any(each.pins for each in running(state)):
+    if (
+        ring.phase is not Phase.TRAINING
+        or ring.start is None
+        or any(each.pinned is not None for each in running(state))
+    ):
         return state
     parts = ring.start.written_by(state.machines[ring.place]) if saved == ring.start.saved else (ring.part,)
     return begin(state, Order(Target.CHECKPOINT, saved, parts, periodic=True), out)

@@ -34,9 +34,8 @@ def next_task(state: Launcher, out: Effects) -> Launcher:
         abort = do.Send(ring.name, Abort(tick, facts.reason or rounds.PASSED))
         return tasks.begin(state.with_training(abort_untold=True), abort, out)
     if (pull := mirror_of(state)) is not None:
-        return tasks.begin(
-            state, do.Send(ring.name, Expect(tick), pull.peer) if facts.stage is Stage.WHOLE else pull, out
-        )
+        task = do.Send(ring.name, Expect(tick), pull.peer) if facts.stage is Stage.WHOLE else pull
+        return tasks.begin(state, task, out)
     if ring.place == 0 and facts.stage is not Stage.ANNOUNCED:
         return tasks.begin(state, do.Send(ring.name, Announce(tick, facts.step)), out)
     if state.control.agreed or facts.saved is None:  # all have to get `Archive` while they hold the same savepoint

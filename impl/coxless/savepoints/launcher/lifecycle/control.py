@@ -95,9 +95,8 @@ def _task(state: Launcher) -> ControlTask | None:
     if ring.phase is not Phase.TRAINING or state.training.halt is not None:
         blames = state.group.phase is GroupPhase.FAILED and state.group.silent and state.group.others_silent
         return do.Send(ring.name, notices.Poll()) if blames and may_poll and not state.leaving else None
-    if state.machines[1:] and any(
-        each.prompt_at > state.group.prompt_told_at + _TELL_PROMPT for each in state.group.times
-    ):
+    has_peers, tell_at = len(state.machines) > 1, state.group.prompt_told_at + _TELL_PROMPT
+    if has_peers and any(each.prompt_at > tell_at for each in state.group.times):
         return do.Send(ring.name, notices.AtPrompt())
     if ring.place and state.rounds.last_wanted and not own.last_asked:
         return do.Send(ring.name, notices.WantLast(), state.machines[0])
@@ -114,12 +113,7 @@ def _task(state: Launcher) -> ControlTask | None:
     is_new = own.polled_for != latest or state.now - own.polled_at >= _ASK_AGAIN
     if (polls and may_poll) or (is_new and _wants_checkpoint(state)):
         return do.Send(ring.name, notices.Poll())
-    if (
-        latest
-        and latest != own.fingerprinted
-        and latest.number in state.checkpoints.fingerprinted
-        and state.machines[1:]
-    ):
+    if has_peers and latest and latest != own.fingerprinted and latest.number in state.checkpoints.fingerprinted:
         return do.SendFingerprints(ring.name, latest.number, state.machines[(ring.place + 1) % len(state.machines)])
     return None
 
@@ -215,9 +209,8 @@ def received(state: Launcher, event: Received, out: Effects) -> Launcher:
             is_open = own.ledger.round is not None and own.ledger.round.savepoint.tick == tick
             return state if is_open else state.with_rounds(expected=own.expected | {tick})
         case notices.Announce(tick, step):  # this machine may not have learnt the last decision yet
-            return state.with_rounds(
-                announced=(*(each for each in own.announced[-2:] if each[0] != tick), (tick, step))
-            )
+            earlier = (each for each in own.announced[-2:] if each[0] != tick)
+            return state.with_rounds(announced=(*earlier, (tick, step)))
         case notices.Abort(tick, reason):
             return rounds.aborted(state, tick, reason, out)
         case notices.Archive(saved):
@@ -235,9 +228,8 @@ def answer(state: Launcher, start: str, notice: Notice) -> Status | Refused:
     finished = group.phase is GroupPhase.FINISHED
     if _is_stale(state, start, notice):
         return Refused(Obstacle.START_ENDED, rounds.ENDED)
-    if isinstance(notice, notices.Expect) and (
-        not rounds.can_write_at(state, notice.tick) or (finished and not current)
-    ):
+    is_done = finished and not current
+    if isinstance(notice, notices.Expect) and (is_done or not rounds.can_write_at(state, notice.tick)):
         return Refused(Obstacle.TICK_PASSED, rounds.PASSED)
     is_whole = own.facts.saved is not None and current is not None and current.phase is not machine.Phase.FAILED
     return Status(

@@ -70,9 +70,8 @@ def next_task(state: Launcher, out: Effects) -> Launcher:
         complete = state.checkpoints.complete
         if state.end.retries.failures and complete and all(evidence.is_confirmed(state, e.saved) for e in held(state)):
             out.append(do.Warn(f"the checkpoint folder works again, and has step {complete.step}"))
-        return tasks.begin(
-            evidence.checked_result(state), do.Leave(state.end.result if state.end.together else None), out
-        )
+        leave = do.Leave(state.end.result if state.end.together else None)
+        return tasks.begin(evidence.checked_result(state), leave, out)
     if ring.phase is Phase.LEFT or state.checkpoints.order is not None:
         return state
     if ring.phase is Phase.RETRYING:
@@ -109,20 +108,7 @@ def task_ended(state: Launcher, task: CrewTask | None, result: on.TaskResult, ou
         return state.with_ring(phase=Phase.REPORTING).with_end(result=None).with_retries(verdict=None)
     decision, verdict = result.decision, state.end.retries.verdict
     if ring.phase is Phase.WRITING:
-        may_hang = state.checkpoints.failed and (state.leaving or bool(state.checkpoints.writes))
-        completes = state.config.checkpoints and not may_hang
-        gather = _everything(state)
-        complete = [
-            Order(Target.CHECKPOINT, each.saved, (), read_only=state.checkpoints.failed) for each in gather if completes
-        ]
-        # Its own parts first: if the grace runs out meanwhile, the others' backups have the rest.
-        own = [
-            each._replace(parts=parts, remote=())
-            for each in gather
-            if each.remote and (parts := state.parts_of(each.saved))
-        ]
-        rescue = (*own, *gather) if verdict is None else ()
-        return state.with_ring(phase=Phase.SECURING).with_end(orders=(*complete, *rescue))
+        return _secure(state)
     if ring.phase is Phase.RETRYING and verdict is not None:
         if decision.committed or not decision.all_run:
             return _secured(state.with_retries(are_over=True), plan, verdict, out)
@@ -132,6 +118,21 @@ def task_ended(state: Launcher, task: CrewTask | None, result: on.TaskResult, ou
     state = state.with_retries(verdict=decision)
     has_no_rescue = verdict is None and not decision.all_run and ring.view.members[1:]
     return _rescue(state) if has_no_rescue else _pause(state, out)
+
+
+def _secure(state: Launcher) -> Launcher:
+    """All have written. The first member completes the checkpoint, or else rescues the state."""
+    failed, orders = state.checkpoints.failed, list[Order]()
+    may_hang = failed and (state.leaving or bool(state.checkpoints.writes))
+    for rescue in _everything(state):
+        if state.config.checkpoints and not may_hang:
+            orders.append(Order(Target.CHECKPOINT, rescue.saved, (), read_only=failed))
+        if state.end.retries.verdict is None:
+            # Its own parts first: if the grace runs out meanwhile, the others' backups have the rest.
+            if rescue.remote and (parts := state.parts_of(rescue.saved)):
+                orders.append(rescue._replace(parts=parts, remote=()))
+            orders.append(rescue)
+    return state.with_ring(phase=Phase.SECURING).with_end(orders=tuple(orders))
 
 
 def _pause(state: Launcher, out: Effects) -> Launcher:
@@ -229,14 +230,12 @@ def _held(state: Launcher) -> list[Order]:
 def held(state: Launcher) -> list[Order]:
     """The rescue of what this machine has, the newest first: of a confirmed round, and of the last commit."""
     facts, uploaded = state.rounds.facts, state.recovery.uploaded
-    committed = sorted(
-        (each for each in state.copies if each.committed and each.parts), key=lambda each: each.saved.tick
-    )
+    committed = [each for each in state.copies if each.committed and each.parts]
+    committed.sort(key=lambda each: each.saved.tick)
     orders = [Order(Target.RESCUE, each.saved, each.parts) for each in committed[-1:]]
     if facts.saved is not None and (facts.confirmed or len(state.machines) == 1):
-        saved = (
-            uploaded if uploaded and uploaded.number == facts.saved.number else facts.saved
-        )  # it has the plan's step
+        # The uploaded one has the plan's step.
+        saved = uploaded if uploaded and uploaded.number == facts.saved.number else facts.saved
         orders.insert(0, Order(Target.RESCUE, saved, (state.ring.part,)))
     return orders
 

@@ -93,14 +93,11 @@ def _are_timeouts(failed: Sequence[Evidence]) -> bool:
     return len(errors) == len(failed) and any(is_timeout(each.message) for each in errors)
 
 
-def _blame(
-    state: Launcher, seen: Sequence[Evidence], failed: Sequence[Evidence], event: Polled, out: Effects
-) -> Launcher:
+def _blame(state: Launcher, seen: list[Evidence], failed: list[Evidence], event: Polled, out: Effects) -> Launcher:
     waited, told = state.now - state.group.since, dict(event.raised)
     if (fault := state.group.fault) is None:
-        if waited < _FOR_THE_OUTPUT and any(
-            each.code in faults.WITH_LAST_WORDS and each.rank not in told for each in failed
-        ):
+        has_last_words = any(each.code in faults.WITH_LAST_WORDS and each.rank not in told for each in failed)
+        if has_last_words and waited < _FOR_THE_OUTPUT:
             return state
         errors = [each.raised for each in failed if each.raised is not None and each.raised.in_collective]
         if errors and len(errors) == len(failed) and is_timeout(errors[0].message):  # each machine looks for the hang

@@ -139,9 +139,8 @@ def overdue(state: Launcher, event: Polled, out: Effects) -> tuple[Launcher, Fau
         rank = min(ranks, key=lambda each: (not event.processes[each].stopped, state.ranks[each].attached))
         if waited > seconds or elsewhere:
             reason = f"has not ended its {stage} within {min(seconds, waited):.0f} s"
-            reason += ", and may be waiting for another rank: compare their stacks" * (
-                len(ranks) > 1 or len(state.machines) > 1
-            )
+            if len(ranks) > 1 or len(state.machines) > 1:
+                reason += ", and may be waiting for another rank: compare their stacks"
             lateness = faults.OF_A_COLLECTIVE - 1 - (stage == SET_UP)
             return state, Fault(rank, reason, (stage, state.saved_step), hung=True, lateness=lateness)
         text = f"rank {state.ring.part.first + rank} has not resumed after {limit:.0f} s: it may be skipping its data"

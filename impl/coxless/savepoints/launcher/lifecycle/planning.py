@@ -91,17 +91,14 @@ def plan(reports: Sequence[Report], limits: Limits, fallback: Fallback | None = 
     kept = whole or latest
     draft = draft._replace(saved=kept, parts=_spread(_sources(reports, kept, without=cut), stayers, 2))
     if departures:
-        is_begun = any(each.uploaded == whole for each in reports)
-        return draft._replace(
-            departures=tuple(departures.items()), uploads=() if is_begun else _uploads(reports, whole)
-        )
+        uploads = () if any(each.uploaded == whole for each in reports) else _uploads(reports, whole)
+        return draft._replace(departures=tuple(departures.items()), uploads=uploads)
 
     size = sum(each.machine.ranks for each in reports)
     here = f"{size} of {limits.full} ranks have a machine"
     needs = f"at least {limits.least}" if limits.least < limits.full else "all, unless it has --nnodes MIN:MAX"
-    if obstacle := dict(past.refused).get(size, f"the job needs {needs}" * (size < limits.least)) or _doubt(
-        reports, past
-    ):
+    refusal = dict(past.refused).get(size, f"the job needs {needs}" * (size < limits.least))
+    if obstacle := refusal or _doubt(reports, past):
         if left <= 0:
             reason = f"after {waited:.0f} s (--rejoin-timeout and --advance-timeout) only {here}: {obstacle}"
             return _end(draft, reports, Ending(Outcome.FAILED, reason))
@@ -244,10 +241,8 @@ def _departures(reports: Sequence[Report], verdict: FailureAnalysis) -> dict[str
     broken |= {each.machine.member: each.broken for each in reports if each.broken}
     foreign = {e.machine.member: why for e in reports if (why := identity.refusal(verdict.past.identity, e.line))}
     if any(each.holds_lease for each in reports):  # in an outage the job trains on, and needs its replacements
-        unable = (each for each in reports if each.folder_trouble)
-        foreign = {
-            e.machine.member: f"it cannot write to the checkpoint folder: {e.folder_trouble}" for e in unable
-        } | foreign
+        cannot = "it cannot write to the checkpoint folder"
+        foreign = {e.machine.member: f"{cannot}: {e.folder_trouble}" for e in reports if e.folder_trouble} | foreign
     return {each.machine.member: "" for each in reports if each.leaving} | foreign | _unlike(reports) | broken
 
 

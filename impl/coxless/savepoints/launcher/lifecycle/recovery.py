@@ -26,9 +26,8 @@ def next_task(state: Launcher, out: Effects) -> Launcher:
     ring = state.ring
     if state.now < ring.not_before:
         return state
-    if ring.doomed or (
-        ring.phase is Phase.WAITING and (state.leaving or ring.has_joiner or state.now >= state.recovery.wait_until)
-    ):
+    has_waited = state.leaving or ring.has_joiner or state.now >= state.recovery.wait_until
+    if ring.doomed or (ring.phase is Phase.WAITING and has_waited):
         return tasks.begin(state, do.Vote(ok=False), out)
     if state.recovery.agenda:
         if isinstance(state.recovery.agenda[0], do.OpenFolder) and checkpoints.running(state):
@@ -37,11 +36,8 @@ def next_task(state: Launcher, out: Effects) -> Launcher:
             out.append(do.DetachSlots())  # the free slots make room
         return tasks.begin(state.with_recovery(agenda=state.recovery.agenda[1:]), task, out)
     if ring.phase is Phase.REPORTING and _may_report(state):
-        known = tuple(
-            each
-            for each in (state.recovery.plan.machines if state.recovery.plan else ())
-            if each.member in ring.view.members
-        )
+        planned = state.recovery.plan.machines if state.recovery.plan else ()
+        known = tuple(each for each in planned if each.member in ring.view.members)
         return tasks.begin(state.with_recovery(report=(report := _report(state))), do.SendReport(report, known), out)
     if ring.phase is Phase.PREPARING and (plan := state.recovery.plan) is not None:
         if plan.rendezvous_port and not _are_down(state):
@@ -78,12 +74,8 @@ def task_ended(state: Launcher, task: CrewTask | None, result: on.TaskResult, ou
         case do.Load(name), on.TaskFailed(reason, on.Trouble.DAMAGED):
             state = state.with_recovery(damaged=(*state.recovery.damaged, (name, reason)))
         case do.CheckFolder(joins=True), on.TaskFailed(reason) as failed if _is_lasting(state, failed):
-            out.append(
-                do.Warn(
-                    f"this machine cannot write to the checkpoint folder: {reason}. "
-                    "'coxless doctor --checkpoint FOLDER' tests the storage"
-                )
-            )
+            advice = "'coxless doctor --checkpoint FOLDER' tests the storage"
+            out.append(do.Warn(f"this machine cannot write to the checkpoint folder: {reason}. {advice}"))
             state = state.with_recovery(folder_trouble=reason)
         case _, on.TaskFailed() as failed:
             state = _failed(state, failed, out)
@@ -131,11 +123,8 @@ def _may_report(state: Launcher) -> bool:
     ring = state.ring
     is_whole = state.rounds.facts.saved is not None and all(each.member in ring.view.members for each in state.machines)
     orders = [state.checkpoints.order, *(each.order for each in checkpoints.running(state))]
-    if (
-        not is_whole
-        and state.recovery.uploaded != state.latest
-        and any(each and each.saved == state.recovery.uploaded for each in orders)
-    ):
+    is_uploading = any(each and each.saved == state.recovery.uploaded for each in orders)
+    if is_uploading and not is_whole and state.recovery.uploaded != state.latest:
         return False  # only the folder can have that savepoint now, and the plan looks there
     return _are_down(state) or _is_unplanned(state)
 
@@ -247,16 +236,12 @@ def _accept(state: Launcher, plan: Plan, out: Effects) -> Launcher:
     if plan.action is Action.COMMIT:  # the next plan judges the start
         state = state.with_recovery(failures=0)
         return rounds.commit(state, saved.step, out) if saved and state.rounds.facts.confirmed else state
-    lost = state.recovery.ran and not {each.secret for each in state.machines} <= {
-        each.secret for each in plan.machines
-    }
+    present = {each.secret for each in plan.machines}
+    lost = state.recovery.ran and any(each.secret not in present for each in state.machines)
     if plan.cause is not None or lost or any(reason for _, reason in plan.departures):
         state = state.with_costs(failures=state.costs.failures + 1)
-    state = (
-        _blamed(state, plan)
-        .with_ring(past=plan.past)
-        .with_recovery(ran=plan.action is Action.START or state.config.alone, failures=0)
-    )
+    state = _blamed(state, plan).with_ring(past=plan.past)
+    state = state.with_recovery(ran=plan.action is Action.START or state.config.alone, failures=0)
     if plan.rendezvous_port or not report.unplanned:  # else the failure has come after the report
         state = state.with_starts(failure=None, refusal="")
     out.append(do.TellPlan(plan, ring.start is None))
@@ -302,18 +287,10 @@ def _begin_start(state: Launcher, plan: Plan, me: Machine, out: Effects) -> Laun
     out.append(do.BeginStart(plan, part))
     moved = ring.start is None or (part, plan.past.size) != (ring.part, ring.start.past.size)
     state = rounds.begin(state, plan.cause.boundary if plan.cause else 0, moved=moved).with_checkpoints(asked=None)
-    state = (
-        state._replace(control=Control(state.control.task, archived=state.checkpoints.complete))
-        .with_ring(
-            phase=Phase.TRAINING,
-            start=plan,
-            name=f"{plan.past.job} {plan.past.plans} {ring.view.epoch}",
-            place=place,
-            part=part,
-        )
-        .with_training(abort_untold=False, cut_for=0.0)
-        .with_recovery(folder_trouble="")
-    )
+    name = f"{plan.past.job} {plan.past.plans} {ring.view.epoch}"
+    state = state.with_ring(phase=Phase.TRAINING, start=plan, name=name, place=place, part=part)
+    state = state._replace(control=Control(state.control.task, archived=state.checkpoints.complete))
+    state = state.with_training(abort_untold=False, cut_for=0.0).with_recovery(folder_trouble="")
     if not plan.rendezvous_port:
         return state.with_group(planned=state.group.phase is not GroupPhase.DOWN)
     return state if state.leaving else state.with_training(halt=None).with_group(phase=GroupPhase.DUE, since=state.now)

@@ -162,9 +162,8 @@ def _follow_round(state: Launcher, out: Effects) -> Launcher:
         state = state.with_rounds(ledger=ledger)
     whole, facts, ring = machine.vote(ledger)[1], state.rounds.facts, state.ring
     if whole and facts.saved is None and ring.start is not None:
-        saved = Saved(
-            _number_at(state, current.savepoint.tick), current.savepoint.tick, facts.step, ring.start.past.size
-        )
+        tick = current.savepoint.tick
+        saved = Saved(_number_at(state, tick), tick, facts.step, ring.start.past.size)
         out.append(do.OpenSlots(saved, ring.part, current.savepoint.slot))
         state = state.with_facts(saved=saved, whole_at=state.now).with_costs(size=facts.size)
         return state.holding(saved, ring.part, committed=False)
@@ -197,10 +196,8 @@ def _serve(state: Launcher, waiter: Waiter, out: Effects) -> Launcher:
             # A rank that is past a round opens no other: the rest would be past that one in turn, for ever.
             return _skip(state.with_rounds(ledger=machine.passed(own.ledger, rank, tick)), waiter, out)
         request, before_error = (NEVER if tick >= due else due for due in (own.request, own.before_error))
-        state, waiter = (
-            state.with_rounds(request=request, before_error=before_error),
-            waiter._replace(admitted=state.now),
-        )
+        state = state.with_rounds(request=request, before_error=before_error)
+        waiter = waiter._replace(admitted=state.now)
     if own.ledger.round is None and any(each.tick > tick for each in state.ranks):
         return _skip(state.with_rounds(next_at=0.0), waiter, out)  # its copy would be in vain
     ledger, answer = machine.ask(own.ledger, rank, tick)
@@ -261,10 +258,8 @@ def _hold(state: Launcher, waiter: Waiter, out: Effects) -> Launcher:
     if waiter.admitted is not None and state.now - waiter.admitted < patience:
         return state.with_rounds(waiting=(*own.waiting, waiter))
     if patience:
-        rank, cause = (
-            state.ring.part.first + waiter.asked.rank,
-            "the last one" if own.ledger.round else "the checkpoint",
-        )
+        rank = state.ring.part.first + waiter.asked.rank
+        cause = "the last one" if own.ledger.round else "the checkpoint"
         text = f"rank {rank} goes on without the savepoint of step {waiter.asked.step}"
         out.append(do.Warn(f"{text}, after waiting {patience:g} s for {cause}"))
     return _skip(state.with_rounds(impatient=True, next_at=0.0), waiter, out)
@@ -301,9 +296,8 @@ def aborted(state: Launcher, tick: int, reason: str, out: Effects) -> Launcher:
         state = state.with_facts(reason=reason)
     elif tick > own.ledger.aborted:
         state = _back_off(state, reason, out)
-    return state.with_rounds(
-        ledger=machine.abort(own.ledger, tick), request=NEVER if own.request <= tick else own.request
-    )
+    request = NEVER if own.request <= tick else own.request
+    return state.with_rounds(ledger=machine.abort(own.ledger, tick), request=request)
 
 
 def drop(state: Launcher, out: Effects) -> Launcher:
@@ -341,10 +335,8 @@ def commit(state: Launcher, step: int, out: Effects) -> Launcher:
 def _closed(state: Launcher, *, committed: bool) -> Launcher:
     own = state.rounds
     assert own.ledger.round is not None
-    expected, ledger = (
-        own.expected - {own.ledger.round.savepoint.tick},
-        machine.decided(own.ledger, committed=committed),
-    )
+    expected = own.expected - {own.ledger.round.savepoint.tick}
+    ledger = machine.decided(own.ledger, committed=committed)
     return state.with_rounds(ledger=ledger, expected=expected, facts=RoundFacts(), fence_wait=0.0)
 
 
@@ -355,9 +347,8 @@ def _back_off(state: Launcher, reason: str, out: Effects) -> Launcher:
         text = f"the last {failures} savepoints have failed, so a fault would repeat all steps since step"
         out.append(do.Warn(f"{text} {state.saved_step}: {reason}"))
     # Machines that count differently fail at each fixed interval. That must not put off the fence that ends it.
-    return state.with_rounds(
-        failures=failures, retried=False, next_at=next_at if own.retried else min(own.next_at, next_at)
-    )
+    next_at = next_at if own.retried else min(own.next_at, next_at)
+    return state.with_rounds(failures=failures, retried=False, next_at=next_at)
 
 
 # --- The start and the end of the ranks
@@ -377,6 +368,5 @@ def begin(state: Launcher, before_error: int, *, moved: bool) -> Launcher:
     if not state.config.every:  # after a move, the state has to be in its new layout soon
         next_at = state.now + chosen_interval(state, restarts=True) if state.latest and not moved else 0.0
     ledger = replace(own.ledger, aborted=-1)
-    return state._replace(
-        rounds=Rounds(ledger, next_at=next_at, before_error=before_error or NEVER, failures=own.failures)
-    )
+    begun = Rounds(ledger, next_at=next_at, before_error=before_error or NEVER, failures=own.failures)
+    return state._replace(rounds=begun)

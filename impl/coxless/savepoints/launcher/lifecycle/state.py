@@ -334,14 +334,13 @@ class Write(NamedTuple):
     order: Order
     began: float
     moved_at: float
-    pins: bool = False
+    pinned: int | None = None
+    """The slot that it still reads."""
     cancelled: bool = False
     has_room: bool | None = None
     """Whether a third slot fits into memory, once that was measured."""
     silent_bytes: int = 0
     """See `WriteMoved`."""
-    slot: int | None = None
-    """The one that it pins."""
 
 
 class Checkpoints(NamedTuple):
@@ -377,20 +376,22 @@ class Stop(NamedTuple):
     leaving_at: float = math.inf
     empty_at: float = math.inf
     """From when the launcher has been leaving without any state."""
-    backup: Saved | None = None
-    """What was sent to the rescue folder, in case that the grace runs out."""
 
 
-def _typed_as[**Fields](
-    replace: Callable[Concatenate[Any, Fields], object],
-) -> Callable[[Callable[..., Launcher]], Callable[Concatenate[Launcher, Fields], Launcher]]:
-    """Give a method the keywords of a record's `_replace`, so that mypy checks their names and types."""
-    return lambda method: method
+def _replaced(record: Any, path: tuple[str, ...], fields: dict[str, Any]) -> Any:
+    if path:
+        fields = {path[0]: _replaced(getattr(record, path[0]), path[1:], fields)}
+    return record._replace(**fields)
 
 
-class Launcher(NamedTuple):
-    """All that a launcher decides from."""
+def _replacing[**Fields](
+    like: Callable[Concatenate[Any, Fields], object], *path: str
+) -> Callable[Concatenate[Launcher, Fields], Launcher]:
+    """A method that replaces fields of the record at this path. like: its `_replace`, whose keywords mypy checks."""
+    return lambda state, /, *_, **fields: _replaced(state, path, fields)
 
+
+class _Records(NamedTuple):
     now: float
     ranks: tuple[RankStatus, ...]
     rounds: Rounds
@@ -413,6 +414,25 @@ class Launcher(NamedTuple):
     """Why the job cannot train."""
     said: frozenset[object] = frozenset()
     """The keys of the warnings that come once."""
+
+
+class Launcher(_Records):
+    """All that a launcher decides from."""
+
+    __slots__ = ()
+    with_rounds = _replacing(Rounds._replace, "rounds")
+    with_facts = _replacing(RoundFacts._replace, "rounds", "facts")
+    with_ring = _replacing(Ring._replace, "ring")
+    with_training = _replacing(Training._replace, "training")
+    with_recovery = _replacing(Recovery._replace, "recovery")
+    with_end = _replacing(End._replace, "end")
+    with_retries = _replacing(Retries._replace, "end", "retries")
+    with_group = _replacing(Group._replace, "group")
+    with_starts = _replacing(Starts._replace, "starts")
+    with_control = _replacing(Control._replace, "control")
+    with_checkpoints = _replacing(Checkpoints._replace, "checkpoints")
+    with_costs = _replacing(Costs._replace, "costs")
+    with_stop = _replacing(Stop._replace, "stop")
 
     @classmethod
     def new(cls, ranks: range, job: str, now: float) -> Self:
@@ -457,66 +477,6 @@ class Launcher(NamedTuple):
         """Add parts to the copy of a savepoint."""
         copy = Copy(saved, (*self.parts_of(saved), *parts), committed)
         return self._replace(copies=(*self.without(saved).copies, copy))
-
-    @_typed_as(Rounds._replace)
-    def with_rounds(self, **fields: Any) -> Launcher:
-        """Replace fields of `rounds`."""
-        return self._replace(rounds=self.rounds._replace(**fields))
-
-    @_typed_as(RoundFacts._replace)
-    def with_facts(self, **fields: Any) -> Launcher:
-        """Replace fields of `rounds.facts`."""
-        return self.with_rounds(facts=self.rounds.facts._replace(**fields))
-
-    @_typed_as(Ring._replace)
-    def with_ring(self, **fields: Any) -> Launcher:
-        """Replace fields of `ring`."""
-        return self._replace(ring=self.ring._replace(**fields))
-
-    @_typed_as(Training._replace)
-    def with_training(self, **fields: Any) -> Launcher:
-        """Replace fields of `training`."""
-        return self._replace(training=self.training._replace(**fields))
-
-    @_typed_as(Recovery._replace)
-    def with_recovery(self, **fields: Any) -> Launcher:
-        """Replace fields of `recovery`."""
-        return self._replace(recovery=self.recovery._replace(**fields))
-
-    @_typed_as(End._replace)
-    def with_end(self, **fields: Any) -> Launcher:
-        """Replace fields of `end`."""
-        return self._replace(end=self.end._replace(**fields))
-
-    @_typed_as(Retries._replace)
-    def with_retries(self, **fields: Any) -> Launcher:
-        """Replace fields of `end.retries`."""
-        return self.with_end(retries=self.end.retries._replace(**fields))
-
-    @_typed_as(Group._replace)
-    def with_group(self, **fields: Any) -> Launcher:
-        """Replace fields of `group`."""
-        return self._replace(group=self.group._replace(**fields))
-
-    @_typed_as(Starts._replace)
-    def with_starts(self, **fields: Any) -> Launcher:
-        """Replace fields of `starts`."""
-        return self._replace(starts=self.starts._replace(**fields))
-
-    @_typed_as(Control._replace)
-    def with_control(self, **fields: Any) -> Launcher:
-        """Replace fields of `control`."""
-        return self._replace(control=self.control._replace(**fields))
-
-    @_typed_as(Checkpoints._replace)
-    def with_checkpoints(self, **fields: Any) -> Launcher:
-        """Replace fields of `checkpoints`."""
-        return self._replace(checkpoints=self.checkpoints._replace(**fields))
-
-    @_typed_as(Costs._replace)
-    def with_costs(self, **fields: Any) -> Launcher:
-        """Replace fields of `costs`."""
-        return self._replace(costs=self.costs._replace(**fields))
 
     def once(self, key: object, out: Effects, effect: Effect) -> Self:
         """Emit an effect, unless one with this key was emitted."""

@@ -20,8 +20,7 @@ _UNSAFE = (Phase.TRAINING, Phase.REPORTING, Phase.PREPARING, Phase.WRITING, Phas
 
 def requested(state: Launcher, grace: float) -> Launcher:
     """Ask for a savepoint at the next step, at which the ranks wait."""
-    stop = state.stop._replace(since=min(state.stop.since, state.now), grace=grace)
-    return state._replace(stop=stop).with_rounds(last_wanted=True)
+    return state.with_stop(since=min(state.stop.since, state.now), grace=grace).with_rounds(last_wanted=True)
 
 
 def polled(state: Launcher, event: Polled, out: Effects) -> Launcher:
@@ -35,19 +34,14 @@ def polled(state: Launcher, event: Polled, out: Effects) -> Launcher:
     copies = state.rounds.facts.last  # the copy has begun, and has the rest of the grace
     if state.now - state.stop.since < (1.0 if copies else _FOR_THE_SAVEPOINT) * state.stop.grace:
         return state
-    out.append(
-        do.Warn(
-            "the ranks have not come to a savepoint within --grace, so the last one has to do. "
-            "To lose fewer steps, raise --grace"
-        )
-    )
+    text = "the ranks have not come to a savepoint within --grace, so the last one has to do"
+    out.append(do.Warn(f"{text}. To lose fewer steps, raise --grace"))
     return leave(state)
 
 
 def leave(state: Launcher) -> Launcher:
     """Hand the savepoint over, or end the job if no machine stays."""
-    state = state._replace(stop=state.stop._replace(leaving_at=min(state.stop.leaving_at, state.now)))
-    return control.halt(state, Halt())
+    return control.halt(state.with_stop(leaving_at=min(state.stop.leaving_at, state.now)), Halt())
 
 
 def give_up(state: Launcher, out: Effects) -> Launcher:
@@ -67,28 +61,30 @@ def settle(state: Launcher, out: Effects) -> Launcher:
         return _check_grace(state, out)
     phase, waited = state.ring.phase, state.now - state.stop.leaving_at
     empty_at = math.inf if state.copies else min(state.stop.empty_at, state.now)
-    state = state._replace(stop=state.stop._replace(empty_at=empty_at))
+    state = state.with_stop(empty_at=empty_at)
     if phase is Phase.UNPROTECTED or (phase is not Phase.LEFT and state.now - empty_at >= ending.WITHOUT_STATE):
         return give_up(state, out)
     if state.end.retries.verdict is not None:  # the rescue is done, and machines that were not stopped may try on
         is_late = state.now >= retries.exit_at(state) and isinstance(state.ring.task, do.Vote)
         return give_up(state, out) if is_late and phase is not Phase.LEFT and not checkpoints.running(state) else state
-    if phase in _UNSAFE and waited >= QUICK and state.config.backs_up and state.stop.backup is None:
+    if phase in _UNSAFE and waited >= QUICK and state.config.backs_up and "backup" not in state.said:
         return _back_up(state, out)
     return state
 
 
+def _saving_time(state: Launcher) -> float:
+    return checkpoints.write_time(state) if state.config.checkpoints else state.costs.mirror
+
+
 def _back_up(state: Launcher, out: Effects) -> Launcher:
     """Write this machine's parts to its own disk too, unless the checkpoint or the hand-over will end in time."""
-    stop = state.stop
-    seconds = checkpoints.write_time(state) if state.config.checkpoints else state.costs.mirror
+    stop, seconds = state.stop, _saving_time(state)
     if stop.leaving_at + seconds <= stop.since + stop.grace and state.now < stop.since + stop.grace / 2:
         return state
     order = next(iter(ending.held(state)), None)
     if order is None or checkpoints.has(state, order._replace(target=Target.CHECKPOINT)):
         return state
-    out.append(do.TellRescue(order, backup=True))
-    state = state._replace(stop=stop._replace(backup=order.saved))
+    state = state.once("backup", out, do.TellRescue(order, backup=True))
     rescues = any(each.order.target is Target.RESCUE for each in state.checkpoints.writes)
     return state if rescues or checkpoints.has(state, order) else checkpoints.begin(state, order, out)
 
@@ -97,10 +93,8 @@ def _check_grace(state: Launcher, out: Effects) -> Launcher:
     costs, grace = state.costs, state.config.grace
     if state.ring.phase is not Phase.TRAINING or "grace" in state.said or len(costs.steps) < 3:
         return state
-    step, pause = min(costs.steps), min(costs.pauses, default=0.0)
-    what, seconds = (
-        ("checkpoint", checkpoints.write_time(state)) if state.config.checkpoints else ("mirror", costs.mirror)
-    )
+    step, pause, seconds = min(costs.steps), min(costs.pauses, default=0.0), _saving_time(state)
+    what = "checkpoint" if state.config.checkpoints else "mirror"
     if (needed := max(step + pause + seconds, step / _FOR_THE_SAVEPOINT)) <= grace or not grace:
         return state
     parts = {"a step": step, "its savepoint": pause, f"the {what}": seconds}

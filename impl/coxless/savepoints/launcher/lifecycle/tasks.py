@@ -77,16 +77,11 @@ def is_interrupted(state: Launcher) -> bool:
     if timeout_of(state):
         return True
     if ring.phase is Phase.TRAINING:
-        mirrors = isinstance(ring.task, do.Pull) or (
-            isinstance(ring.task, do.Send) and isinstance(ring.task.notice, Expect)
-        )
+        expects = isinstance(ring.task, do.Send) and isinstance(ring.task.notice, Expect)
+        mirrors = expects or isinstance(ring.task, do.Pull)
         return mirrors and (state.training.halt is not None or current is None or current.phase is machine.Phase.FAILED)
-    # The plan takes this machine for one that stays.
-    return (
-        isinstance(ring.task, _TRANSFERS)
-        and state.leaving
-        and not (state.recovery.report and state.recovery.report.leaving)
-    )
+    is_taken_to_stay = not (state.recovery.report and state.recovery.report.leaving)  # by the plan
+    return isinstance(ring.task, _TRANSFERS) and state.leaving and is_taken_to_stay
 
 
 def settle(state: Launcher, out: Effects) -> Launcher:

@@ -102,9 +102,8 @@ def _apply(state: Launcher, event: on.Event, out: Effects) -> Launcher:
 def _protected(state: Launcher, event: on.Protected) -> Launcher:
     state, config = state._replace(config=event.config), event.config
     if config.alone:  # it has all its machines from the outset, so a fault before the first plan counts
-        state = state.with_ring(past=state.ring.past._replace(machines=1, size=config.limits.full)).with_recovery(
-            ran=True
-        )
+        past = state.ring.past._replace(machines=1, size=config.limits.full)
+        state = state.with_ring(past=past).with_recovery(ran=True)
     if event.started:
         state = state.with_group(phase=GroupPhase.RUNNING).with_starts(begun=1)
     state = state.with_rounds(next_at=math.inf if config.every else 0.0).with_starts(idle_since=state.now)

@@ -23,15 +23,7 @@ from coxless.savepoints.launcher.lifecycle.state import Phase
 from coxless.savepoints.messages import PRIVATE, RELEASED, STEP, TICK, Result
 from coxless.savepoints.vitals import Finding, Kind
 from tests.impl.savepoints.launcher.lifecycle.world import BUG, CLOSED
-from tests.impl.savepoints.launcher.states import (
-    LIMITS,
-    MACHINES,
-    NEXT,
-    PARTS,
-    SAVED,
-    training,
-    with_round,
-)
+from tests.impl.savepoints.launcher.states import LIMITS, MACHINES, NEXT, PARTS, SAVED, training, with_round
 
 
 def without_descriptors(reply):

@@ -5,9 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from coxless.errors import (
-    CheckpointError,
-)
+from coxless.errors import CheckpointError
 from coxless.launcher.identity import Identity
 from coxless.metrics.catalogue import HANGS
 from coxless.savepoints.checkpoints import Checkpoint
@@ -21,22 +19,11 @@ from coxless.savepoints.launcher.lifecycle.planning import Fallback
 from coxless.savepoints.launcher.lifecycle.state import Write
 from coxless.savepoints.machine import NEVER
 from coxless.savepoints.messages import DUE, STEP
-from coxless.savepoints.records import (
-    Part,
-    Past,
-    Pause,
-)
+from coxless.savepoints.records import Part, Past, Pause
 from coxless.storage import activity
 from coxless.storage.ownership import FolderTakenError
 from tests.impl.savepoints.handmade_slots import fill
-from tests.impl.savepoints.launcher.states import (
-    NEXT,
-    OLD,
-    PARTS,
-    SAVED,
-    plan_of,
-    training,
-)
+from tests.impl.savepoints.launcher.states import NEXT, OLD, PARTS, SAVED, plan_of, training
 
 ORDER = Order(Target.CHECKPOINT, SAVED, ())
 

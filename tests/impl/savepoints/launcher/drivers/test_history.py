@@ -15,17 +15,8 @@ from coxless.savepoints.launcher.drivers.verdicts import Drill, Verdicts
 from coxless.savepoints.launcher.lifecycle.notices import Halt
 from coxless.savepoints.launcher.lifecycle.state import Phase
 from coxless.savepoints.messages import Result
-from coxless.savepoints.records import (
-    Action,
-    Failure,
-    Pause,
-)
-from tests.impl.savepoints.launcher.states import (
-    MACHINES,
-    plan_of,
-    training,
-    with_stop,
-)
+from coxless.savepoints.records import Action, Failure, Pause
+from tests.impl.savepoints.launcher.states import MACHINES, plan_of, training
 
 
 def told(job):
@@ -147,7 +138,7 @@ def test_the_recording_has_each_change_between_training_and_not():
             state,
             state.with_training(halt=Halt()),
             state,
-            with_stop(state, since=1.0, leaving_at=2.0),
+            state.with_stop(since=1.0, leaving_at=2.0),
         ):
             phases.follow(each)
         for event in ("advanced", "away", "back", "lost"):

@@ -23,7 +23,7 @@ from coxless.storage.ownership import (
     write_lease,
     write_owner,
 )
-from tests.impl.savepoints.launcher.states import MACHINES, training, with_stop
+from tests.impl.savepoints.launcher.states import MACHINES, training
 
 OTHER = Lease("job6", "crew6", "run6", "host6", ProcessId(), "folder5", "", 3.0, Stage.RUNNING)
 
@@ -59,7 +59,7 @@ def test_a_lease_tells_at_once_of_a_stop_and_of_a_large_state(driver, lease_afte
     for state, told in (
         (training(0).with_costs(size=6_700_000_000), (17, Stage.RUNNING)),
         (training(0, silence=1.0), (4, Stage.RUNNING)),
-        (with_stop(training(0), since=999.0), (10, Stage.STOPPING)),
+        (training(0).with_stop(since=999.0), (10, Stage.STOPPING)),
         (training(0).with_end(result=Ending(Outcome.FAILED)), (10, Stage.STOPPING)),
     ):
         driver.state = state

@@ -8,12 +8,7 @@ from unittest.mock import ANY, MagicMock, Mock
 
 import pytest
 
-from coxless.errors import (
-    CoxlessError,
-    IterationTimeoutError,
-    StoreUnreachableError,
-    SupersededError,
-)
+from coxless.errors import CoxlessError, IterationTimeoutError, StoreUnreachableError, SupersededError
 from coxless.launcher.failover import voter
 from coxless.launcher.failover.terms import Peer, Roster, StoreMovedError
 from coxless.launcher.failover.voter import Voter
@@ -25,20 +20,9 @@ from coxless.savepoints.launcher.drivers.cluster.mandate import Mandate, NoQuoru
 from coxless.savepoints.launcher.drivers.cluster.membership import Membership, MissedTheEndError, VoteNeededError
 from coxless.savepoints.launcher.lifecycle import effects as do
 from coxless.savepoints.launcher.lifecycle import events as on
-from coxless.savepoints.records import (
-    Action,
-    Ending,
-    Outcome,
-    Pause,
-    Plan,
-)
+from coxless.savepoints.records import Action, Ending, Outcome, Pause, Plan
 from tests.impl.launcher.failover.site import PEERS, term_of
-from tests.impl.savepoints.launcher.states import (
-    MACHINES,
-    plan_of,
-    training,
-    with_stop,
-)
+from tests.impl.savepoints.launcher.states import MACHINES, plan_of, training
 
 MEMBERS = tuple(Member(2 * n, 0, f"n{n}") for n in range(4))
 YES = do.Vote(ok=True)
@@ -160,7 +144,7 @@ def test_without_a_quorum_the_state_is_saved_each_minute_until_the_time_is_over(
 def test_a_vote_returns_only_when_the_next_crew_has_its_term(clock, driver, crew, failover, member):
     assert member.vote(YES) == on.Decision(committed=True)
     crew.advance.return_value = iteration(2, participants=MEMBERS[1:], left=MEMBERS[:1])
-    for state, seconds in ((training(), 12), (with_stop(training(), leaving_at=0.0), 10)):
+    for state, seconds in ((training(), 12), (training().with_stop(leaving_at=0.0), 10)):
         driver.state, began = state, clock.now
         with pytest.raises(NoQuorumError, match="not admitted"):
             member.vote(YES)

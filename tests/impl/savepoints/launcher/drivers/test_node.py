@@ -9,12 +9,7 @@ from unittest.mock import ANY, Mock
 import pytest
 
 from coxless._internal.codec import encode
-from coxless.errors import (
-    CheckpointError,
-    CoxlessError,
-    StoreUnreachableError,
-    SupersededError,
-)
+from coxless.errors import CheckpointError, CoxlessError, StoreUnreachableError, SupersededError
 from coxless.launcher import peers
 from coxless.savepoints.launcher.drivers.cluster import gossip
 from coxless.savepoints.launcher.drivers.cluster import node as node_module
@@ -25,21 +20,9 @@ from coxless.savepoints.launcher.lifecycle import events as on
 from coxless.savepoints.launcher.lifecycle import notices
 from coxless.savepoints.launcher.lifecycle.notices import Obstacle, Refused, Status
 from coxless.savepoints.launcher.lifecycle.state import Phase
-from coxless.savepoints.records import (
-    Part,
-    Past,
-    Report,
-)
+from coxless.savepoints.records import Part, Past, Report
 from coxless.storage.ownership import JobEndedError, Owner, write_owner
-from tests.impl.savepoints.launcher.states import (
-    MACHINES,
-    NEXT,
-    PARTS,
-    SAVED,
-    plan_of,
-    training,
-    with_round,
-)
+from tests.impl.savepoints.launcher.states import MACHINES, NEXT, PARTS, SAVED, plan_of, training, with_round
 
 
 @pytest.fixture

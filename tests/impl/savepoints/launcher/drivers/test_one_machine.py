@@ -9,9 +9,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from coxless.errors import (
-    StoreUnreachableError,
-)
+from coxless.errors import StoreUnreachableError
 from coxless.runtime.config import Settings
 from coxless.savepoints import calls
 from coxless.savepoints.images import File, Image

@@ -21,10 +21,7 @@ from coxless.savepoints.launcher.drivers.cluster.transfer import Describe, Trans
 from coxless.savepoints.messages import memory_file
 from tests.impl.launcher.test_rendezvous import Store
 from tests.impl.savepoints.handmade_slots import fill
-from tests.impl.savepoints.launcher.states import (
-    MACHINES,
-    SAVED,
-)
+from tests.impl.savepoints.launcher.states import MACHINES, SAVED
 
 
 def test_a_large_job_probes_the_first_machine_and_those_around_each():

@@ -157,12 +157,13 @@ class Lockstep:
             case "add_slot":
                 self._ledger = rules.add_slot(self._ledger)
             case "pin":
-                self._ledger = rules.pin(self._ledger)
+                assert self._ledger.committed is not None
+                self._ledger = rules.pin(self._ledger, self._ledger.committed.slot)
                 self._begin_read(ENVIRONMENT, self._ledger.committed)
             case _:
                 assert name == "unpin", name
                 self._end_read(ENVIRONMENT)
-                self._ledger = rules.unpin(self._ledger)
+                self._ledger = rules.pin(self._ledger, None)
         return None
 
     def _start(self) -> bool:

@@ -49,9 +49,8 @@ class Bulletin:
             }
             self._count += 1
             self._crew.publish(STATUS, json.dumps(status))
-            self._crew.publish(
-                IDENTITY, json.dumps(Announcement.of(self._count, None if ended else state.ring.past.identity))
-            )
+            announcement = Announcement.of(self._count, None if ended else state.ring.past.identity)
+            self._crew.publish(IDENTITY, json.dumps(announcement))
         else:
             withdraw(self._crew, STATUS, IDENTITY)
         self.publish_activity()

@@ -1,39 +1,18 @@
 """Spreads among the launchers what their ranks have read and written, so that it outlives any one machine."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import NamedTuple, Protocol
 
 from coxless._internal.codec import Json, typed
 from coxless.launcher import peers
 from coxless.launcher.records import Machine
 from coxless.launcher.wire import Check
+from coxless.savepoints.launcher.sources import LedgerManifest, Note
 
 KEY = "file notes"
 """Marks the calls of this module."""
 EVERY, _ANSWER = 0.2, 3.0
 """Seconds between two rounds, and for an answer."""
-
-
-class Note(NamedTuple):
-    """A fact about a file. It never has the contents: no machine runs code that another has sent."""
-
-    fact: str
-    name: str
-    digest: str = ""
-
-
-class Manifest(Protocol):
-    """What a launcher knows of the job's files. Any thread may call its methods."""
-
-    def notes(self) -> Sequence[Note]:
-        """Its own and those that it has learned. The list only grows."""
-
-    def learn(self, notes: Iterable[Note]) -> None:
-        """Add those of another machine."""
-
-    def join(self, notes: Sequence[Note]) -> str:
-        """Compare the disk with the notes of a running job. Returns why this machine cannot take part, or ""."""
 
 
 def listeners(machines: Sequence[Machine], place: int) -> list[Machine]:
@@ -44,7 +23,7 @@ def listeners(machines: Sequence[Machine], place: int) -> list[Machine]:
 class Gossip:
     """One launcher's share."""
 
-    def __init__(self, manifest: Manifest, call: Callable[[Machine, Json, Check], Json]) -> None:
+    def __init__(self, manifest: LedgerManifest, call: Callable[[Machine, Json, Check], Json]) -> None:
         self.manifest, self._call = manifest, call
         self._sent: dict[str, int] = {}
         """How many notes each launcher has got, by its secret."""

@@ -73,10 +73,8 @@ class Mandate:
         owner = state.ring.past.job * (has_trained and failover.voter.witness is not None)
         roster = self._roster._replace(least=limits.least, owner=owner)
         had_trained, failover.has_trained = failover.has_trained, has_trained
-        before, failover.job_view = (
-            failover.job_view,
-            JobView(roster, self._nonces, self._server, state.ring.past.identity, has_trained),
-        )
+        before = failover.job_view
+        failover.job_view = JobView(roster, self._nonces, self._server, state.ring.past.identity, has_trained)
         is_news = has_trained != had_trained  # until the store has it, a launcher of an earlier job calls this one
         if is_news or before is None or (before.roster.digest, before.roster.owner) != (roster.digest, owner):
             failover.wake()

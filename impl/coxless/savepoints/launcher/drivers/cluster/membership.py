@@ -241,10 +241,8 @@ class Membership:
 
     def put(self, record: NamedTuple) -> None:
         """Leave a report or a plan for the members of this iteration."""
-        key, text = (
-            _key(type(record), str(self._present.me)),
-            self.iteration + json.dumps(record, separators=(",", ":")),
-        )
+        key = _key(type(record), str(self._present.me))
+        text = self.iteration + json.dumps(record, separators=(",", ":"))
         self._ask(lambda connection: connection.set(key, text))
 
     def get[T](self, kind: type[T], member: str) -> T | None:

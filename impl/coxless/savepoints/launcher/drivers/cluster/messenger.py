@@ -142,6 +142,5 @@ class Messenger:
         given = _decode(call)
         with driver.lock:
             driver.fingerprints.adopt(given.number, given.encoded)
-            return encode(
-                Fingerprints(given.number, driver.fingerprints.encoded(given.number, range(*given.wanted)))
-            ), ()
+            wanted = driver.fingerprints.encoded(given.number, range(*given.wanted))
+        return encode(Fingerprints(given.number, wanted)), ()

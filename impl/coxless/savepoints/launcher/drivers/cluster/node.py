@@ -154,9 +154,8 @@ class Node:
             reason = "this machine was taken for lost, and another launcher runs its ranks"
             result = on.CrewLost(reason, superseded=True, obsolete=True)
         except MissedTheEndError:
-            result = on.CrewLost(
-                "this machine was taken for lost, and the others have finished without it", obsolete=True, finished=True
-            )
+            reason = "this machine was taken for lost, and the others have finished without it"
+            result = on.CrewLost(reason, obsolete=True, finished=True)
         except (CoxlessError, OSError, ValueError) as error:
             result = on.CrewLost(str(error), obsolete=isinstance(error, JobEndedError))
         if isinstance(result, on.CrewLost):
@@ -202,9 +201,8 @@ class Node:
                 self.pull(task)()
                 return None
             case do.OpenFolder(past):
-                return on.FolderOpened(
-                    self._aside(partial(archiver.open, past, Fallback(progress=self.member.progress())))
-                )
+                fallback = Fallback(progress=self.member.progress())
+                return on.FolderOpened(self._aside(partial(archiver.open, past, fallback)))
             case do.CheckFolder(job):
                 self._aside(partial(archiver.check_shared, job))
             case do.Load(_, saved, parts):
@@ -217,9 +215,8 @@ class Node:
                         raise
                     return on.TaskFailed(unreadable(archiver.folder.path / task.name.partition("/")[0], error))
                 self._driver.journal("load", saved=saved, parts=parts)
-                return on.TaskDone(
-                    size=max((sum(slot.total for slot in each) for each in held.parts.values()), default=0)
-                )
+                sizes = (sum(slot.total for slot in each) for each in held.parts.values())
+                return on.TaskDone(size=max(sizes, default=0))
             case do.Probe(machines) if cut := self._probe(peers.near(machines, me.member)):
                 raise ConnectionError(f"{next(iter(cut))} cannot be reached")
             case do.Probe(machines) if len(machines) > 1:
@@ -309,10 +306,8 @@ class Node:
         self._bound, driver.loaded = self._bound or bind(me.address, 0), None
         if not driver.job.alone:
             self.messenger.wire.forget()
-        deadline, cut = (
-            time.monotonic() + driver.state.config.silence / 2,
-            self._probe(peers.near(task.peers, me.member)),
-        )
+        deadline = time.monotonic() + driver.state.config.silence / 2
+        cut = self._probe(peers.near(task.peers, me.member))
         while cut and time.monotonic() < deadline:
             self._look()
             time.sleep(0.2)
@@ -320,12 +315,14 @@ class Node:
         with driver.lock:
             state = driver.state
             pause = state.ring.start and Pause(*driver.history.standstill(state.starts.step, state.starts.idle_since))
-        unreachable = tuple((each.member, how) for each, how in cut.items())
         report = task.report._replace(
-            unreachable=unreachable, rendezvous_port=self._bound.getsockname()[1], pause=pause
+            unreachable=tuple((each.member, how) for each, how in cut.items()),
+            rendezvous_port=self._bound.getsockname()[1],
+            pause=pause,
+            broken=task.report.broken or self._other_files,
+            holds_lease=self._lease is not None and self._lease.is_current,
         )
-        report = report._replace(broken=report.broken or self._other_files)
-        self.member.put(report._replace(holds_lease=self._lease is not None and self._lease.is_current))
+        self.member.put(report)
 
     def await_records(self) -> on.Reported | on.Planned:
         """Wait for all reports on the first member, and for its plan on the others."""

@@ -14,7 +14,7 @@ import xxhash
 from coxless._internal.codec import Decoder, Json, encode, message
 from coxless.errors import CorruptStateError
 from coxless.launcher.records import Machine
-from coxless.launcher.wire import Answer, Check, Sink, Wire
+from coxless.launcher.wire import Answer, Check, Wire
 from coxless.savepoints.frozen import write_at
 from coxless.savepoints.images import Bases, Extent, File, Held, Image
 from coxless.savepoints.launcher.drivers.cluster import striping
@@ -126,11 +126,11 @@ class Transfers:
         expect(sum(length for *_, spans in reads for _, length in spans) + sum(base.size for base in new))
         files = [File(allocate(nth, sum(length for _, length in spans))) for nth, (*_, spans) in enumerate(reads)]
         calls = [
-            _calls(wire, peer, Read(held.saved.number, rank, tuple(spans)), partial(_Appender, file))
+            _calls(wire, peer, Read(held.saved.number, rank, tuple(spans)), partial(_write, file))
             for file, (rank, *_, spans) in zip(files, reads, strict=True)
         ]
         calls += [
-            _calls(wire, peer, Read(held.saved.number, bases[base][0], ((BASE, base.size),)), partial(_Appender, file))
+            _calls(wire, peer, Read(held.saved.number, bases[base][0], ((BASE, base.size),)), partial(_write, file))
             for base, file in new.items()
         ]
         # The files take turns, since the kernel lets one thread at a time write to each.
@@ -171,36 +171,31 @@ def fill(
 ) -> None:
     """Copy bytes of a rank's slot from a peer. on_bytes: gets the size of each piece. Raises OSError."""
 
-    def sink_at(position: int) -> Sink:
+    def write(piece: memoryview, position: int) -> None:
+        on_bytes(len(piece))
+        buffer[position : position + len(piece)] = piece
+
+    striping.run(_calls(wire, peer, Read(number, rank, ((offset, len(buffer)),)), write), check)
+
+
+def _calls(wire: Wire, peer: Machine, read: Read, write: Callable[..., None]) -> list[Callable[[Check], None]]:
+    """One call for each stripe of a read. write: gets each piece, and its position among the bytes of the read."""
+
+    def call(position: int, spans: tuple[striping.Span, ...], check: Check) -> None:
         def sink(piece: memoryview) -> None:
             nonlocal position
-            on_bytes(len(piece))
-            buffer[position : position + len(piece)] = piece
+            write(piece, position)
             position += len(piece)
 
-        return sink
+        wire.call(peer, encode(Read(read.number, read.rank, spans)), check, sink=sink)
 
-    striping.run(_calls(wire, peer, Read(number, rank, ((offset, len(buffer)),)), sink_at), check)
-
-
-def _calls(wire: Wire, peer: Machine, read: Read, sink_at: Callable[[int], Sink]) -> list[Callable[[Check], object]]:
-    """One call for each stripe of a read. sink_at: gives the sink for its bytes from a position on."""
-    return [
-        partial(wire.call, peer, encode(Read(read.number, read.rank, spans)), sink=sink_at(position))
-        for position, spans in striping.stripes(read.spans)
-    ]
+    return [partial(call, *stripe) for stripe in striping.stripes(read.spans)]
 
 
-class _Appender:
-    """Writes without a mapping, whose page faults would take longer than the copy."""
-
-    def __init__(self, file: File, position: int) -> None:
-        self._file, self._position = file, position
-
-    def __call__(self, piece: memoryview) -> None:
-        count(len(piece))
-        write_at(self._file.descriptor, piece, self._position)
-        self._position += len(piece)
+def _write(file: File, piece: memoryview, position: int) -> None:
+    """Write without a mapping, whose page faults would take longer than the copy."""
+    count(len(piece))
+    write_at(file.descriptor, piece, position)
 
 
 def _is_unique(stored: Stored, world_size: int) -> bool:

@@ -19,7 +19,6 @@ from tests.impl.savepoints.launcher.states import (
     training,
     with_ranks,
     with_round,
-    with_stop,
 )
 
 STATUS = Status(NEVER, False, False, None, False, (), False, 0)
@@ -110,10 +109,10 @@ def test_a_stop_skips_a_slow_mirror_of_a_round_that_is_whole_everywhere():
     def halt(state, tick=1500):
         return answered(state, notices.Poll(), replace(STATUS, whole=(tick, ""))).training.halt
 
-    state = with_stop(with_round(training(), last=True), since=999.0)
+    state = with_round(training(), last=True).with_stop(since=999.0)
     assert begins_after(1, state, lambda it: halt(it) == Halt(whole=1500))
     assert halt(later(state, 2), 1499) is halt(later(state, 2), 1501) is None
-    assert halt(with_stop(later(state, 2), since=math.inf)) is None
+    assert halt(later(state, 2).with_stop(since=math.inf)) is None
     assert [control.halted(state, Halt(whole=n)).rounds.facts.confirmed for n in (1499, 1500, 1501)] == [0, 1, 0]
 
 

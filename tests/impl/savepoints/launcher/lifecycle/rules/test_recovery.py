@@ -10,17 +10,7 @@ from coxless.savepoints.launcher.lifecycle.effects import Order, Target
 from coxless.savepoints.launcher.lifecycle.planning import Fallback
 from coxless.savepoints.launcher.lifecycle.state import GroupPhase, Phase
 from coxless.savepoints.machine import NEVER
-from coxless.savepoints.records import (
-    Absence,
-    Action,
-    Copy,
-    Ending,
-    Failure,
-    Outcome,
-    Past,
-    Placed,
-    Report,
-)
+from coxless.savepoints.records import Absence, Action, Copy, Ending, Failure, Outcome, Past, Placed, Report
 from tests.impl.savepoints.launcher.states import (
     LIMITS,
     MACHINES,

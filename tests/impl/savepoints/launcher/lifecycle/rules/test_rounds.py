@@ -14,9 +14,7 @@ from coxless.savepoints.launcher.lifecycle.effects import Order, Target
 from coxless.savepoints.launcher.lifecycle.notices import Halt, Status
 from coxless.savepoints.launcher.lifecycle.state import Stage, Write
 from coxless.savepoints.machine import NEVER
-from coxless.savepoints.records import (
-    Copy,
-)
+from coxless.savepoints.records import Copy
 from tests.impl.savepoints.launcher.states import (
     MACHINES,
     NEXT,

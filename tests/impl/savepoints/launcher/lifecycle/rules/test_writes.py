@@ -22,7 +22,6 @@ from tests.impl.savepoints.launcher.states import (
     later,
     training,
     with_round,
-    with_stop,
 )
 
 ORDER = Order(Target.CHECKPOINT, SAVED, (PARTS[3],))
@@ -53,7 +52,7 @@ def test_the_disk_rests_nine_times_as_long_as_a_write_has_taken():
 
 def test_a_write_is_given_up_only_when_it_stands_still():
     assert begins_after(60, writing(), is_cancelled)
-    assert begins_after(12, with_stop(writing(), leaving_at=1000.0), is_cancelled)
+    assert begins_after(12, writing().with_stop(leaving_at=1000.0), is_cancelled)
     flushing = checkpoints.moved(later(writing(), 1007), on.WriteMoved(1, silent_bytes=55_000_000))
     assert begins_after(65.5, flushing, is_cancelled) and checkpoints.write_time(flushing) == 1007
     for seconds, left in ((4, 56), (6, 55), (1500, 55)):  # the launcher itself has stood still
@@ -66,7 +65,7 @@ def test_a_needed_write_is_repeated_twice_but_not_late_in_the_grace():
         attempts.append(begun[0].number)
         state = after(checkpoints.ended, after(checkpoints.settle, state), on.WriteEnded(attempts[-1], "full"))
     assert attempts == [1, 2, 3] and state.checkpoints.retries == 0
-    stopping = with_stop(writing(), since=1000.0, grace=10.0).with_checkpoints(order=ORDER)
+    stopping = writing().with_stop(since=1000.0, grace=10.0).with_checkpoints(order=ORDER)
     assert begins_after(2.5, stopping, lambda it: ended(it, failure="full").checkpoints.failed)
 
 
@@ -91,7 +90,7 @@ def test_an_older_write_gives_way_unless_only_it_can_end_within_the_grace():
     state = writing(ORDER._replace(saved=OLD)).with_checkpoints(order=ORDER)
     assert begins_after(1, state, is_cancelled)
     assert begins_after(1, after(checkpoints.settle, later(state, 5)), settled)
-    state = with_stop(later(state, 5), since=1003.0, grace=10.0, leaving_at=1004.0)
+    state = later(state, 5).with_stop(since=1003.0, grace=10.0, leaving_at=1004.0)
     assert [is_cancelled(state.with_costs(write=each)) for each in (7.0, 8.0, 9.0, 13.0, 14.0)] == [1, 1, 0, 0, 1]
     for other in ({"saved": NEXT}, {"periodic": True}, {"saved": OLD, "permanent": True}):
         waiting = later(writing(ORDER._replace(**other)).with_checkpoints(order=ORDER), 5)
