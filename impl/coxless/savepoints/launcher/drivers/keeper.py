@@ -152,9 +152,8 @@ class Keeper:
 
     def _rank_of(self, hello: calls.Hello) -> int | None:
         """Counted from 0 here."""
-        ranks = list(map(str, self.start.ranks))
-        is_here = hello.world_size == str(self.start.world_size) and hello.rank in ranks
-        return ranks.index(hello.rank) if is_here else None
+        places = {str(rank): place for place, rank in enumerate(self.start.ranks)}
+        return places.get(hello.rank or "") if hello.world_size == str(self.start.world_size) else None
 
     # --- In the supervisor's thread
 

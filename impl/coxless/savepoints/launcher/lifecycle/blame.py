@@ -42,7 +42,7 @@ def judge(past: Past, failures: Sequence[Failure], step: int) -> FailureAnalysis
         if cause.identity or step == trial.step:
             return FailureAnalysis(noted, cause, hopeless=f"also on another machine, {what}{cause.advice}")
     repeated, exhausted = cause.identity in past.errors, cause.delay is None
-    # Else they have only waited.
+    # In a collective, or as a majority, the suspects have only waited.
     may_be_broken = cause.lateness < OF_A_COLLECTIVE and 2 * len(suspects) <= past.machines
     if (repeated or (exhausted and past.culprit == cause.member)) and may_be_broken:
         if trial is None or step != trial.step:  # trials use up no restart, so they need progress
