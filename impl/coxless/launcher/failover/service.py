@@ -92,7 +92,8 @@ class Failover:
     def state(self) -> State:
         """The machine's state, with the time and with what the voter knows."""
         voter = self.voter
-        state = self._state._replace(now=time.monotonic(), me=voter.me, term=voter.term)
+        term = voter.term  # first: `tell` stores that the launcher is displaced before the voter changes its job
+        state = self._state._replace(now=time.monotonic(), me=voter.me, term=term)
         is_replaced = voter.replacement[0] is not Replacement.NONE
         return state._replace(has_witness=voter.witness is not None, is_replaced=is_replaced)
 

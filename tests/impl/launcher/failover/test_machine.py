@@ -127,6 +127,12 @@ def test_a_later_term_of_the_same_job_needs_no_challenge_and_is_also_learned_at_
     assert [effects(member(1), look(TERM, later, each)) for each in (Task.STORE, Task.ENDPOINT)] == [[(later,)]] * 2
 
 
+def test_a_member_that_leaves_during_its_look_at_the_endpoint_does_not_call_a_job_that_has_trained():
+    seen = look(TERM, OTHER, Task.ENDPOINT, FOUNDER._replace(has_trained=True))
+    leaver, _ = transition(member(1), News.LEAVING)
+    assert [type(each) for each in effects(member(1), seen)] == [m.Warn] and effects(leaver, seen) == []
+
+
 def test_a_voter_that_has_not_trained_follows_only_its_own_host_into_another_job_and_loses_its_place():
     state, theirs = member(1, has_trained=False), OTHER._replace(host="m0")
     assert effects(state, look(TERM, OTHER)) == effects(member(1), look(TERM, theirs)) == []

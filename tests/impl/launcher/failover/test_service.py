@@ -8,10 +8,11 @@ from coxless.errors import StoreUnreachableError
 from coxless.launcher.auth_token import AuthToken, Mismatch, NotAdmittedError, TokenMismatchError
 from coxless.launcher.failover import board, candidate, discovery
 from coxless.launcher.failover.election import Role, Wait
-from coxless.launcher.failover.machine.messages import News
+from coxless.launcher.failover.machine.messages import Found, News, Task
 from coxless.launcher.failover.machine.state import Phase
 from coxless.launcher.failover.paxos import Request
 from coxless.launcher.failover.terms import Replacement, Roster
+from coxless.launcher.failover.voter import Voter
 from coxless.launcher.failover.witness import Witness
 from tests.impl.launcher.failover.site import FIRST_STORE, PEERS, term_of
 
@@ -126,6 +127,21 @@ def test_a_founder_waits_for_callers_and_gives_way_to_a_late_one_only_before_it_
         assert (new.is_host, new.is_displaced) == (has_trained, not has_trained)
     new.arrive()
     assert not (new.is_displaced or new.has_trained) and new.state.phase is Phase.SEARCHING and new.voter.me.ranks == 0
+
+
+def test_no_thread_sees_the_term_of_another_job_without_seeing_that_the_launcher_is_displaced(site, monkeypatch):
+    new, term = site.newcomer(7), Voter.term
+    new.found(FIRST_STORE, FIRST_STORE)
+    new.tell(News.ARRIVED)
+
+    def after_another_thread(voter):
+        monkeypatch.setattr(Voter, "term", term)
+        new.tell(Found(Task.ENDPOINT, TERM))
+        return voter.term
+
+    monkeypatch.setattr(Voter, "term", property(after_another_thread))
+    state = new.state
+    assert (state.term, state.is_displaced) == (TERM, True)
 
 
 def test_a_folder_that_hangs_delays_a_newcomer_by_six_seconds(site, clock, folder, monkeypatch):

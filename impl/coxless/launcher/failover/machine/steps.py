@@ -278,7 +278,9 @@ def _campaign(state: State, poll: m.Surveyed) -> Step:
 def _see_endpoint(state: State, look: m.Looked) -> Step:
     """A member calls a launcher at the endpoint that has to hear of its term."""
     term, beat = look.term, look.beat
-    if term is None or beat.job != term.job:
+    if term is None or state.job_view is None:  # it has left the crew during the look, and so has lost its identity
+        return state, []
+    if beat.job != term.job:
         if not _is_replacement(state, look):
             return _stay_out(state, look)
     elif beat.position >= term.position:  # two forced terms may have no voter in common
