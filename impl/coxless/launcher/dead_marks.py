@@ -3,7 +3,7 @@
 Without a mark the other ranks would have to wait for the heartbeat timeout or the join timeout.
 """
 
-import heapq
+import bisect
 import logging
 import threading
 import time
@@ -126,8 +126,6 @@ class _PendingWrite(NamedTuple):
     """A write to the store that is due at `due`. Times are on time.monotonic()."""
 
     due: float
-    order: int
-    """Decides between writes that are due at the same time."""
     until: float
     """After this time the write is not attempted again."""
     failure: str
@@ -168,7 +166,7 @@ class DeadMarker:
         self._on_marked = on_marked
         self._run_id = run_id
         self._due: list[_PendingWrite] = []
-        self._order = 0
+        """Sorted by their time, and then by their arrival."""
         self._early: dict[tuple[str, ...], tuple[str, ...]] = {}  # of each exiting process, those that were marked
         self._changed = threading.Condition()
         self._closing = False
@@ -212,11 +210,9 @@ class DeadMarker:
         self, after: float, failure: str, write: Callable[[Connection], bool], until: float | None = None
     ) -> None:
         now = time.monotonic()
+        pending = _PendingWrite(now + after, until or now + GIVE_UP_AFTER, failure, write)
         with self._changed:
-            self._order += 1
-            heapq.heappush(
-                self._due, _PendingWrite(now + after, self._order, until or now + GIVE_UP_AFTER, failure, write)
-            )
+            bisect.insort(self._due, pending, key=lambda each: each.due)
             self._changed.notify()
 
     def _run(self) -> None:
@@ -227,7 +223,7 @@ class DeadMarker:
                     self._changed.wait(None if not self._due else max(0.0, self._due[0].due - time.monotonic()))
                 if not self._due:
                     break
-                pending = heapq.heappop(self._due)
+                pending = self._due.pop(0)
             if self._written(pending):
                 continue
             if self._closing:

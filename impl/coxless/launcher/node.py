@@ -6,25 +6,24 @@ A launcher without a node rank waits as a spare until one is vacant. `placement`
 import contextlib
 import logging
 import math
-import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 
 from coxless.errors import AddressError, CorruptStoreError, CoxlessError, StoreUnreachableError
-from coxless.events import happened
 from coxless.launcher import identity, supervisor
 from coxless.launcher.auth_token import AuthToken, NotAdmittedError
 from coxless.launcher.command_line import line_of
 from coxless.launcher.contacts import check_token
 from coxless.launcher.dead_marks import present_run
+from coxless.launcher.event_log import EventLog
 from coxless.launcher.events import Event, Kind
 from coxless.launcher.extension import USES_SAVEPOINTS
 from coxless.launcher.failover.access import STORE_ERRORS
 from coxless.launcher.failover.machine.messages import Announced, News, Seated, Told
 from coxless.launcher.failover.service import Failover, Options
-from coxless.launcher.failover.terms import StoreMovedError
+from coxless.launcher.failover.terms import StoreMovedError, Term
 from coxless.launcher.machines import Machines
 from coxless.launcher.placement import Placement, Rendezvous, nodes, spares
 from coxless.launcher.placement.addresses import address_for_peers, address_for_store, is_ip_address
@@ -89,7 +88,7 @@ class Node:
         self._auth_token = auth_token
         self._first_store = str(rendezvous.endpoint) if placement.store is None else placement.store
         self._rendezvous = rendezvous
-        self._say = say
+        self._say, self._events = say, EventLog(lambda event: say(str(event)))
         self._me = nodes.Launcher.here(rendezvous.nodes, placement.ranks)
         self._prefix = prefix_of(wanted_run(placement.run_id, environ).run or "")
         settings = Settings(environ)
@@ -112,7 +111,7 @@ class Node:
         self._address_due: float | None = None
         self._outage_at = math.inf
         self.failover: Failover | None = None
-        if rendezvous.endpoint is not None and self._line and sys.platform.startswith("linux"):
+        if rendezvous.endpoint is not None and self._line:
             timeout = max(silence.total_seconds() if silence else _SILENCE_WITH_SAVEPOINTS, _SHORTEST_FAILOVER)
             address = address_for_peers(rendezvous.endpoint, rendezvous.listen)
             job = settings.checkpoint(), self._prefix, self._line, auth_token, rendezvous.nodes, placement.ranks
@@ -218,16 +217,18 @@ class Node:
         if self.store != self._connected_to or (self.failover is not None and self.failover.is_displaced):
             raise StoreMovedError
 
+    def _revive_server(self) -> None:
+        if self._server is not None:
+            self._server.check()
+
     def _finds_job(self) -> bool:
         return self.failover is not None and self.failover.finds_job()
 
     def _serve(self) -> None:
         """Start or restart the store, if that is up to this launcher."""
         endpoint, serves, listen = self._rendezvous.endpoint, self._rendezvous.serves, self._rendezvous.listen
-        if self._server is not None:
-            self._server.check()
-            return
-        if endpoint is None or serves is False:
+        self._revive_server()
+        if self._server is not None or endpoint is None or serves is False:
             return
         try:
             own = address_for_store(endpoint.host)
@@ -352,8 +353,7 @@ class Node:
         beat, quiet, patience = -1, 0.0, max(self._patience, self._join_timeout)
         while (code := spares.outcome(sight)) is None:
             time.sleep(watch.pause)
-            if self._server is not None:
-                self._server.check()
+            self._revive_server()
             self._check_store()
             try:
                 watch.read()
@@ -395,16 +395,19 @@ class Node:
 
     def _left_out(self, watch: nodes.Watch) -> set[int]:
         """The node ranks that have not moved with the store. The job has waited a heartbeat timeout for them."""
-        if self.failover is None or (term := self.failover.voter.term) is None or not term.generation:
-            return set()
-        return {node for node, text in watch.values.items() if text is None} - self._moving(watch)
+        return watch.missing - self._moving(watch) if self._moved_term else set()
 
     def _moving(self, watch: nodes.Watch) -> set[int]:
         """The node ranks of the other voters that have moved with the store, and have not written their keys yet."""
-        if self.failover is None or (term := self.failover.voter.term) is None or not term.generation:
-            return set()
-        moved = {each.first_rank // each.ranks for each in term.voters if each.ranks and each.member != self._me.token}
-        return {node for node, text in watch.values.items() if text is None and node in moved}
+        voters = term.voters if (term := self._moved_term) else ()
+        others = (each for each in voters if each.ranks and each.member != self._me.token)
+        return watch.missing & {each.first_rank // each.ranks for each in others}
+
+    @property
+    def _moved_term(self) -> Term | None:
+        """The job's term, if its store has moved."""
+        term = self.failover.voter.term if self.failover else None
+        return term if term and term.generation else None
 
     # --- While they run
 
@@ -414,8 +417,7 @@ class Node:
         ended = False
         try:
             while True:
-                if self._server is not None:
-                    self._server.check()
+                self._revive_server()
                 stopping = any(each._stop_code is not None for each in self._supervisors)
                 self._me = self._me._replace(beat=self._me.beat + 1).flagged(nodes.STOPPING, stopping)
                 # The ranks tell what is wrong with the store. The next beat tries again.
@@ -426,9 +428,8 @@ class Node:
                     connection.mend(nodes.BEAT)
                     if nodes.MET not in self._me.flags:
                         of_the_next.add(text := connection.read(next_key))
-                        self._me = self._me.flagged(
-                            nodes.MET, len(of_the_next) > 1 and bool(nodes.Launcher.parse(text))
-                        )
+                        is_alive = len(of_the_next) > 1 and bool(nodes.Launcher.parse(text))
+                        self._me = self._me.flagged(nodes.MET, is_alive)
                     admits = bool(self._supervisors) and not self._supervisors[-1]._has_trained_with_savepoints
                     own_key.write(self._farewell() if ended else self._me.flagged(nodes.ADMITS, admits))
                     self.machines.look(connection)
@@ -447,10 +448,7 @@ class Node:
         return nodes.Left(self._me.token, self._code, self._supervisors[-1]._vacates)
 
     def _report(self, kind: Kind, *, pid: int | None = None, detail: str = "") -> None:
-        event = Event(kind, time.monotonic(), pid=pid, detail=detail)
-        fields = {"pid": pid, "restarts": 0, "code": None, "signal": None, "detail": detail}
-        happened(event.name, logger, logging.DEBUG, "%s", event, rank=None, **fields)
-        self._say(str(event))
+        self._events.report(Event(kind, time.monotonic(), pid=pid, detail=detail))
 
     # --- After them
 
@@ -478,12 +476,11 @@ class Node:
             serves = self._is_host
             if self._rendezvous.endpoint is None or not (serves or code == supervisor.ALL_ENDED_WELL):
                 return
-            limit = float("inf") if serves else _EXIT_BARRIER
+            limit = math.inf if serves else _EXIT_BARRIER
             end = time.monotonic() + (_LAST_WORDS.total_seconds() if code in _STOPPED else limit)
 
             def waits() -> bool:
-                if self._server is not None:
-                    self._server.check()
+                self._revive_server()
                 return not stopped and time.monotonic() < end
 
             while waits():
@@ -508,12 +505,11 @@ class Node:
         while waits():
             watch.read()
             self.machines.look(connection)
-            running = sorted(
-                {host for node, host in watch.running(members).items() if node not in self.machines.census.lost}
-            )
+            lost = self.machines.census.lost
+            running = sorted({host for node, host in watch.running(members).items() if node not in lost})
             is_at_endpoint = serves and self.store == self._first_store  # a moved one has no key of a lost machine
             to_come = is_at_endpoint and self._code == 0 and time.monotonic() < self._deadline
-            if running or (to_come and watch.seen() < self._rendezvous.least):
+            if running or (to_come and self._me.nodes - len(watch.missing) < self._rendezvous.least):
                 needed = time.monotonic()
             else:  # the spares have to see the end, but the key of a dead one stays
                 waiting = any(map(nodes.Launcher.parse, nodes.spare_keys(connection.read, self._me.nodes).values()))

@@ -184,15 +184,10 @@ class Wire:
 
     def _configure(self, connection: socket.socket) -> None:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        limit = min(int(1000 * self._silence), 1 << 30)
-        options = {
-            socket.TCP_NODELAY: 1,
-            socket.TCP_KEEPIDLE: 2,
-            socket.TCP_KEEPINTVL: 1,
-            socket.TCP_USER_TIMEOUT: limit,
-        }
-        for option, value in options.items():
-            connection.setsockopt(socket.IPPROTO_TCP, option, value)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 2)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, min(int(1000 * self._silence), 1 << 30))
 
     def _accept(self) -> None:
         with self._listener:

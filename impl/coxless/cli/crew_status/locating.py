@@ -67,8 +67,7 @@ class JobSource(Source):
 
     def _follow_term(self) -> None:
         found = super().ask(lambda reading: reading.raw_values([board.TERM, board.BEAT]))
-        values = {key: value.decode() for key, value in found.items() if value.isascii()}
-        term, beat = board.parsed(Term, values.get(board.TERM)), board.parsed(board.Beat, values.get(board.BEAT))
+        term, beat = board.parsed(Term, found.get(board.TERM)), board.parsed(board.Beat, found.get(board.BEAT))
         if term and beat and beat.member == term.host and beat.obstacle:
             raise _NoQuorumError(beat.obstacle)
         self._note_members(term)

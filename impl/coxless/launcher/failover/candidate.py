@@ -73,7 +73,7 @@ class Candidate:
     """One thread calls its methods."""
 
     def __init__(self, voter: Voter) -> None:
-        self.poll: Poll | None = None
+        self._poll: Poll | None = None
         self.obstacle = ""
         """See `election.Wait`."""
         self.leases = LeaseWatch()
@@ -83,14 +83,14 @@ class Candidate:
 
     def rest(self) -> None:
         """No term is due."""
-        self.poll, self.obstacle = None, ""
+        self._poll, self.obstacle = None, ""
 
     def survey(self, term: Term) -> Poll:
         """Go on asking the acceptors. The voter learns any later term from their answers."""
-        if self.poll is None or self.poll.term != term:
-            self.poll, self.obstacle = Poll(self._voter, term), ""
-        self.poll.refresh()
-        return self.poll
+        if self._poll is None or self._poll.term != term:
+            self._poll, self.obstacle = Poll(self._voter, term), ""
+        self._poll.refresh()
+        return self._poll
 
     def campaign(self, due: Survey) -> None:
         """Complete the survey with the answers, and act on it. It blocks during a ballot."""

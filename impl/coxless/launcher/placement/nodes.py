@@ -121,9 +121,10 @@ class Watch:
         launchers = {node: Launcher.parse(text) for node, text in self.values.items() if node not in self.silent}
         return {node: e.host for node, e in launchers.items() if e and (tokens is None or e.token in tokens)}
 
-    def seen(self) -> int:
-        """How many launchers have ever come."""
-        return sum(text is not None for text in self.values.values())
+    @property
+    def missing(self) -> set[int]:
+        """The node ranks that no launcher has ever taken in this store."""
+        return {node for node, text in self.values.items() if text is None}
 
 
 class Census:

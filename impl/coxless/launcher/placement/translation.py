@@ -38,10 +38,8 @@ def place(flags: Mapping[str, str], environ: Mapping[str, str], count: Callable[
     check_flags_without_meaning(line)
     ranks = line.either("nproc-per-node", "ranks")
     name = line.either("rdzv-id", "run-id")
-    restarts, grace = (
-        line.torchruns("max-restarts", unless="restarts"),
-        line.torchruns("shutdown-timeout", unless="grace"),
-    )
+    restarts = line.torchruns("max-restarts", unless="restarts")
+    grace = line.torchruns("shutdown-timeout", unless="grace")
     for theirs, ours in ((restarts, line.flag("restarts")), (grace, line.flag("grace"))):
         if theirs and ours and theirs.number() != float(ours.text):
             raise conflict(ours, theirs)
@@ -123,12 +121,8 @@ def _on_nodes(placement: Placement, line: Line) -> Placement:
 
     number, fixed = (node.number, node.fixed) if node else (None, False)
     # A scheduler's node 0 need not be the machine at --master-addr.
-    by_number = (
-        node
-        and fixed
-        and node.said != scheduled.node
-        and "master" in str(said_endpoint and said_endpoint.source).lower()
-    )
+    names_master = said_endpoint is not None and "master" in said_endpoint.source.lower()
+    by_number = node and fixed and node.said != scheduled.node and names_master
     serves = number == 0 if by_number else None
     if fixed and endpoint is None:
         serves = False
@@ -259,10 +253,10 @@ def _node_range(said: Said | None, world_size: Said | None, ranks: int) -> tuple
 
 def _times(line: Line) -> tuple[timedelta | None, int | None]:
     """From --rdzv-conf: how long to wait for the store, and the seconds to wait for more machines."""
-    said = line.torchruns("rdzv-conf")
+    if (said := line.torchruns("rdzv-conf")) is None:
+        return None, None
     seconds = {}
-    for pair in filter(str.strip, said.text.split(",")) if said else ():
-        assert said is not None
+    for pair in filter(str.strip, said.text.split(",")):
         key, equals, value = map(str.strip, pair.partition("="))
         if not equals or not re.fullmatch(r"\w{1,60}", key, re.ASCII):
             raise ValueError(f"{said} is not a list of KEY=VALUE, such as join_timeout=900")
