@@ -7,10 +7,10 @@ import signal
 
 from coxless.protocol.variables import variable
 
-STACK_SIGNAL: int = signal.SIGRTMIN + 7 if hasattr(signal, "SIGRTMIN") else signal.SIGIO
+STACK_SIGNAL: int = signal.SIGRTMIN + 7
 """SIGUSR1 and SIGUSR2 belong to the script."""
 SAMPLE_SIGNAL = STACK_SIGNAL + 1
-"""On Linux: has a rank with savepoints write the stack of its main thread for the launcher."""
+"""Has a rank with savepoints write the stack of its main thread for the launcher."""
 
 
 def print_stacks_on_request() -> None:

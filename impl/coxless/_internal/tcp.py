@@ -1,9 +1,8 @@
-"""TCP keep-alive, and what the kernel knows of a connection. Outside Linux the system's own intervals apply."""
+"""TCP keep-alive, and what the kernel knows of a connection."""
 
 import os
 import socket
 import struct
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
 
@@ -21,26 +20,24 @@ def keep_alive(connection: socket.socket, idle: int, *, timeout: float = 0.0) ->
             after the system's number of probes, usually 9.
     """
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    if sys.platform == "linux":
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, idle)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, min(int(1000 * timeout), 1 << 30))
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, idle)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, min(int(1000 * timeout), 1 << 30))
 
 
 def silence(connection: socket.socket) -> float:
     """Return the seconds since the last data or acknowledgement came, less a round trip; 0 if that is not known."""
     with suppress(OSError, struct.error):
-        if sys.platform == "linux":
-            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TIMES.size)
-            data, acknowledgement, round_trip = map(float, _TIMES.unpack(info))
-            return max(0.0, min(data, acknowledgement) / 1e3 - round_trip / 1e6)
+        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TIMES.size)
+        data, acknowledgement, round_trip = map(float, _TIMES.unpack(info))
+        return max(0.0, min(data, acknowledgement) / 1e3 - round_trip / 1e6)
     return 0.0
 
 
 def wrap(descriptor: int) -> socket.socket:
     """Return a socket object that owns the descriptor, and leave its blocking mode as native code has set it."""
     # Without this flag, Python makes the descriptor non-blocking if the script has set a default timeout.
-    return socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=descriptor)
+    return socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
 
 
 def sockets_of_this_process() -> Iterator[socket.socket]:

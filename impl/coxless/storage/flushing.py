@@ -22,7 +22,7 @@ def flush(descriptor: int, size: int) -> None:
 
 
 def _write_back(descriptor: int, offset: int, length: int) -> None:
-    call = getattr(ctypes.CDLL(None, use_errno=True), "sync_file_range", None)
-    failed = call is not None and call(descriptor, ctypes.c_int64(offset), ctypes.c_int64(length), _WRITE_AND_WAIT)
+    call = ctypes.CDLL(None, use_errno=True).sync_file_range
+    failed = call(descriptor, ctypes.c_int64(offset), ctypes.c_int64(length), _WRITE_AND_WAIT)
     if failed and (code := ctypes.get_errno()) not in _UNSUPPORTED:
         raise OSError(code, os.strerror(code))  # Linux reports a failed write once, so `fsync` would succeed

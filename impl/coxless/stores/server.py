@@ -19,7 +19,6 @@ import threading
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
 from coxless._internal.pytorch.native_store import import_only_tcp_store
@@ -112,9 +111,9 @@ def _serve(host: str, port: int, log_file: Path | None, parent: int | None, *, a
     """Run a store server until SIGTERM or SIGINT.
 
     With `parent`, it also stops when stdin ends, which is how it notices that its parent has died. Signals from any
-    process but that pid and this one are then ignored, where the system has `sigwaitinfo`: a scheduler sends SIGTERM to
-    all processes of a job, and the job needs its store to save its state. Without `all_of_torch`, only torch's TCPStore
-    is imported, which is faster. The other arguments are those of `serve`.
+    process but that pid and this one are then ignored: a scheduler sends SIGTERM to all processes of a job, and the job
+    needs its store to save its state. Without `all_of_torch`, only torch's TCPStore is imported, which is faster. The
+    other arguments are those of `serve`.
     """
     # The signals are blocked and waited for, not handled: a handler could run at any point, also while a lock is held
     # that it needs. torch's threads inherit the mask, so the signals come to the main thread.
@@ -129,11 +128,10 @@ def _serve(host: str, port: int, log_file: Path | None, parent: int | None, *, a
             import_only_tcp_store()
         store = listen(listener, address)
         print(json.dumps({"event": "ready", "host": host, "port": port, "pid": os.getpid()}), flush=True)
-        if parent is not None:
-            threading.Thread(target=_stop_when_stdin_ends, name="coxless-parent", daemon=True).start()
-        if parent is None or not hasattr(signal, "sigwaitinfo"):
+        if parent is None:
             signal.sigwait(signals)
         else:
+            threading.Thread(target=_stop_when_stdin_ends, name="coxless-parent", daemon=True).start()
             while signal.sigwaitinfo(signals).si_pid not in (parent, os.getpid()):
                 pass
         del store
@@ -262,8 +260,8 @@ class StoreServer:
             raise StoreUnreachableError(
                 f"the store server at {self.address} was not ready within {timeout.total_seconds():g} s"
             )
+        assert process.stderr is not None
         if not ready:
-            assert process.stderr is not None
             last = process.stderr.read().decode(errors="replace").strip().rpartition("\n")[2].removeprefix("coxless: ")
             code = process.wait()
             if code not in (ADDRESS_ERROR, -signal.SIGKILL) and not self._needs_all_of_torch:
@@ -274,7 +272,6 @@ class StoreServer:
             raise (AddressError if code == ADDRESS_ERROR else StoreUnreachableError)(
                 last or f"the store server ended with {code} at its start"
             )
-        assert process.stderr is not None
         process.stderr.close()  # the server does not write to it any more
 
     def stop(self) -> None:
@@ -318,9 +315,7 @@ class StoreServer:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def __repr__(self) -> str:

@@ -15,7 +15,6 @@ import select
 import selectors
 import socket
 import struct
-import sys
 import termios
 import threading
 import time
@@ -344,9 +343,7 @@ def _probe(addresses: Mapping[int, Address], timeout: float) -> dict[int, str]:
 
 
 def _unacknowledged(probe: socket.socket) -> int:
-    """Return how many bytes sent on this socket the peer's TCP stack has not acknowledged; always 0 outside Linux."""
-    if sys.platform != "linux":
-        return 0
+    """Return how many bytes sent on this socket the peer's TCP stack has not acknowledged."""
     count: int = struct.unpack("i", fcntl.ioctl(probe, termios.TIOCOUTQ, bytes(4)))[0]
     return count
 
