@@ -13,6 +13,7 @@ Usage:
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Literal, NamedTuple
 
 SHORT = (0.0001, 0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0)
@@ -48,6 +49,8 @@ class Metric:
         """The names of its labels."""
         return ["rank"] * self.of_rank + [self.label] * bool(self.label)
 
+
+_of_launcher = partial(Metric, of_rank=False, by_supervisor=True)
 
 ITERATIONS = Metric(
     "coxless_iterations",
@@ -129,86 +132,60 @@ CHECKPOINTS = Metric(
     "result",
     ("saved", "failed"),
 )
-SAVEPOINTS = Metric(
+SAVEPOINTS = _of_launcher(
     "coxless_savepoints",
     "counter",
     "Savepoints of the launcher's ranks. `result`: `committed` or `failed`.",
     "result",
     ("committed", "failed"),
-    of_rank=False,
-    by_supervisor=True,
 )
-SAVEPOINT_AGE = Metric(
+SAVEPOINT_AGE = _of_launcher(
     "coxless_savepoint_age_seconds",
     "gauge",
     "The age of the last committed savepoint. Before the first one: how long the ranks have trained.",
-    of_rank=False,
-    by_supervisor=True,
     is_age=True,
 )
-SAVEPOINT_INTERVAL = Metric(
+SAVEPOINT_INTERVAL = _of_launcher(
     "coxless_savepoint_interval_seconds",
     "gauge",
     "The time between two savepoints that the launcher has chosen. Absent with `--savepoint-every`.",
-    of_rank=False,
-    by_supervisor=True,
 )
-SAVEPOINT_PAUSE = Metric(
+SAVEPOINT_PAUSE = _of_launcher(
     "coxless_savepoint_pause_seconds",
     "histogram",
     "How long the slowest rank paused for each committed savepoint.",
     buckets=SHORT,
-    of_rank=False,
-    by_supervisor=True,
 )
 FAULTS = Metric(
     "coxless_faults", "counter", "The rank was why all ranks that keep savepoints were ended.", by_supervisor=True
 )
-FAULT_PAUSE = Metric(
+FAULT_PAUSE = _of_launcher(
     "coxless_fault_pause_seconds",
     "histogram",
     "The time from a fault until all ranks had resumed the savepoint.",
     buckets=LONG,
-    of_rank=False,
-    by_supervisor=True,
 )
-REPEATED = Metric(
-    "coxless_repeated_steps",
-    "counter",
-    "Steps between the savepoint and a fault, which are made again.",
-    of_rank=False,
-    by_supervisor=True,
+REPEATED = _of_launcher(
+    "coxless_repeated_steps", "counter", "Steps between the savepoint and a fault, which are made again."
 )
-HANGS = Metric(
+HANGS = _of_launcher(
     "coxless_hangs",
     "counter",
     "All ranks that keep savepoints were ended, since one of this launcher hung beyond a timeout.",
-    of_rank=False,
-    by_supervisor=True,
 )
-DRIFTS = Metric(
+DRIFTS = _of_launcher(
     "coxless_replica_drifts",
     "counter",
     "The replicas of a `DistributedDataParallel` have come to differ at a savepoint.",
-    of_rank=False,
-    by_supervisor=True,
 )
-LEFT_OUT = Metric(
+LEFT_OUT = _of_launcher(
     "coxless_machines_left_out",
     "counter",
     "A job with savepoints went on without a machine that was alive: cut off, failing, or with another command.",
-    of_rank=False,
-    by_supervisor=True,
 )
 RESTARTS = Metric("coxless_restarts", "counter", "`coxless run` has restarted the rank.", by_supervisor=True)
 ABANDONED = Metric("coxless_abandoned", "counter", "`coxless run` will not restart the rank.", by_supervisor=True)
-STORE_DEATHS = Metric(
-    "coxless_store_deaths",
-    "counter",
-    "The store server of `coxless run` has died.",
-    of_rank=False,
-    by_supervisor=True,
-)
+STORE_DEATHS = _of_launcher("coxless_store_deaths", "counter", "The store server of `coxless run` has died.")
 RUN = Metric(
     "coxless_run_info",
     "gauge",
@@ -235,26 +212,35 @@ class Key(NamedTuple):
 
 Numbers = dict[Key, float]
 
+_COUNTED = {
+    "update_failed": (UPDATES, "failed"),
+    "suspected": (SUSPICIONS, ""),
+    "quarantined": (QUARANTINES, ""),
+    "store_nearly_full": (STORE_WARNINGS, ""),
+    "superseded": (SUPERSEDED, ""),
+    "store_away": (STORE_OUTAGES, ""),
+    "checkpoint_saved": (CHECKPOINTS, "saved"),
+    "checkpoint_failed": (CHECKPOINTS, "failed"),
+    "savepoint_committed": (SAVEPOINTS, "committed"),
+    "savepoint_failed": (SAVEPOINTS, "failed"),
+    "rank_failed": (FAULTS, ""),
+    "replicas_differ": (DRIFTS, ""),
+    "rank_restarted": (RESTARTS, ""),
+    "rank_gave_up": (ABANDONED, ""),
+    "store_died": (STORE_DEATHS, ""),
+}
+"""The events that always add 1 to a counter, each with the value of its label."""
+
 
 def additions(event: str, details: Mapping[str, Any]) -> Iterator[tuple[Metric, str, float]]:
     """What an event of `coxless.events` adds: to which metric, the value of its label, and how much."""
+    if event in _COUNTED:
+        yield *_COUNTED[event], 1
     match event:
-        case "update_failed":
-            yield UPDATES, "failed", 1
         case "epoch_began" if details["rejoined"] and details["iteration"] > 1:
             yield REJOINS, "", 1
-        case "suspected":
-            yield SUSPICIONS, "", 1
         case "evicted":
             yield EVICTIONS, details["cause"], 1
-        case "quarantined":
-            yield QUARANTINES, "", 1
-        case "store_nearly_full":
-            yield STORE_WARNINGS, "", 1
-        case "superseded":
-            yield SUPERSEDED, "", 1
-        case "store_away":
-            yield STORE_OUTAGES, "", 1
         case "store_back":
             yield STORE_AWAY, "", details["seconds"]
         case "recovered":
@@ -262,29 +248,12 @@ def additions(event: str, details: Mapping[str, Any]) -> Iterator[tuple[Metric, 
                 yield RECOVERY, phase, details[phase]
         case "state_received":
             yield TRANSFER, "", details["seconds"]
-        case "checkpoint_saved":
-            yield CHECKPOINTS, "saved", 1
-        case "checkpoint_failed":
-            yield CHECKPOINTS, "failed", 1
         case "savepoint_committed":
-            yield SAVEPOINTS, "committed", 1
             yield SAVEPOINT_PAUSE, "", details["seconds"]
-        case "savepoint_failed":
-            yield SAVEPOINTS, "failed", 1
-        case "rank_failed":
-            yield FAULTS, "", 1
         case "savepoint_resumed":
             yield FAULT_PAUSE, "", details["seconds"]
             yield REPEATED, "", details["repeated"]
-        case "replicas_differ":
-            yield DRIFTS, "", 1
         case "machine_left" if details["reason"]:
             yield LEFT_OUT, "", 1
         case "rank_started":
             yield RESTARTS, "", 0  # the rank is known, and begins at zero
-        case "rank_restarted":
-            yield RESTARTS, "", 1
-        case "rank_gave_up":
-            yield ABANDONED, "", 1
-        case "store_died":
-            yield STORE_DEATHS, "", 1

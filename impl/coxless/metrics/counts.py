@@ -9,7 +9,7 @@ from typing import Any
 
 from coxless.events import listeners
 from coxless.metrics.catalogue import Key, Metric, Numbers, additions
-from coxless.metrics.sharing import leave, leaves_numbers
+from coxless.metrics.sharing import leave
 
 
 class Counts:
@@ -62,9 +62,8 @@ class Counts:
 
     def share(self) -> None:
         """Leave the numbers for `coxless run`, if it asks for them."""
-        if leaves_numbers():
-            with self._lock:  # else an older copy could replace a newer one
-                leave(self._totals, self._states)
+        with self._lock:  # else an older copy could replace a newer one
+            leave(self._totals, self._states)
 
 
 COUNTS = Counts()

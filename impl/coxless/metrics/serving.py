@@ -84,7 +84,7 @@ def _start(port: int, host: str, ranks: Collected | None, over: threading.Event)
     server: _Server | None = None
     try:
         server = _Server(address, handler)
-        port = server.port
+        port = server.server_address[1]
     except OSError as error:
         if error.errno != errno.EADDRINUSE:
             raise AddressError(f"no metrics: {reason(host, port, error)}") from None
@@ -123,10 +123,6 @@ class _Server(ThreadingTCPServer):
     def __init__(self, address: tuple[str, int], handler: Any) -> None:
         self.address_family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
         super().__init__(address, handler)
-
-    @property
-    def port(self) -> int:
-        return int(self.server_address[1])
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         """Log what went wrong here. A scraper that has gone is not worth a word."""

@@ -37,13 +37,8 @@ def _begin_anew() -> None:
 os.register_at_fork(after_in_child=_begin_anew)  # a restarted rank may be a fork of the standby
 
 
-def leaves_numbers() -> bool:
-    """Whether somebody wants the numbers of this process."""
-    return path_variable(FOLDER, os.environ) is not None
-
-
 def leave(totals: Numbers, states: Numbers) -> None:
-    """Write the numbers of this process, in place of those that it wrote before."""
+    """Write the numbers of this process, in place of those that it wrote before, if somebody wants them."""
     folder = path_variable(FOLDER, os.environ)
     if folder is None:
         return

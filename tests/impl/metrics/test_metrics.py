@@ -26,7 +26,7 @@ from coxless.cli.crew_status.source import Source
 from coxless.errors import AddressError, CoxlessError
 from coxless.events import EVENTS, happened
 from coxless.metrics import serving, sharing
-from coxless.metrics.catalogue import METRICS, PHASES, RECOVERY, UPDATES, Key, Metric, additions
+from coxless.metrics.catalogue import _COUNTED, METRICS, PHASES, RECOVERY, UPDATES, Key, Metric, additions
 from coxless.metrics.counts import COUNTS, Counts
 from coxless.metrics.pace import Pace, Step
 from coxless.metrics.sharing import FOLDER, Collected
@@ -146,7 +146,7 @@ def test_sick_ranks_and_a_store_that_fills_are_counted() -> None:
 
 def test_the_metrics_know_only_events_that_there_are() -> None:
     source = Path(additions.__code__.co_filename).read_text(encoding="utf-8")
-    assert set(re.findall(r'case "(\w+)"', source)) <= set(EVENTS)
+    assert {*_COUNTED, *re.findall(r'case "(\w+)"', source)} <= set(EVENTS)
 
 
 def counted(number: int) -> Counts:
