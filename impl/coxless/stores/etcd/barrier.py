@@ -89,13 +89,9 @@ class Openings:
                     del self._expected[key]
 
     def distrust(self) -> None:
-        """End the shared etcd watch, which seems to have missed a barrier's opening. `expected` restarts it."""
+        """End the shared etcd watch, as when it seems to have missed a barrier's opening. `expected` restarts it."""
         with self._lock:
             self._end()
-
-    def close(self) -> None:
-        """End the etcd watch that all barriers share."""
-        self.distrust()
 
     # --- with the lock held
 

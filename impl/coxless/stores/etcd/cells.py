@@ -50,12 +50,11 @@ class Cell(NamedTuple):
     def read(self) -> Any:
         """Return the transaction operation that reads all etcd keys of this store key's value, oldest first."""
         ascending, created = rpc.RangeRequest.ASCEND, rpc.RangeRequest.CREATE
-        request = rpc.RangeRequest(key=self.base, range_end=self.end, sort_order=ascending, sort_target=created)
-        return rpc.RequestOp(request_range=request)
+        return read(self.base, self.end, sort_order=ascending, sort_target=created)
 
     def count_parts(self) -> Any:
         """Return the transaction operation that counts this store key's etcd keys, to test whether it exists."""
-        return rpc.RequestOp(request_range=rpc.RangeRequest(key=self.base, range_end=self.end, count_only=True))
+        return read(self.base, self.end, count_only=True)
 
     def delete(self) -> list[Any]:
         """Return the transaction operations that delete this store key.
@@ -63,13 +62,11 @@ class Cell(NamedTuple):
         The first deletes the value, and its response tells whether there was one. The second deletes `opened`, the etcd
         key that exists once a barrier on this store key has opened.
         """
-        opened = rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=self.opened))
-        return [rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=self.base, range_end=self.end)), opened]
+        return [delete(self.base, self.end), delete(self.opened)]
 
     def overwrite(self, value: bytes, lease: int) -> list[Any]:
         """Return the transaction operations that replace this store key's whole value, under the lease ID `lease`."""
-        rest = rpc.DeleteRangeRequest(key=self.base + _ENTRY, range_end=self.end)
-        return [put(self.base, value, lease), rpc.RequestOp(request_delete_range=rest)]
+        return [put(self.base, value, lease), delete(self.base + _ENTRY, self.end)]
 
     # --- conditions of a transaction
 
@@ -91,16 +88,14 @@ class Cell(NamedTuple):
         if not parts:
             return self.is_missing()
         newest = max(parts, key=lambda part: part.mod_revision)
-        revision = newest.mod_revision
-        there = rpc.Compare(key=newest.key, target=rpc.Compare.MOD, result=rpc.Compare.EQUAL, mod_revision=revision)
         none_newer = rpc.Compare(
             key=self.base,
             range_end=self.end,
             target=rpc.Compare.MOD,
             result=rpc.Compare.LESS,
-            mod_revision=revision + 1,
+            mod_revision=newest.mod_revision + 1,
         )
-        return [there, none_newer]
+        return [revision_is(newest.key, newest.mod_revision), none_newer]
 
     # --- reading
 
@@ -140,13 +135,11 @@ class Layout:
 
     def delete_nothing(self) -> Any:
         """Return a no-op write. It forces a transaction through etcd's Raft log, so that its reads cannot be stale."""
-        return rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=self.root + b"nothing"))
+        return delete(self.root + b"nothing")
 
     def list_parts(self) -> Any:
         """Return the transaction operation that lists the etcd keys of all of a job's store keys, without values."""
-        return rpc.RequestOp(
-            request_range=rpc.RangeRequest(key=self._keys, range_end=self._keys[:-1] + b"0", keys_only=True)
-        )
+        return read(self._keys, self._keys[:-1] + b"0", keys_only=True)
 
     def names(self, parts: Iterable[Any]) -> list[str]:
         """Return the store keys that the etcd key-values `parts` belong to, each once.
@@ -162,9 +155,14 @@ def put(key: bytes, value: bytes, lease: int) -> Any:
     return rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease))
 
 
-def read(key: bytes) -> Any:
-    """Return the transaction operation that reads one etcd key."""
-    return rpc.RequestOp(request_range=rpc.RangeRequest(key=key))
+def read(key: bytes, end: bytes = b"", **options: object) -> Any:
+    """Return the transaction operation that reads one etcd key, or all from it to before `end`."""
+    return rpc.RequestOp(request_range=rpc.RangeRequest(key=key, range_end=end, **options))
+
+
+def delete(key: bytes, end: bytes = b"") -> Any:
+    """Return the transaction operation that deletes one etcd key, or all from it to before `end`."""
+    return rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=key, range_end=end))
 
 
 def revision_is(key: bytes, revision: int) -> Any:

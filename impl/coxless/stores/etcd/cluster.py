@@ -19,6 +19,7 @@ import random
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -29,7 +30,7 @@ from grpc.experimental import ChannelOptions
 from torch.distributed import DistError, DistNetworkError
 
 from coxless.stores.etcd.address import EtcdAddress
-from coxless.stores.etcd.space import FULL, Space, fullest, space_in_metrics
+from coxless.stores.etcd.space import FULL, Space, space_in_metrics
 
 logger = logging.getLogger(__name__)
 
@@ -57,6 +58,7 @@ _FINAL = {
 # Errors with such a code that are specific to one member, so that another member may succeed.
 _OF_THE_MEMBER = ("required revision is a future revision", "not supported for learner")
 _STALE_LOGIN = ("invalid auth token", "revision of auth store is old")
+_HAS_LEADER = ("hasleader", "true")
 _DENIED = "permission denied"
 _NO_SPACE = "database space exceeded"
 _TOO_LARGE = ("request is too large", "larger than max")
@@ -190,10 +192,8 @@ class Cluster:
         Raises DistNetworkError at the deadline or if etcd has lost data, and Refused if a retry is futile.
         """
         for _ in self.attempts(deadline):
-            try:
+            with suppress(Unanswered):
                 return self.once(method, request, deadline)
-            except Unanswered:
-                continue
         raise self.unreachable(deadline)
 
     def once(self, method: Method, request: Any, deadline: Deadline) -> Any:
@@ -209,7 +209,7 @@ class Cluster:
         limit = deadline.attempt
         seen = self.revision  # read it now: another thread may see more before the answer comes
         try:
-            answer = self._stub(member, method, False)(request, timeout=limit, metadata=metadata)
+            answer = self._stub(member, method)(request, timeout=limit, metadata=metadata)
         except grpc.RpcError as error:
             raise self.classify_error(error, member, metadata, limit) from None
         except ValueError as error:  # the channel was closed meanwhile
@@ -229,7 +229,7 @@ class Cluster:
         member = self.current
         metadata = self._metadata(deadline)
         try:
-            return self._stub(member, method, True)(request, timeout=limit, metadata=metadata), member, metadata
+            return self._stub(member, method)(request, timeout=limit, metadata=metadata), member, metadata
         except ValueError as error:
             raise Unanswered(str(error)) from None
 
@@ -243,7 +243,7 @@ class Cluster:
         for asked, member in enumerate(members):
             limit = deadline.left() / (len(members) - asked) / 2
             try:
-                stub = self._stub(member, STATUS, False)
+                stub = self._stub(member, STATUS)
                 space = Space.of(stub(rpc.StatusRequest(), timeout=limit, metadata=self._metadata(deadline)))
             except (grpc.RpcError, Unanswered, Refused, ValueError) as error:
                 where = self.address.endpoints[member]
@@ -252,13 +252,12 @@ class Cluster:
                     found.append(shown._replace(alarm=self._has_alarm(member, limit, deadline)))
             else:
                 found.append(space._replace(quota=space.quota or self._quota(member, limit)))
-        return fullest(found) if found else None
+        # One full member stops the writes of all.
+        return max(found, key=lambda space: (space.alarm, space.share), default=None)
 
     def _has_alarm(self, member: int, limit: float, deadline: Deadline) -> bool:
         try:
-            answer = self._stub(member, ALARM, False)(
-                rpc.AlarmRequest(), timeout=limit, metadata=self._metadata(deadline)
-            )
+            answer = self._stub(member, ALARM)(rpc.AlarmRequest(), timeout=limit, metadata=self._metadata(deadline))
         except grpc.RpcError, Unanswered, Refused, ValueError:
             return False
         return any(each.alarm == rpc.AlarmType.NOSPACE for each in answer.alarms)
@@ -301,8 +300,7 @@ class Cluster:
         """
         ours = self.saw(header)
         if ours and header.revision >= seen:
-            if self._astray:
-                self._astray.clear()
+            self._astray.clear()
             return
         where = self.address.endpoints[member]
         if not ours:
@@ -352,7 +350,9 @@ class Cluster:
         """
         code, details = error.code(), error.details() or ""
         if any(words in details for words in _STALE_LOGIN):
-            self._forget(metadata)
+            # The token has expired, or its member was restarted. A newer token from another thread is kept.
+            if ("token", self._token) in metadata:
+                self._token = ""
             return Unanswered(details)
         final = code in _FINAL and not any(words in details for words in _OF_THE_MEMBER)
         if final or any(words in details for words in _TOO_LARGE):
@@ -385,11 +385,11 @@ class Cluster:
 
     # --- stubs and login
 
-    def _stub(self, member: int, method: Method, streamed: bool) -> Any:
+    def _stub(self, member: int, method: Method) -> Any:
         stub = self._stubs.get((member, method))
         if stub is None:
             channel = self._channels[member]
-            make = channel.unary_stream if streamed else channel.unary_unary
+            make = channel.unary_stream if method is WATCH else channel.unary_unary
             stub = self._stubs[member, method] = make(
                 method.path,
                 request_serializer=method.request.SerializeToString,
@@ -402,9 +402,8 @@ class Cluster:
 
         With `hasleader`, an etcd member that is cut off from its leader fails calls at once, and ends its watches.
         """
-        base = (("hasleader", "true"),)
         if not self.address.user:
-            return base
+            return (_HAS_LEADER,)
         token = self._token
         if not token:
             if not self._login.acquire(timeout=deadline.attempt):  # another thread is logging in, and gets no answer
@@ -413,24 +412,16 @@ class Cluster:
                 token = self._token = self._token or self._authenticate(deadline)
             finally:
                 self._login.release()
-        return (*base, ("token", token))
+        return _HAS_LEADER, ("token", token)
 
     def _authenticate(self, deadline: Deadline) -> str:
         request = rpc.AuthenticateRequest(name=self.address.user, password=self.address.password)
         member, limit = self.current, deadline.attempt
         try:
-            stub = self._stub(member, AUTHENTICATE, False)
-            return str(stub(request, timeout=limit, metadata=(("hasleader", "true"),)).token)
+            stub = self._stub(member, AUTHENTICATE)
+            return str(stub(request, timeout=limit, metadata=(_HAS_LEADER,)).token)
         except grpc.RpcError as error:
             raise self.classify_error(error, member, (), limit) from None
-
-    def _forget(self, metadata: Any) -> None:
-        """Discard the login token that a failed call sent in `metadata`, so that the next call logs in again.
-
-        The token has expired, or its etcd member was restarted. A newer token from another thread is kept.
-        """
-        if ("token", self._token) in metadata:
-            self._token = ""
 
 
 def gone_back(revision: int) -> str:

@@ -8,6 +8,7 @@ Every read and write has the condition that the lease's key is still the one fou
 process that was away for too long says that the store has lost its data. Keys of two leases are never mixed.
 """
 
+import itertools
 import logging
 import os
 import threading
@@ -107,8 +108,7 @@ class Session:
         self._name = os.urandom(6).hex()
         self._slots: deque[_Slot] = deque()
         self._doubtful: deque[_Slot] = deque()
-        self._made = 0
-        self._making = threading.Lock()
+        self._tokens = itertools.count(1)
         self._stop = threading.Event()
         self.lease, self.created, self.ttl = self._take_lease(deadline, after)
         self.openings = Openings(cluster, self.layout, self.lease)
@@ -118,9 +118,7 @@ class Session:
 
     def token(self) -> bytes:
         """Return a new identifier that is unique across processes, for use in the name of an etcd key."""
-        with self._making:
-            self._made += 1
-            return f"{self._name}.{self._made}".encode()
+        return f"{self._name}.{next(self._tokens)}".encode()
 
     # --- reads and writes
 
@@ -264,12 +262,11 @@ class Session:
             )
             try:
                 response = self.cluster.call(TXN, move, deadline)
-                moved = (
-                    response.header.revision
-                    if response.succeeded
-                    else self._slot_state(slot, response.responses, deadline)[0]
-                )
-                slot.revision, slot.in_flight = moved, False
+                if response.succeeded:
+                    slot.revision = response.header.revision
+                else:
+                    slot.revision, _ = self._slot_state(slot, response.responses, deadline)
+                slot.in_flight = False
             except Replaced as error:
                 raise self._revoke_after_rollback(error, deadline) from None
             finally:
@@ -398,10 +395,8 @@ class Session:
 
     def _lose(self, reason: str = "") -> DistNetworkError:
         if not self.lost:
-            reason = (
-                reason or f"their lease of {self.ttl} s ran out, or was ended by a process that found old data in etcd"
-            )
-            self.lost = f"the keys of {self.cluster.address} are gone: {reason}"
+            ended = f"their lease of {self.ttl} s ran out, or was ended by a process that found old data in etcd"
+            self.lost = f"the keys of {self.cluster.address} are gone: {reason or ended}"
             logger.warning("%s", self.lost)
         return DistNetworkError(self.lost)
 
@@ -409,7 +404,7 @@ class Session:
         """Stop renewing the lease and close the connections. The job's keys stay while another process renews it."""
         self.lost = self.lost or f"this client of {self.cluster.address} was closed"
         self._stop.set()
-        self.openings.close()
+        self.openings.distrust()
         self.cluster.close()
 
 

@@ -3,7 +3,6 @@
 import http.client
 import re
 import ssl
-from collections.abc import Iterable
 from contextlib import closing
 from typing import Any, NamedTuple
 
@@ -100,11 +99,6 @@ def next_pause(pause: float, before: float, share: float) -> float:
     growth = (share - before) / pause
     until_full = (1 - share) / growth if growth > 0 else LONGEST_PAUSE * 4
     return max(SHORTEST_PAUSE, min(2 * pause, LONGEST_PAUSE, until_full / 4))
-
-
-def fullest(spaces: Iterable[Space]) -> Space:
-    """Return the fullest of the members' databases, since one full member stops the writes of all."""
-    return max(spaces, key=lambda space: (space.alarm, space.share))
 
 
 def warning(space: Space) -> str | None:

@@ -9,7 +9,7 @@ from aetcd import rpc
 from torch.distributed import DistError
 
 from coxless.events import happened
-from coxless.stores.etcd.cells import Layout, put, revision_is
+from coxless.stores.etcd.cells import Layout, delete, put, revision_is
 from coxless.stores.etcd.cluster import TXN, Cluster, Deadline, Unanswered
 from coxless.stores.etcd.space import NEARLY_FULL, SHORTEST_PAUSE, next_pause, warning
 
@@ -36,24 +36,18 @@ def watch_space(cluster: Cluster, layout: Layout, lease: int, stop: threading.Ev
             continue
         with contextlib.suppress(Unanswered, DistError):  # the next poll tries again
             if not told and share >= NEARLY_FULL:
-                first = rpc.TxnRequest(
-                    compare=[revision_is(layout.warned, 0)], success=[put(layout.warned, b"", lease)]
-                )
-                if _is_first(cluster, first):
+                if _is_first(cluster, layout.warned, lease):
                     details = {"size": space.size, "quota": space.quota}
                     happened("store_nearly_full", logger, logging.WARNING, "%s", warning(space), rank=None, **details)
                 told = True
             elif told and share < _ROOMY:
-                forget = rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=layout.warned))
-                told = not _applied(cluster, rpc.TxnRequest(success=[forget]))
+                cluster.once(TXN, rpc.TxnRequest(success=[delete(layout.warned)]), Deadline(_LIMIT))
+                told = False
 
 
-def _applied(cluster: Cluster, transaction: object) -> bool:
-    return bool(cluster.once(TXN, transaction, Deadline(_LIMIT)).succeeded)
-
-
-def _is_first(cluster: Cluster, transaction: object) -> bool:
+def _is_first(cluster: Cluster, key: bytes, lease: int) -> bool:
+    create = rpc.TxnRequest(compare=[revision_is(key, 0)], success=[put(key, b"", lease)])
     try:
-        return _applied(cluster, transaction)
+        return bool(cluster.once(TXN, create, Deadline(_LIMIT)).succeeded)
     except Unanswered:  # the transaction may have been applied, and two warnings are better than none
         return True

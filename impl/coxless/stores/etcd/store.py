@@ -194,9 +194,8 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
                 return old
             if value is not None and value != old:
                 return value
-            conditions = cell.unchanged(
-                parts
-            )  # the value is `old` but spans several etcd keys, or is empty, which counts as missing
+            # The value is `old` but spans several etcd keys, or is empty, which counts as missing.
+            conditions = cell.unchanged(parts)
         raise _outrun("compare_set", key, deadline)
 
     def delete_key(self, key: str) -> bool:

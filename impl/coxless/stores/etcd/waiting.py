@@ -8,9 +8,9 @@ revision it begins. If anything in etcd has changed since the first read, the ke
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from aetcd import rpc
 from torch.distributed import DistNetworkError, DistStoreError
 
+from coxless.stores.etcd.cells import read
 from coxless.stores.etcd.cluster import Deadline, Unanswered
 from coxless.stores.etcd.session import Session
 from coxless.stores.etcd.watch import Watch
@@ -34,8 +34,8 @@ class Interrupt:
             watch.close()
 
     @contextmanager
-    def ending(self, watch: Watch) -> Iterator[Watch]:
-        """Yield `watch`, and close it after the block, or earlier if another thread interrupts it with `fire`.
+    def ending(self, watch: Watch) -> Iterator[None]:
+        """Close `watch` after the block, or earlier if another thread interrupts it with `fire`.
 
         Raises DistStoreError if `fire` was already called.
         """
@@ -43,7 +43,7 @@ class Interrupt:
         try:
             if self._fired:
                 raise DistStoreError("the wait was interrupted")
-            yield watch
+            yield
         finally:
             self._watches.remove(watch)
             watch.close()
@@ -73,7 +73,7 @@ def wait_until_there(
             `2 * SLICE` seconds.
         Refused: etcd does not allow the read or the watch.
     """
-    look = rpc.RequestOp(request_range=rpc.RangeRequest(key=first, range_end=end, count_only=True))
+    look = read(first, end, count_only=True)
     answered = deadline.left() if missing_at else None
     unanswered: DistNetworkError | None = None
 
@@ -90,23 +90,16 @@ def wait_until_there(
                     return True
                 if deadline.left_to_wait() <= 0:
                     return False
-                with (interrupt or Interrupt()).ending(
-                    Watch(
-                        session.cluster,
-                        session.lease,
-                        first,
-                        end,
-                        limit=min(deadline.left_to_wait(), SLICE),
-                        deadline=deadline,
-                    )
-                ) as opened:
-                    if opened.revision() > missing_at and is_there():
+                limit = min(deadline.left_to_wait(), SLICE)
+                watch = Watch(session.cluster, session.lease, first, end, limit=limit, deadline=deadline)
+                with (interrupt or Interrupt()).ending(watch):
+                    if watch.revision() > missing_at and is_there():
                         return True
                     answered = deadline.left()
                     try:
                         # A lagging member reports puts from before the last read. Ignore them: those keys may have been
                         # deleted since.
-                        while all(revision <= missing_at for _, revision in opened.puts()):
+                        while all(revision <= missing_at for _, revision in watch.puts()):
                             pass
                         return True
                     except TimeoutError:

@@ -1,13 +1,12 @@
 """An etcd watch: a stream of the puts to a range of keys."""
 
+import math
 from typing import Any
 
 import grpc
 from aetcd import rpc
 
 from coxless.stores.etcd.cluster import PROMPT, WATCH, Cluster, Deadline, Refused, Unanswered
-
-_FOREVER = float("inf")
 
 
 class Watch:
@@ -31,7 +30,7 @@ class Watch:
         """
         self._cluster = cluster
         self._lease = lease
-        self._limit = _FOREVER if limit is None else limit
+        self._limit = math.inf if limit is None else limit
         self._deadline = deadline
         self._began = deadline.left()
         only_puts = [rpc.WatchCreateRequest.NODELETE]
