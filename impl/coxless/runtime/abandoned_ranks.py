@@ -6,7 +6,8 @@ whoever started it. A launcher that starts the rank again removes the mark.
 
 import logging
 from collections.abc import Iterable
-from typing import Protocol
+
+from torch.distributed import Store
 
 from coxless.errors import CrewEndedError
 from coxless.protocol import RankState, keys
@@ -16,10 +17,6 @@ from coxless.runtime.failure_detector import ALL_MONITOR, is_monitor
 from coxless.stores.connection import Connection
 
 logger = logging.getLogger(__name__)
-
-
-class _Deletes(Protocol):
-    def delete_key(self, key: str, /) -> object: ...
 
 
 def mark_abandoned(connection: Connection, prefix: str, rank: int) -> None:
@@ -38,7 +35,7 @@ def mark_abandoned(connection: Connection, prefix: str, rank: int) -> None:
         connection.ping()
 
 
-def unmark_abandoned(store: _Deletes, prefix: str, ranks: Iterable[int]) -> None:
+def unmark_abandoned(store: Store, prefix: str, ranks: Iterable[int]) -> None:
     """Delete the store keys that say that these ranks will not be restarted, because they are being started."""
     for rank in ranks:
         store.delete_key(prefix + keys.abandoned(rank))

@@ -7,6 +7,7 @@ import logging
 import os
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import InitVar, dataclass, field
 from datetime import timedelta
 from typing import Any
@@ -476,15 +477,12 @@ class Driver:
         """
         connection = self.connection
         connection.deadline = time.monotonic() + REPLY_LIMIT
-        for attempt in (1, 2):
-            try:
+        for _ in range(2):
+            with suppress(ConnectionBroken):
                 if connection.broken:
                     self.recover_first = True
                     self._reconnect(time.monotonic() + _ANSWER_LIMIT)
                 return question(connection)
-            except ConnectionBroken:
-                if attempt == 2:
-                    break
         raise StoreUnreachableError(f"the store does not answer: asked twice in {_ANSWER_LIMIT:g} s")
 
     # --- operations that need more than one call

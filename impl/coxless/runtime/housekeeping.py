@@ -341,10 +341,8 @@ class Housekeeper:
         called = alive_at if math.isfinite(alive_at) else 0.0
         self._step = self.pace.step() or self._step
         taken, waited = (float(f"{seconds:.2g}") for seconds in self._step)  # so that a steady note stays the same
-        note = self._note._replace(
-            first=self.first, failed=self.failed, step=taken, waited=waited, stalled=self.stalled
-        )
-        note = note._replace(loop_timeout=self.loop_timeout)
+        note = self._note._replace(first=self.first, failed=self.failed, step=taken, waited=waited)
+        note = note._replace(stalled=self.stalled, loop_timeout=self.loop_timeout)
         quiet = int(now - max(self._loop_since, called))
         if quiet > 0:  # else the note would change, and be written, with each heartbeat of a quick loop
             waits = self._loop[1]

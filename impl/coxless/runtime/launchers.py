@@ -37,6 +37,7 @@ OWN, OTHERS, REPLACED, REFUSED = "own", "others", "replaced", "refused"
 """Why a process ended: its own fault, as far as is known; other ranks or the store; a newer process of its rank; a
 `RefusalError`."""
 _CAUSED_BY_OTHERS = (IterationTimeoutError, StoreUnreachableError, IncompleteSumError, CollectiveError)
+_CAUSES = ((RefusalError, REFUSED), (SupersededError, REPLACED), (_CAUSED_BY_OTHERS, OTHERS))
 _LONGEST_CHAIN = 10
 
 
@@ -64,11 +65,9 @@ def cause_of(error: BaseException | None) -> tuple[str, str]:
     for _ in range(_LONGEST_CHAIN):
         if error is None:
             break
-        if isinstance(error, RefusalError):
-            return REFUSED, f"{type(error).__name__}: {error}"[:500]
-        if isinstance(error, (SupersededError, *_CAUSED_BY_OTHERS)):
-            cause = REPLACED if isinstance(error, SupersededError) else OTHERS
-            return cause, f"{type(error).__name__}: {error}"[:500]
+        for kinds, cause in _CAUSES:
+            if isinstance(error, kinds):
+                return cause, f"{type(error).__name__}: {error}"[:500]
         error = error.__context__ if isinstance(error, SystemExit) else error.__cause__
     return OWN, ""
 

@@ -117,12 +117,10 @@ class Recorder:
         self._left = 0
         for kept, lines in ((self._size, self._lines), (self._size - self._last, self._lines - 1)):
             line = b'{"n":%d,"t":"full","b":%d}\n' % (lines, now())
-            try:
+            with suppress(OSError):
                 os.ftruncate(self._descriptor, kept)
                 if os.write(self._descriptor, line) == len(line):
                     return
-            except OSError:
-                continue
 
     def close(self) -> None:
         """Close the file. Later calls that would log a line do nothing."""
@@ -152,7 +150,6 @@ class Recorder:
                 self._end(error.strerror or str(error))
                 return
             os.close(former)
-        self._store = object, ""
         self.start(state)
 
     def store(self, connection: Connection) -> None:
@@ -242,7 +239,7 @@ def _summary(error: BaseException) -> str:
 
 
 def _plain(argument: object) -> object:
-    return argument if isinstance(argument, int | str) and not isinstance(argument, tuple) else str(argument)
+    return argument if isinstance(argument, int | str) else str(argument)
 
 
 def recorder_from_env(name: str, environment: Mapping[str, str] = os.environ, *, below: str = "") -> Recorder | None:

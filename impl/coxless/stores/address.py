@@ -72,9 +72,9 @@ def redacted(address: str) -> str:
     Everything between the scheme and the last "@" counts as the login, even if that "@" is in the query string.
     """
     # Split at the last @: a password may contain a question mark, a line end, or what looks like a scheme.
-    head, at, rest = address.rpartition("@")
+    head, _, rest = address.rpartition("@")
     scheme = re.match(r"[A-Za-z0-9+.-]{1,20}://", head)
-    return f"{scheme.group() if scheme else ''}{rest}".partition("?")[0] if at else address.partition("?")[0]
+    return f"{scheme.group() if scheme else ''}{rest}".partition("?")[0]
 
 
 # --- helpers for the subclasses of StoreKind

@@ -103,7 +103,6 @@ class Connection:
         """The prefix of each key: that of the run (`run_identity.py`). Set by the owner of the connection."""
         self._owned = False
         self._guard = guard_of(store)
-        self._slack = self._guard.slack
         self._refuses_writes: Callable[[], str] = str
         """Returns why the store refuses writes although it answers; "" if it accepts them."""
         self._socket: socket.socket | None = None
@@ -112,7 +111,7 @@ class Connection:
         self._outage = Outage() if outage is None else outage
         watchdog.watch(self)
         try:
-            self.reconnect(time.monotonic() + limit.total_seconds() + self._slack())
+            self.reconnect(time.monotonic() + limit.total_seconds() + self._guard.slack())
         except BaseException:
             self.close()
             raise
@@ -190,7 +189,7 @@ class Connection:
         While the store refuses writes, it breaks the connection and raises ConnectionBroken, as in an outage: no
         heartbeat can be written then, so all ranks would look dead.
         """
-        if self._refuses_writes():  # treat it as an outage: without heartbeat writes, all ranks would look dead
+        if self._refuses_writes():
             self.broken = True
         value = self._call(self.store.compare_set, self.prefix + key, keys.PROBE, keys.PROBE)
         return None if value == _PROBE else text_of(key, value)
@@ -201,11 +200,7 @@ class Connection:
         Returns:
             Whether all came within the timeout `patience`. If not, this caller stays counted.
         """
-        try:
-            self._call(self.arrive, self.prefix + key, size, patience)
-        except RuntimeError as error:
-            return self.timed_out(error)
-        return True
+        return self._in_time(self.arrive, self.prefix + key, size, patience)
 
     def _emulated_barrier(self, key: str, size: int, patience: timedelta) -> None:
         added, opened = key + keys.ADDED, key + keys.OPENED
@@ -220,8 +215,11 @@ class Connection:
 
     def wait(self, key: str, patience: timedelta) -> bool:
         """Wait at most `patience` for the key to exist, and return whether it does. No signal is handled meanwhile."""
+        return self._in_time(self.store.wait, [self.prefix + key], patience)
+
+    def _in_time(self, wait: Callable[..., object], *arguments: object) -> bool:
         try:
-            self._call(self.store.wait, [self.prefix + key], patience)
+            self._call(wait, *arguments)
         except RuntimeError as error:
             return self.timed_out(error)
         return True
@@ -336,7 +334,7 @@ class Connection:
             silent: For how many seconds an overdue call has had no reply; 0 breaks the connection in any case. Nothing
                 happens if a server that is known to be slow is allowed more than that (`Guard.slack`).
         """
-        if 0.0 < silent < self._slack():
+        if 0.0 < silent < self._guard.slack():
             return
         if silent > _SLOW:
             self._hold_off()
@@ -368,7 +366,7 @@ class Connection:
                     f"the store at {address(self.store)} did not answer in time, and is not asked again at once"
                 )
             attempt = self._attempt
-            if attempt is None or time.monotonic() - attempt.began > self._attempt_limit + self._slack():
+            if attempt is None or time.monotonic() - attempt.began > self._attempt_limit + self._guard.slack():
                 self._attempt_limit = min(ATTEMPT_LIMIT, 2 * (self._attempt_limit if attempt else self.reply_limit))
                 self._abandon_attempt()
                 self._attempt = attempt = Attempt(partial(fresh_clone, self.store))

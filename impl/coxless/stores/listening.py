@@ -9,6 +9,7 @@ import ipaddress
 import logging
 import os
 import socket
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from coxless.errors import AddressError
@@ -23,16 +24,12 @@ logger = logging.getLogger(__name__)
 
 def resolve(host: str) -> str:
     """Return an IP address of `host`, preferring IPv4 to IPv6. Raises AddressError if it has none."""
-    try:
+    with suppress(ValueError):
         return str(ipaddress.ip_address(host))
-    except ValueError:
-        pass
     found = []
     for family in (socket.AF_INET, socket.AF_INET6):
-        try:
+        with suppress(OSError, ValueError):  # such as a UnicodeError, or for a NUL in the name
             found += socket.getaddrinfo(host or " ", None, family, socket.SOCK_STREAM)
-        except OSError, ValueError:  # such as a UnicodeError, or for a NUL in the name
-            continue
     if not found:
         raise AddressError(f"{host[:200]!r} is neither an IP address nor a name that has one; such as 127.0.0.1")
     return str(found[0][4][0])

@@ -56,7 +56,9 @@ class FileStoreKind(StoreKind):
             raise StoreUnreachableError(
                 f"there is no folder {parsed.path.parent} for the store {parsed}: make it first, where all ranks see it"
             )
-        return _file_store(str(parsed.path), timeout)
+        store = FileStore(str(parsed.path), -1)  # -1: for any number of clients, none of which deletes the file
+        store.set_timeout(timeout)
+        return store
 
     def connect_to_read(self, address: str, timeout: timedelta) -> FileView:
         """Return a read-only view of the file's keys. Raises StoreUnreachableError if there is no such file.
@@ -131,9 +133,3 @@ class HashStoreKind(StoreKind):
     def owns(self, store_class: type) -> bool:
         """Whether the class is HashStore or a subclass."""
         return issubclass(store_class, HashStore)
-
-
-def _file_store(path: str, timeout: timedelta) -> FileStore:
-    store = FileStore(path, -1)  # -1: for any number of clients, none of which deletes the file
-    store.set_timeout(timeout)
-    return store

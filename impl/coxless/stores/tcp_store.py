@@ -70,14 +70,14 @@ class TcpStoreKind(StoreKind):
 
     def connect(self, address: str, timeout: timedelta) -> TCPStore:
         """Connect to a server, and wait for one that is not up yet. Raises StoreUnreachableError, UnfitStoreError."""
-        return _connected(self.parse(address), timeout, _refuse_unfit_server)
+        return connect_guarded(address, timeout, NO_GUARD, only_reads=False)
 
     def connect_to_read(self, address: str, timeout: timedelta) -> TCPStore:
         """Connect to a server of any version, without the feature checks of `connect`, one of which writes a key.
 
         `timeout` is for connecting. The client waits only `VANISHED_LIMIT` for a missing key.
         """
-        client = _connected(self.parse(address), timeout, lambda client: client)
+        client = connect_guarded(address, timeout, NO_GUARD, only_reads=True)
         client.set_timeout(VANISHED_LIMIT)
         return client
 
@@ -131,11 +131,34 @@ class TcpStoreKind(StoreKind):
 def connect_guarded(address: str, timeout: timedelta, guard: Guard, *, only_reads: bool) -> TCPStore:
     """Connect to the TCPStore server at `address`, and return a client with `guard` (connection hooks) attached.
 
-    `guard.check` verifies the server first. Raises StoreUnreachableError if none answers in time, and UnfitStoreError
-    if it lacks libuv, queues or the barrier. `only_reads` skips the test for those, which writes a key.
+    `guard` verifies the server first, and may extend the timeout. Raises StoreUnreachableError if no server answers in
+    time, and UnfitStoreError if it lacks libuv, queues or the barrier. `only_reads` skips the test for those, which
+    writes a key.
     """
     where = TcpStoreKind().parse(address)
-    return _connected(where, timeout, (lambda client: client) if only_reads else _refuse_unfit_server, guard)
+    deadline = time.monotonic() + timeout.total_seconds()
+    # TCPStore applies its own time limit to each phase of connecting (3 s took 7.9 s), and not at all if the server is
+    # stopped. So a plain socket finds out first whether anything listens, and the client is made under a deadline.
+    ip = _wait_for_listener(where, deadline, timeout)
+    slack, for_listener = guard.slack(), timeout
+    deadline, timeout = deadline + slack, timeout + timedelta(seconds=slack)
+    limit = max(timedelta(seconds=1), timeout)  # of later calls of this client
+
+    def connect() -> TCPStore:
+        client = _client(where, ip, min(limit, _TORCH_RETRIES))
+        client.set_timeout(limit)
+        guarded(client, guard)
+        return client if only_reads else _refuse_unfit_server(client)
+
+    def listens() -> None:
+        """Wait until the server listens, and update its IP address. Raises StoreUnreachableError.
+
+        The guard's extra time does not apply: it is for a slow server, and a store whose server ended may have moved.
+        """
+        nonlocal ip
+        ip = _wait_for_listener(where, min(deadline, time.monotonic() + for_listener.total_seconds()), for_listener)
+
+    return _within(deadline, timeout, connect, str(where), before_another=listens)
 
 
 @contextlib.contextmanager
@@ -193,7 +216,7 @@ def _wait_for_listener(where: TcpAddress, deadline: float, timeout: timedelta) -
 
     Raises StoreUnreachableError at `deadline`, on time.monotonic(). `timeout` is only quoted in its message.
     """
-    pause = 0.02
+    pause = _FIRST_PAUSE
     while True:
         try:
             limit = max(0.1, deadline - time.monotonic())
@@ -214,41 +237,7 @@ def _wait_for_listener(where: TcpAddress, deadline: float, timeout: timedelta) -
                 "127.0.0.1."
             )
         time.sleep(pause)
-        pause = min(2 * pause, 0.5)
-
-
-def _connected(
-    where: TcpAddress, timeout: timedelta, checked: Callable[[TCPStore], TCPStore], guard: Guard = NO_GUARD
-) -> TCPStore:
-    """Connect a new client to the server at `where` within `timeout`, and return `checked(client)`.
-
-    `checked` tests the server's features, and returns a working client. `guard` (connection hooks) verifies the server,
-    may extend the timeout, and is attached to the client. Raises StoreUnreachableError.
-    """
-    deadline = time.monotonic() + timeout.total_seconds()
-    # TCPStore applies its own time limit to each phase of connecting (3 s took 7.9 s), and not at all if the server is
-    # stopped. So a plain socket finds out first whether anything listens, and the client is made under a deadline.
-    address = _wait_for_listener(where, deadline, timeout)
-    slack, for_listener = guard.slack(), timeout
-    deadline, timeout = deadline + slack, timeout + timedelta(seconds=slack)
-    limit = max(timedelta(seconds=1), timeout)  # of later calls of this client
-
-    def connect() -> TCPStore:
-        client = _client(where, address, min(limit, _TORCH_RETRIES))
-        client.set_timeout(limit)
-        return checked(guarded(client, guard))
-
-    def listens() -> None:
-        """Wait until the server listens, and update its IP address. Raises StoreUnreachableError.
-
-        The guard's extra time does not apply: it is for a slow server, and a store whose server ended may have moved.
-        """
-        nonlocal address
-        address = _wait_for_listener(
-            where, min(deadline, time.monotonic() + for_listener.total_seconds()), for_listener
-        )
-
-    return _within(deadline, timeout, connect, str(where), before_another=listens)
+        pause = min(2 * pause, _LONGEST_PAUSE)
 
 
 def _refuse_unfit_server(client: TCPStore) -> TCPStore:

@@ -36,21 +36,14 @@ ends at the deadline itself."""
 class Watched(Protocol):
     """The part of a `Connection` that the watchdog uses."""
 
-    @property
-    def flight(self) -> int:
-        """A counter that grows by one when a store call begins and when it ends: odd while a call is in flight."""
-
-    @property
-    def broken(self) -> bool:
-        """Whether the connection is unusable already, so that the watchdog need not shut it down."""
-
-    @property
-    def deadline(self) -> float:
-        """The time, on time.monotonic(), shortly after which the watchdog aborts any store call in flight."""
-
-    @property
-    def reply_limit(self) -> float:
-        """How long (s) a store call may wait for its reply before the watchdog aborts it."""
+    flight: int
+    """A counter that grows by one when a store call begins and when it ends: odd while a call is in flight."""
+    broken: bool
+    """Whether the connection is unusable already, so that the watchdog need not shut it down."""
+    deadline: float
+    """The time, on time.monotonic(), shortly after which the watchdog aborts any store call in flight."""
+    reply_limit: float
+    """How long (s) a store call may wait for its reply before the watchdog aborts it."""
 
     @property
     def is_stale(self) -> bool:

@@ -366,9 +366,8 @@ class Crew:
             if fast is not None and ok:
                 iteration = fast(self._iteration, began)
             if iteration is None:
-                iteration = self._advance(
-                    ok, holds, began, self._timeout if timeout is None else timeout.total_seconds()
-                )
+                seconds = self._timeout if timeout is None else timeout.total_seconds()
+                iteration = self._advance(ok, holds, began, seconds)
         except IterationTimeoutError, StoreUnreachableError:
             self.waited(time.monotonic() - began)  # the advance that ends the iteration knows only its own time
             if timeout is None:  # a caller with a timeout of its own expects this, and calls again
@@ -607,13 +606,9 @@ class Crew:
         if last_out and self._iteration is not None and runs_server(self.store):
             others = [member for member in self._iteration.participants if member != self.member]
             staying = self._housekeeper.await_the_others(others, patience=LAST_OUT_PATIENCE)
-            if staying:
-                ranks = ", ".join(str(member.rank) for member in staying)
-                logger.warning(
-                    "rank %d runs the store in its own process and ends it now: ranks %s have not left",
-                    self.rank,
-                    ranks,
-                )
+            if ranks := ", ".join(str(member.rank) for member in staying):
+                message = "rank %d runs the store in its own process and ends it now: ranks %s have not left"
+                logger.warning(message, self.rank, ranks)
         self._opened.close()
 
     def __enter__(self) -> Self:

@@ -94,8 +94,7 @@ class Absences:
         """
         waits, self._logged = self._logged, {}
         named = self._log_changes(iteration) if first else set()
-        if iteration.joined:
-            self._known.update(member.rank for member in iteration.joined)
+        self._known.update(member.rank for member in iteration.joined)
         if over := {member.rank: since for member, since in waits.items() if member.rank not in named}:
             waited = span(time.monotonic() - min(over.values()), fine=True)
             logger.warning("the wait for %s is over after %s. %s", ranks_named(sorted(over)), waited, _crew(iteration))
