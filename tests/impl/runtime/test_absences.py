@@ -1,7 +1,6 @@
 """One rank of a crew logs a long wait, a dropped rank and a lost store, and the end of each. The times are defaults."""
 
 import re
-from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -10,17 +9,11 @@ import pytest
 
 from coxless import Crew
 from coxless.protocol.values import DEAD
-from tests.impl.simulated import Line, Site, simulated_site
+from tests.impl.simulated import Line, Site
 
 SILENT = (
     "waiting for {} in iteration 3: no heartbeat for 10 s. The crew goes on without {} after 30 s (heartbeat_timeout)"
 )
-
-
-@pytest.fixture
-def site() -> Iterator[Site]:
-    with simulated_site() as site:
-        yield site
 
 
 def start(site: Site, rank: int, *, slow: float = 0.0, until: int | None = None, **options: Any) -> Any:

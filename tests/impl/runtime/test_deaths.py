@@ -1,7 +1,6 @@
 """A death is noticed by closed connections. Whole ranks on a simulated clock, with the default times."""
 
 from collections import Counter
-from collections.abc import Iterator
 from datetime import timedelta
 
 import pytest
@@ -11,7 +10,7 @@ from coxless.protocol.values import Member
 from coxless.runtime.peers.deaths import WATCHED, Contact, after, watched_by
 from coxless.runtime.peers.links import End
 from coxless_traces.simulation.network.links import Cut
-from tests.impl.simulated import Site, simulated_site
+from tests.impl.simulated import Site
 
 pytestmark = pytest.mark.slow
 
@@ -45,9 +44,8 @@ class Job:
 
 
 @pytest.fixture
-def job() -> Iterator[Job]:
-    with simulated_site() as site:
-        yield Job(site)
+def job(site: Site) -> Job:
+    return Job(site)
 
 
 def crew_of(size: int) -> list[Member]:

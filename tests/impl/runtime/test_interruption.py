@@ -7,7 +7,6 @@ import linecache
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 from types import FrameType
@@ -18,17 +17,11 @@ import torch.distributed as dist
 
 import coxless
 from coxless.protocol import keys
-from coxless.stores.server import StoreServer, start_server
+from coxless.stores.server import StoreServer
 from tests.forked import Forked
 from tests.impl.crews import QUICK, inside
 
 HERE = str(Path(coxless.__file__).parent)
-
-
-@pytest.fixture
-def server() -> Iterator[StoreServer]:
-    with start_server() as running:
-        yield running
 
 
 class Interrupter:
@@ -147,7 +140,7 @@ def test_at_every_line_of_founding() -> None:
 
 @pytest.mark.long
 @pytest.mark.processes
-def test_an_exception_of_a_signal_handler_is_not_taken_for_a_timeout(server: StoreServer) -> None:
+def test_an_exception_of_a_signal_handler_is_not_taken_for_a_timeout(own_server: StoreServer) -> None:
     program = """
 import signal, sys
 from datetime import timedelta
@@ -165,13 +158,15 @@ with coxless.join(sys.argv[1], rank=0, world_size=2, **options) as crew:
     except RuntimeError as error:
         print(error, flush=True)
 """
-    done = subprocess.run([sys.executable, "-c", program, server.address], capture_output=True, text=True, timeout=60)
+    done = subprocess.run(
+        [sys.executable, "-c", program, own_server.address], capture_output=True, text=True, timeout=60
+    )
     assert done.stdout == "timeout of the job\n", done.stderr
 
 
 @pytest.mark.long
 @pytest.mark.processes
-def test_by_ctrl_c_while_it_waits_in_the_barrier(server: StoreServer) -> None:
+def test_by_ctrl_c_while_it_waits_in_the_barrier(own_server: StoreServer) -> None:
     """Rank 0 waits, is interrupted, and waits again.
 
     It must not be taken for rank 1, which comes later, and whose step has failed.
@@ -205,7 +200,7 @@ with coxless.join(sys.argv[1], rank=rank, world_size=2, **options) as crew:
     print(iteration.number, iteration.committed, ranks, iteration.rejoined, flush=True)
 """
     ranks = [
-        Forked([sys.executable, "-c", program, server.address, str(rank)], stdout=subprocess.PIPE, text=True)
+        Forked([sys.executable, "-c", program, own_server.address, str(rank)], stdout=subprocess.PIPE, text=True)
         for rank in range(2)
     ]
     try:

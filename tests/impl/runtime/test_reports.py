@@ -23,16 +23,9 @@ from coxless.runtime.launchers import END_FILE, read_ending
 from coxless.runtime.peers import links
 from coxless.runtime.peers.stragglers import Straggler
 from coxless.stores.connection import Connection
-from tests.impl.simulated import simulated_site
 from tests.impl.virtual import Clock, VirtualStore
 
 ME = Member(0, 1, "a")
-
-
-@pytest.fixture
-def site():
-    with simulated_site() as site:
-        yield site
 
 
 @pytest.fixture

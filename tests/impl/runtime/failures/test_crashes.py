@@ -26,14 +26,8 @@ COMES_BACK = 120
 
 
 @pytest.fixture
-def server() -> Iterator[StoreServer]:
-    with start_server() as running:
-        yield running
-
-
-@pytest.fixture
-def start(server: StoreServer) -> Iterator[Start]:
-    with starting(server.address) as started:
+def start(own_server: StoreServer) -> Iterator[Start]:
+    with starting(own_server.address) as started:
         yield started
 
 
@@ -74,12 +68,12 @@ def test_scenario_2_a_rank_restarts_before_the_iteration_advances(start: Start) 
     assert views[0]["iteration"] == back["iteration"] == number
 
 
-def test_a_mark_by_whoever_saw_the_process_end_spares_the_timeout(start: Start, server: StoreServer) -> None:
+def test_a_mark_by_whoever_saw_the_process_end_spares_the_timeout(start: Start, own_server: StoreServer) -> None:
     ranks = [start(rank, heartbeat_timeout=600.0) for rank in range(3)]
     member = [rank.until(at(1)) for rank in ranks][1]["member"]
     ranks[1].signal(signal.SIGKILL)
     ranks[1].popen.wait(10)
-    mark_dead(coxless.connect(server.address), [member])
+    mark_dead(coxless.connect(own_server.address), [member])
     assert [view["ranks"] for view in step([ranks[0], ranks[2]], 2)] == [[0, 2], [0, 2]]
 
 
@@ -178,11 +172,11 @@ def _member_of_two(views: list[dict[str, Any]], newer: Process) -> str:
     return ""
 
 
-def test_a_store_that_comes_back_empty_gets_the_latest_iteration_back(start: Start, server: StoreServer) -> None:
+def test_a_store_that_comes_back_empty_gets_the_latest_iteration_back(start: Start, own_server: StoreServer) -> None:
     ranks = founded(start)
     step(ranks, 2)
-    server.kill()
-    with start_server(port=server.port):
+    own_server.kill()
+    with start_server(port=own_server.port):
         views = step(ranks, 3)
         assert [view["iteration"] for view in views] == [3, 3, 3]
         assert all(view["committed"] and view["ranks"] == [0, 1, 2] for view in views)
@@ -191,7 +185,7 @@ def test_a_store_that_comes_back_empty_gets_the_latest_iteration_back(start: Sta
 
 @pytest.mark.long
 def test_a_store_that_hangs_and_comes_back_is_told_of_once_and_makes_nobody_suspect(
-    start: Start, server: StoreServer, tmp_path: Path
+    start: Start, own_server: StoreServer, tmp_path: Path
 ) -> None:
     """It is away for longer than the heartbeat timeout. Rank 0 logs one line then, and one when it is back."""
     logs = [tmp_path / f"rank{rank}" for rank in range(3)]
@@ -203,15 +197,17 @@ def test_a_store_that_hangs_and_comes_back_is_told_of_once_and_makes_nobody_susp
     def kept(view: dict[str, Any]) -> tuple[object, ...]:
         return view["member"], view["ranks"], view["holds"], view["rejoined"]
 
-    stopped(server.pid)
-    threading.Timer(3 * SILENT, os.kill, (server.pid, signal.SIGCONT)).start()
+    stopped(own_server.pid)
+    threading.Timer(3 * SILENT, os.kill, (own_server.pid, signal.SIGCONT)).start()
     for number in (3, 4):
         views = step(ranks, number)
         assert all((view["iteration"], view["ranks"], view["committed"]) == (number, [0, 1, 2], True) for view in views)
         assert [kept(view) for view in views] == [kept(view) for view in before], "nobody was left out, nobody rejoined"
     assert [log.read_text() for log in logs[1:]] == ["", ""]
     away, back = logs[0].read_text().splitlines()
-    assert re.fullmatch(rf"the store at {server.address} is away \(no answer for 2\.[5-9] s\): waiting for it", away)
-    seconds = re.fullmatch(rf"the store at {server.address} is back, after ([0-9.]+) s", back)
+    assert re.fullmatch(
+        rf"the store at {own_server.address} is away \(no answer for 2\.[5-9] s\): waiting for it", away
+    )
+    seconds = re.fullmatch(rf"the store at {own_server.address} is back, after ([0-9.]+) s", back)
     assert seconds is not None
     assert 2.5 < float(seconds[1]) < 3 * SILENT + 20

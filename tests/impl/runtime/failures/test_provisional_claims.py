@@ -27,7 +27,7 @@ from coxless.runtime.run_identity import (
     prefix_of,
 )
 from coxless.stores.connection import Connection
-from coxless.stores.server import StoreServer, start_server
+from coxless.stores.server import StoreServer
 from tests.impl.crews import QUICK, in_threads, inside, keys_inside
 from tests.project.tiers.polling import until
 
@@ -142,19 +142,13 @@ class Job:
 
 
 @pytest.fixture
-def server() -> Iterator[StoreServer]:
-    with start_server("127.0.0.1", 0) as started:
-        yield started
-
-
-@pytest.fixture
-def job(server: StoreServer) -> Iterator[Job]:
+def job(own_server: StoreServer) -> Iterator[Job]:
     def lose() -> None:
-        server.kill()
-        server.start()
+        own_server.kill()
+        own_server.start()
 
     with ExitStack() as opened:
-        yield Job(server.address, lose, opened)
+        yield Job(own_server.address, lose, opened)
 
 
 def signs(crew: Crew) -> None:

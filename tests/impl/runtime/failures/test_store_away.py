@@ -6,7 +6,6 @@ The model and the optimizer are unchanged, and can be saved.
 import io
 import threading
 import time
-from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any, NamedTuple
 
@@ -16,7 +15,7 @@ from torch import nn
 
 import coxless
 from coxless import Crew, IterationTimeoutError, StoreUnreachableError
-from coxless.stores.server import StoreServer, start_server
+from coxless.stores.server import StoreServer
 from tests.impl.crews import crew_of, in_threads, patiently
 from tests.impl.training.ranks import Rank, build
 from tests.project.tiers.polling import until
@@ -31,12 +30,6 @@ A rank that has learned of an iteration first waits in its collective for one th
 """
 BOUND = COLLECTIVE + ADVANCE + 2 * 0.5 + 8.0
 """Both deadlines, half a second more for each, and time for a busy machine."""
-
-
-@pytest.fixture
-def server() -> Iterator[StoreServer]:
-    with start_server() as running:
-        yield running
 
 
 class Phase(NamedTuple):
@@ -101,7 +94,7 @@ class Outcome(NamedTuple):
 
 @pytest.mark.long
 @pytest.mark.parametrize("phase", PHASES)
-def test_a_store_that_stays_away_costs_no_state(server: StoreServer, phase: str, wall_clock_bound) -> None:
+def test_a_store_that_stays_away_costs_no_state(own_server: StoreServer, phase: str, wall_clock_bound) -> None:
     where = PHASES[phase]
     joined, lock = threading.Barrier(SIZE), threading.Lock()
     crews: dict[int, Crew] = {}
@@ -117,11 +110,11 @@ def test_a_store_that_stays_away_costs_no_state(server: StoreServer, phase: str,
         )
         with lock:
             if not died:
-                server.kill()
+                own_server.kill()
                 died.append(time.monotonic())
 
     def body(number: int) -> Outcome:
-        with patiently(lambda: crew_of(server.address, number, SIZE, timeout=timedelta(seconds=ADVANCE))) as crew:
+        with patiently(lambda: crew_of(own_server.address, number, SIZE, timeout=timedelta(seconds=ADVANCE))) as crew:
             crews[number] = crew
             joined.wait(60)
             crew._driver.observers.append(
@@ -151,7 +144,7 @@ def test_a_store_that_stays_away_costs_no_state(server: StoreServer, phase: str,
     by_position: dict[int, State] = {}
     for outcome in outcomes:
         assert type(outcome.error) is StoreUnreachableError
-        assert str(outcome.error).startswith(f"the store at {server.address} cannot be reached: ")
+        assert str(outcome.error).startswith(f"the store at {own_server.address} cannot be reached: ")
         wall_clock_bound(outcome.after, BOUND)
         after = state_of(outcome.rank.model, outcome.rank.optimizer)
         assert same(after, outcome.before), "untouched"
