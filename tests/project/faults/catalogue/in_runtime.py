@@ -161,7 +161,7 @@ FAULTS: tuple[Fault, ...] = (
         "after an advance that timed out while it decided, a failed vote may be lost without notice",
         (f"{DRIVER}test_a_decision_whose_call_timed_out_over_a_new_connection_is_followed_by_a_recovery",)),
     Fault("runtime.driver:Driver.ask",
-        "(1, 2)", "(2,)",
+        "range(2)", "range(1)",
         "the first question after the store came back is answered with StoreUnreachableError",
         (f"{DRIVER}test_a_question_is_asked_again_over_a_new_connection_where_the_old_one_had_broken_unnoticed",)),
     Fault("runtime.driver:Driver._reconnect",
