@@ -38,8 +38,7 @@ class GeneratorWatch:
 
     def __init__(self) -> None:
         self._states: dict[str, object] = {}
-        self._hook: Any = ImportHook({name: partial(self._note, name) for name in _STATES}, ())
-        self._hook.install()
+        ImportHook({name: partial(self._note, name) for name in _STATES}, ()).install()
 
     def _note(self, name: str) -> None:
         self._states[name] = _STATES[name](sys.modules[name])
@@ -50,7 +49,3 @@ class GeneratorWatch:
         for name in before.keys() & sys.modules.keys():
             self._note(name)
         return [name for name, state in before.items() if state != self._states[name]]
-
-    def close(self) -> None:
-        """Stop watching."""
-        sys.meta_path.remove(self._hook)

@@ -83,7 +83,6 @@ def serve(channel: int, exclude: Sequence[str], varying: Sequence[str]) -> None:
         _become_child(supervisor, *descriptors)
         set_environment(changed(at_start, request | preloader.exported))
         sys.path += preloader.added_paths
-        preloader.generators.close()
         _renew()
         take_seed()
         random.getrandbits(32 * preloader.draws)

@@ -15,12 +15,12 @@ from coxless.launcher.standby import keeper
 from coxless.launcher.supervisor import Kind, Standby, Supervisor, backoff
 from tests.project.tiers.polling import until
 
-WITNESS = "import os; importer = [os.getpid()]\n"
-"""A module has been imported ahead if its `importer` is another process than the rank."""
+WITNESS = "import os; loaded_by = os.getpid()\n"
+"""A module has been imported ahead if its `loaded_by` is another process than the rank."""
 PRELUDE = """\
 import json, os, sys, time
 def tell(**facts):
-    ahead = [name for name, each in sys.modules.items() if os.getpid() not in vars(each).get("importer", [os.getpid()])]
+    ahead = [name for name, each in sys.modules.items() if vars(each).get("loaded_by", os.getpid()) != os.getpid()]
     print(json.dumps({"pid": os.getpid(), "ahead": sorted(ahead), **facts}))
 """
 TORCH = "default_generator = type('', (), {'seed': int})(); get_rng_state = lambda: memoryview(b'')\n"

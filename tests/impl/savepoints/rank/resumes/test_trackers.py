@@ -45,7 +45,7 @@ def start(monkeypatch):
     """Returns the `wandb.init` of a new process, which returns its arguments."""
 
     def start(seed, init=lambda **given: given):
-        monkeypatch.setattr(sys, "meta_path", sys.meta_path[:])
+        monkeypatch.setattr("wrapt.importer._post_import_hooks", {})
         monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(init=init))
         trackers.Trackers(seed).install()
         return sys.modules["wandb"].init
