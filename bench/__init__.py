@@ -16,8 +16,7 @@ try:
 except ModuleNotFoundError:  # The peers lack coxless, and inherit these variables.
     LOGS = {}
 
-# Before torch is imported: a timed-out wait would log, and look names up for it. The ranks run this file too, and after
-# a call such as `quiet_torch()` the default standby would leave the import of torch to them.
+# Before torch is imported: a timed-out wait would log, and look names up for it.
 os.environ.update({name: value for name, value in LOGS.items() if not os.environ.get(name)})
 
 HARDWARE = re.compile(r"\d+ cores?(?: \(.*?\)(?=[,.:]))?")

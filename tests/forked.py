@@ -102,10 +102,10 @@ def _wanted(args: Any, given: Mapping[str, Any]) -> Wanted | None:
 def _without_seeding_hook(environment: dict[str, str]) -> dict[str, str]:
     """A fork takes its seed without a `sitecustomize`. It keeps the hash seed of the process that forks.
 
-    It writes no journal, so the default standby never starts for it. tests/impl/launcher/standby has that one.
+    It notes no imports, so the default standby never starts for it. tests/impl/launcher/standby has that one.
     """
     role = json.loads(environment.get(ROLE, "{}"))
-    if role.keys() == {"hook", "search"} or role.get("marks") in ("preamble", "up to torch"):
+    if role.keys() == {"hook", "search"} or role.get("automatic"):
         del environment[ROLE], environment["PYTHONPATH"]
         environment |= {} if role["search"] is None else {"PYTHONPATH": role["search"]}
     if ADDRESS in environment and ROLE not in environment and "PYTHONHASHSEED" not in os.environ:

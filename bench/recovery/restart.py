@@ -9,7 +9,8 @@ from coxless.launcher.supervisor import Kind, Standby
 def measure(kills: int, *, warm: bool) -> list[float]:
     """For each kill, the seconds from SIGKILL until the rank's new process has made an update with the others."""
     seconds: list[float] = []
-    with running(["-m", "bench.recovery.fine_tuning"], standby=Standby() if warm else None) as job:
+    standby = Standby(["transformers.models.gpt2.modeling_gpt2"]) if warm else None
+    with running(["-m", "bench.recovery.fine_tuning"], standby=standby) as job:
         job.steps(SETTLING, 0, RANKS)
         if warm:
             job.wait(lambda: any(event.kind is Kind.STANDBY_READY for event in job.events))

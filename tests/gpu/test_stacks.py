@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.gpu.jobs import DDP_AND_FSDP2, STATES, assert_same_bits, shares_job
+from tests.gpu.jobs import DDP_AND_FSDP2, assert_same_bits, shares_job
 
 STACKS = {
     "ddp+fsdp2": ("loop.py", DDP_AND_FSDP2),
@@ -27,8 +27,7 @@ class Stack:
     def __init__(self, name, gpus, script, variables):
         self.name, self._gpus, self._script, self._variables = name, gpus, script, variables
         flags = (*FLAGS, "--savepoint-every", 4, "--collective-timeout", 20, "--grace", 120)
-        if "inferred" not in STATES:  # with explicit state, a standby preloads Lightning only on request
-            flags += ("--standby",)
+        flags += ("--standby-import", "lightning", "--standby-import", "transformers.trainer")
         with ThreadPoolExecutor(1 if gpus.libraries else 2) as pool:  # the stand-in computes on the CPU
             plain = pool.submit(self._beside("plain").reference, script, 2, **variables)
             stopped = pool.submit(gpus.for_long_jobs().run, script, 2, *flags, FAULTS=FAULTS, **variables)

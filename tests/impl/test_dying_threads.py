@@ -22,6 +22,7 @@ from coxless.savepoints.launcher.drivers.archiver import Archiver
 from coxless.savepoints.launcher.drivers.cluster.messenger import Messenger
 from coxless.savepoints.launcher.drivers.cluster.node import Node
 from coxless.savepoints.launcher.drivers.driver import Driver
+from coxless.savepoints.launcher.extension import Savepoints
 from coxless.savepoints.launcher.lifecycle import events as on
 from coxless.stores.server import RotatingFile
 from coxless.stores.watchdog import Watchdog
@@ -93,7 +94,9 @@ def test_a_training_ends_when_a_thread_dies_that_keeps_its_savepoints(place, mon
     BUGS[place](monkeypatch)
     script = "import coxless\nfor _ in coxless.track(total=0).count(): pass"
     environment = {"COXLESS_RESCUE": str(tmp_path), "COXLESS_SAVEPOINT_EVERY": "1"}
-    with Supervisor([sys.executable, "-c", script], ranks=1, environment=environment) as supervisor:
+    with Supervisor(
+        [sys.executable, "-c", script], ranks=1, environment=environment, extension=Savepoints
+    ) as supervisor:
         until(supervisor.poll, seconds=3 * LIMIT)
     assert supervisor.exit_code == 1 and "SystemError('a bug')" in caplog.text
 
@@ -104,7 +107,7 @@ def test_a_training_ends_when_a_thread_dies_that_keeps_its_savepoints(place, mon
 def test_the_supervisor_ends_its_ranks_and_fails_when_a_thread_dies_that_they_depend_on(owner, monkeypatch, caplog):
     monkeypatch.setattr(owner, "_read" if owner is OutputForwarder else "_run", bug)
     environment = {"COXLESS_USES_SAVEPOINTS": "1"} if owner is Node else {}
-    supervisor = Supervisor(["sleep", "60"], ranks=1, environment=environment)
+    supervisor = Supervisor(["sleep", "60"], ranks=1, environment=environment, extension=Savepoints)
     with supervisor:
         until(supervisor.poll, seconds=LIMIT)
     assert supervisor.exit_code == 1 and not supervisor.running()

@@ -56,7 +56,7 @@ def test_without_the_folder_of_savepoints_the_readmes_loop_survives_a_kill_and_w
 
 
 @pytest.mark.slow
-def test_only_the_launchers_extension_names_a_module_of_savepoints_in_a_string():
+def test_no_other_package_names_a_module_of_savepoints_in_a_string():
     """The import contracts see no `import_module`."""
     outside = [path for path in LIBRARY.rglob("*.py") if path.relative_to(LIBRARY).parts[0] not in ALLOWED]
     naming = {
@@ -65,4 +65,4 @@ def test_only_the_launchers_extension_names_a_module_of_savepoints_in_a_string()
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Constant) and str(node.value).startswith("coxless.savepoints.")
     }
-    assert naming == {"launcher/extension.py"}
+    assert naming == set()

@@ -12,7 +12,7 @@ from coxless.savepoints.rank.resumes.job import JobInfo
 from coxless.savepoints.trainers import exported
 from tests.project.docs.test_code_blocks import blocks
 
-OF_0_7_0 = b'\x80\x02ccoxless.tracking.resumes.job\nJobInfo\nq\x00X\x03\x00\x00\x00jobq\x01\x88\x89\x87q\x02\x81q\x03.'
+OF_0_7_0 = b"\x80\x02ccoxless.tracking.resumes.job\nJobInfo\nq\x00X\x03\x00\x00\x00jobq\x01\x88\x89\x87q\x02\x81q\x03."
 
 
 @pytest.mark.parametrize("find", [decoding._class, exported._class_of])

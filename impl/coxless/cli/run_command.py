@@ -11,7 +11,9 @@ import shutil
 import sys
 import traceback
 import warnings
+from collections.abc import Callable
 from datetime import timedelta
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -33,6 +35,7 @@ from coxless.stores.server import spawn_server
 
 if TYPE_CHECKING:
     from coxless.launcher import supervisor
+    from coxless.launcher.extension import Extension, Launch
     from coxless.launcher.placement import Placement
     from coxless.launcher.rendezvous import Place
 
@@ -319,14 +322,14 @@ def run(
                 server = served.enter_context(spawn_server(placement.host, placement.port))
             with no_garbage_collection():  # these import torch, and all that they make stays
                 chosen = _variables(settings, placement.all_ranks, log)
-                from coxless.launcher import extension, supervisor
+                from coxless.launcher import supervisor
                 from coxless.launcher.output import FoldedTracebacks
                 from coxless.launcher.terminal.console import Console
                 from coxless.metrics import serving
                 from coxless.metrics.catalogue import RUN
                 from coxless.metrics.counts import COUNTS
 
-                extension.installed()
+                extension = _savepoints()
                 gc.freeze()  # or the next collections would visit all that
                 served.callback(gc.unfreeze)
 
@@ -353,6 +356,7 @@ def run(
                         command,
                         restart=supervisor.backoff(restarts, first=backoff, window=restart_window, stable=stable),
                         standby=warm,
+                        extension=extension,
                         environment=environment | defaults | chosen,
                         on_line=on_line,
                         on_event=None if quiet else _Log(log),
@@ -374,6 +378,15 @@ def run(
         way_out = f"to go on from it, add --checkpoint {folder}"
         log.say(f"the training state is saved in {folder} (flags go before the name of the script): {way_out}")
     sys.exit(code)
+
+
+def _savepoints() -> Callable[[Launch], Extension] | None:
+    """Import the launcher's extension for savepoints. None if their package is missing."""
+    if find_spec("coxless.savepoints") is None:
+        return None
+    from coxless.savepoints.launcher.extension import Savepoints
+
+    return Savepoints
 
 
 def _variables(settings: dict[str, str | None], world_size: int, log: Log) -> dict[str, str]:

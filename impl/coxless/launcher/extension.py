@@ -5,8 +5,6 @@ restarted together, so the extension then *takes over* the restarts.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -129,20 +127,3 @@ class Extension:
 
     def say_last_words(self) -> None:
         """Log again the warnings that must not be lost in the ranks' output."""
-
-
-def installed() -> Callable[[Launch], Extension] | None:
-    """Import the extension for savepoints, and return its class. None if their package is missing."""
-    if find_spec("coxless.savepoints") is None:
-        return None
-    kind: Callable[[Launch], Extension] = import_module("coxless.savepoints.launcher.extension").Savepoints
-    return kind
-
-
-def extension_for(launch: Launch) -> Extension:
-    """Return the `installed` extension, or else the base class. Raises ValueError if the script needs the former."""
-    if (kind := installed()) is not None:
-        return kind(launch)
-    if launch.is_declared:
-        raise ValueError("the script keeps savepoints, and the package coxless.savepoints is missing: reinstall it")
-    return Extension()

@@ -26,7 +26,7 @@ from coxless.launcher.contacts import Listing
 from coxless.launcher.dead_marks import DeadMarker, expect_ranks, mark_dead
 from coxless.launcher.event_log import EventLog
 from coxless.launcher.events import Event, Exited, Kind, RestartPolicy, backoff
-from coxless.launcher.extension import USES_SAVEPOINTS, Extension, Launch, extension_for
+from coxless.launcher.extension import USES_SAVEPOINTS, Extension, Launch
 from coxless.launcher.identity import Line
 from coxless.launcher.output import OnLine, OutputForwarder, print_line, without_colors
 from coxless.launcher.rank import Rank
@@ -96,6 +96,7 @@ class Supervisor:
         grace: timedelta = timedelta(seconds=10),
         run_id: str | None = None,
         standby: Standby | None = None,
+        extension: Callable[[Launch], Extension] | None = None,
     ) -> None:
         """Configure how the ranks are run and restarted, without starting any process yet.
 
@@ -119,6 +120,7 @@ class Supervisor:
                 is none, a random name is used if all ranks run here; otherwise the ranks agree on one.
             standby: restart ranks from a process that has imported torch. It needs Linux, and a command that begins
                 with sys.executable. None: each restart is a new Python.
+            extension: `coxless run` passes the launcher's side of savepoints. None: a script gets no savepoints.
 
         Raises:
             ValueError: an argument is out of its range, `store` is not the address of a store, or a standby cannot run
@@ -166,7 +168,7 @@ class Supervisor:
         """`coxless run` sets it, since it starts that process before its own imports."""
         self._standby = standby
         self._starter: RankStarter | None = None
-        self._extension = Extension()
+        self._new_extension, self._extension = extension, Extension()
         self._failover: Failover | None = None
         self._whereabouts: Callable[[], Whereabouts] | None = None
         self._told: Whereabouts | None = None
@@ -226,7 +228,10 @@ class Supervisor:
             self._follow_the_store()
             if on_linux:
                 self._snapshot = LedgerKeeper(self._folder / LEDGER_FILE, wrappers_of(self.command))
-                self._extension = extension_for(self._launch_of(line, tenancy, token))
+            if self._new_extension is not None:
+                self._extension = self._new_extension(self._launch_of(line, tenancy, token))
+            elif self._declares_savepoints:
+                raise ValueError("the script keeps savepoints, which need `coxless run` and its package of savepoints")
             starter = self._starter = self._new_starter()
             for rank in () if self._extension_restarts() else self._ranks:
                 if self._stop_code is None:  # a signal may have stopped the run meanwhile

@@ -15,6 +15,7 @@ import pytest
 
 from coxless import events
 from coxless.launcher.supervisor import Supervisor, backoff
+from coxless.savepoints.launcher.extension import Savepoints
 
 SCRIPTS = Path(__file__).parent / "scripts"
 
@@ -35,6 +36,7 @@ class Job:
             on_event=self._leave_a_file,
             grace=timedelta(minutes=1),
             standby=standby,
+            extension=Savepoints,
         )
 
     def _leave_a_file(self, event):

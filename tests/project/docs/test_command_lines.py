@@ -192,7 +192,6 @@ def checkout(recording, tmp_path, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("checkout")
-@pytest.mark.filterwarnings("ignore:--por is deprecated")
 @pytest.mark.parametrize("seconds", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize("page", LINES)
 def test_the_command_lines_of_a_page_work(page, seconds):

@@ -8,10 +8,8 @@ import torch
 import coxless
 from tests.impl.savepoints.rank.tracked.kit import disturbed
 from tests.project.docs.test_code_blocks import blocks
-from tests.project.tiers.older_torch.marks import needs_elastic
 
 
-@needs_elastic
 def test_a_resume_restores_what_the_loop_has_changed(capsys):
     (code,) = (block.code for block in blocks() if block.reason == "tests/project/docs/test_variables_page.py")
     losses = [5, 1, 4, 3, 2, 6]

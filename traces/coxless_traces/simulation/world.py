@@ -18,7 +18,6 @@ from coxless._internal.stacks import STACK_SIGNAL
 from coxless._internal.threads import ThreadFailure
 from coxless.launcher.contacts import Listing
 from coxless.launcher.events import RestartPolicy
-from coxless.launcher.extension import Extension, extension_for
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.rank_process import RankProcess, state_of
 from coxless.launcher.supervisor import Supervisor
@@ -168,7 +167,6 @@ class World:
         self.standins: list[tuple[object, object]] = [
             (RankProcess, partial(SimulatedRank, self)),
             (OutputForwarder, Forwarder),
-            (extension_for, lambda _: Extension()),  # savepoints need the sockets of `loops/launchers`
             (connect, self._connect),
             (state_of, self._state_of),
             (pid_namespace, lambda: ""),  # each process has a host of its own

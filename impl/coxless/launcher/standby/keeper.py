@@ -67,8 +67,6 @@ class Standby:
 
 def check_command(command: Sequence[str]) -> None:
     """Raise ValueError unless a standby can run the command."""
-    if not sys.platform.startswith("linux"):
-        raise ValueError(f"a standby needs Linux, and this is {sys.platform}: run without one")
     program = Path(shutil.which(command[0]) or command[0]).absolute()
     if not (
         program.exists() and program.samefile(sys.executable) and program.parent.samefile(Path(sys.executable).parent)
@@ -265,8 +263,7 @@ class Keeper:
 
     def observed(self, environment: Mapping[str, str]) -> Mapping[str, str]:
         """The variables for a rank that starts cold: with them it notes its imports."""
-        role = {"notes": str(self._notes), "modules": self._modules}
-        role["marks"] = "preamble" * self._wanted.automatic  # tests/forked.py tells an automatic standby by this
+        role = {"notes": str(self._notes), "modules": self._modules, "automatic": self._wanted.automatic}
         if not self._dropped:
             with contextlib.suppress(OSError):  # a full disk must not keep a rank from starting
                 return hooked(environment, self._folder, role)

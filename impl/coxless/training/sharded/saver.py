@@ -7,7 +7,7 @@ from typing import Any
 from coxless.training.restart.checkpoints import NonFinite, non_finite
 from coxless.training.restart.lease import Job
 from coxless.training.restart.saver import Saver, announce
-from coxless.training.sharded.checkpoints import ShardCheckpoints as ShardCheckpoints
+from coxless.training.sharded.checkpoints import ShardCheckpoints
 from coxless.training.sharded.siblings import Siblings
 from coxless.training.state.structure import Words
 

@@ -12,6 +12,7 @@ import pytest
 from coxless.launcher.source_snapshot.inputs import InputAction, judge
 from coxless.launcher.source_snapshot.ledger import Fact
 from coxless.launcher.supervisor import Supervisor, backoff
+from coxless.savepoints.launcher.extension import Savepoints
 from tests.impl.savepoints.jobs import Job
 
 pytestmark = pytest.mark.processes
@@ -124,6 +125,7 @@ def test_the_launcher_ends_the_job_before_the_restart_has_used_the_file(starts, 
     supervisor = Supervisor(
         [sys.executable, "train.py"],
         ranks=1,
+        extension=Savepoints,
         store=f"file://{starts.folder}/store",
         restart=backoff(1, first=timedelta(0)),
         environment=environment,

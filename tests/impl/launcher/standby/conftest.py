@@ -13,6 +13,7 @@ import pytest
 import coxless
 from coxless.launcher.standby import keeper
 from coxless.launcher.supervisor import Kind, Standby, Supervisor, backoff
+from coxless.savepoints.launcher.extension import Savepoints
 from tests.project.tiers.polling import until
 
 WITNESS = "import os; loaded_by = os.getpid()\n"
@@ -53,6 +54,7 @@ class Project(ExitStack):
             store=f"file://{self.folder}/store",
             restart=backoff(9, first=timedelta(0)),
             standby=standby,
+            extension=Savepoints,
             environment={"PYTHONPATH": self.search, "PYTHONDONTWRITEBYTECODE": "1", **environment},
             on_event=self.events.append,
             on_line=lambda *line: self.lines.append(line),

@@ -7,6 +7,7 @@ import pytest
 
 from coxless.launcher import supervisor as supervising
 from coxless.launcher.supervisor import Supervisor, backoff
+from coxless.savepoints.launcher.extension import Savepoints
 from coxless.savepoints.launcher.rank_group import RankGroup
 
 SCRIPT = """
@@ -39,6 +40,7 @@ def test_savepoints_need_no_poll_and_a_fault_or_a_stop_ends_the_sleep(cause, cod
     supervisor = Supervisor(
         [sys.executable, str(script), str(tmp_path / "fail")],
         ranks=1,
+        extension=Savepoints,
         restart=backoff(0),
         on_event=on_event,
         environment={"COXLESS_SAVEPOINT_EVERY": "3"},

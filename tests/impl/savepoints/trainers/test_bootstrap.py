@@ -139,10 +139,10 @@ def test_a_script_that_has_failed_before_it_ran_gets_no_advice(tmp_path: Path) -
 STEPS = """
 import os, sys, time
 os.environ["SET_BEFORE_THE_IMPORTS"] = "1"
+warm = "torch" in sys.modules
 import coxless, torch
 weight = torch.nn.Parameter(torch.zeros(()))
 optimizer = torch.optim.SGD([weight], lr=1)
-warm = type(__builtins__.__import__).__name__ == "Gate"  # it leaves once the rank is connected and has threads
 for step in {steps}:
     weight.grad = -torch.ones(())
     optimizer.step()

@@ -3,8 +3,6 @@
 import pytest
 import torch
 
-needs_elastic = pytest.mark.skipif(False, reason="")
-
 needs_server_without_libuv = pytest.mark.skipif(
     torch.__version__ >= (2, 16), reason=f"torch {torch.__version__} ignores use_libuv=False"
 )

@@ -20,7 +20,7 @@ from coxless.launcher import (
 )
 from coxless.launcher import supervisor as supervising
 from coxless.launcher.events import Event, RestartPolicy
-from coxless.launcher.extension import USES_SAVEPOINTS, extension_for
+from coxless.launcher.extension import USES_SAVEPOINTS
 from coxless.launcher.failover.voter import Voter
 from coxless.launcher.placement import Placement
 from coxless.launcher.placement.translation import place
@@ -29,6 +29,7 @@ from coxless.runtime import config
 from coxless.runtime.peers import links
 from coxless.savepoints.launcher.drivers import job as jobs
 from coxless.savepoints.launcher.drivers.keeper import Keeper
+from coxless.savepoints.launcher.extension import Savepoints
 from coxless.savepoints.records import Outcome
 from coxless.stores.connect import connect
 from coxless_traces.recordings.files import RecordedLines
@@ -95,7 +96,6 @@ class Site:
             (processes._start_time, lambda pid: "1" if world._state_of(pid) else ""),
             (RankProcess, self._start_rank),
             (Keeper, self._keeper),
-            (extension_for, extension_for),  # the world's stand-in has no savepoints
         ]
 
     @contextlib.contextmanager
@@ -340,7 +340,9 @@ class Site:
             self._voters[launcher] = here.failover.voter
         restart = RestartPolicy(1 << 20, lambda _: timedelta(seconds=0.1))
         grace = {"grace": timedelta(seconds=self.line.size.grace)} if self.line.size else {}
-        supervisor = here.supervisor(command, restart=restart, on_event=hear, environment=variables, **grace)
+        supervisor = here.supervisor(
+            command, restart=restart, on_event=hear, environment=variables, extension=Savepoints, **grace
+        )
         self.supervisors[launcher] = supervisor
         try:
             return supervisor.run(handle_signals=True)

@@ -27,6 +27,7 @@ from coxless.launcher.records import Machine
 from coxless.launcher.supervisor import Supervisor
 from coxless.launcher.wire import ANY_LAUNCHER, Wire, greet
 from coxless.savepoints.launcher.drivers.cluster.node import Node
+from coxless.savepoints.launcher.extension import Savepoints
 from coxless.stores.address import TcpAddress
 from coxless.stores.connection import quiet_connection
 from coxless.stores.listening import bind, listen
@@ -109,7 +110,9 @@ def test_the_token_is_in_no_environment_or_command_line_of_a_rank_or_the_store(m
     monkeypatch.setenv(TEXT, KEY)
     monkeypatch.setenv("INHERITED", "1")
     lines = []
-    with Supervisor(["sh", "-c", "echo up; sleep 600"], ranks=1, on_line=lambda *line: lines.append(line)) as run:
+    with Supervisor(
+        ["sh", "-c", "echo up; sleep 600"], ranks=1, extension=Savepoints, on_line=lambda *line: lines.append(line)
+    ) as run:
         until(lambda: lines, "the rank runs")
         for pid in (run.pid(0), run.store_pid):
             seen = b"".join(Path(f"/proc/{pid}/{name}").read_bytes() for name in ("environ", "cmdline"))

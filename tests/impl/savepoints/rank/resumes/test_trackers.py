@@ -9,7 +9,9 @@ from unittest.mock import Mock
 import pytest
 
 from coxless.launcher.standby.hook import with_seeding
+from coxless.launcher.standby.seeding import seed_variable
 from coxless.savepoints import trackers
+from coxless.savepoints.seeding import seed_rank
 
 OFFLINE = {
     **dict.fromkeys(("MLFLOW_DISABLE_TELEMETRY", "DO_NOT_TRACK", "MLFLOW_ALLOW_FILE_STORE"), "true"),
@@ -127,7 +129,7 @@ def printed(requirement, script, folder, *starts):
     subprocess.run([sys.executable, "-m", "pip", "install", "-q", "--target", folder / "site", requirement], check=True)
     own = {"HOME": str(folder), "PYTHONPATH": str(folder / "site")}
     for seed, argument in starts:
-        environment = with_seeding({**os.environ, **OFFLINE, **own, "COXLESS_SEED": seed}, folder)
+        environment = with_seeding({**os.environ, **OFFLINE, **own, **seed_variable(seed_rank, seed)}, folder)
         yield subprocess.check_output(
             [sys.executable, "-c", script, argument], env=environment, cwd=folder, text=True
         ).split()
