@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from coxless._internal.processes import stat_fields
 from coxless.launcher.affinity import binding_children
@@ -28,9 +28,6 @@ from coxless.runtime.config import REJOIN_TIMEOUT
 from coxless.runtime.launchers import JOB_STORE, MEMBER_FILE
 from coxless.runtime.run_identity import without_run
 from coxless.stores.address import TcpAddress, is_local, parse
-
-if TYPE_CHECKING:
-    from coxless.launcher.standby.keeper import Keeper
 
 logger = logging.getLogger(__name__)
 
@@ -129,6 +126,21 @@ def whole_environment(environment: Mapping[str, str]) -> dict[str, str]:
     return full
 
 
+class Child(Protocol):
+    """A child of this process, as a Popen."""
+
+    pid: int
+
+    def wait(self) -> int:
+        """Reap it, and return its exit code, or minus the signal."""
+
+
+class _Standby(Protocol):
+    def fork(self, environment: Mapping[str, str], descriptors: Sequence[int]) -> Child | str: ...
+
+    def observed(self, environment: Mapping[str, str]) -> Mapping[str, str]: ...
+
+
 class RankProcess:
     """A process in a session of its own, so that the processes that it starts can be ended with it.
 
@@ -144,7 +156,7 @@ class RankProcess:
         environment: Mapping[str, str],
         forwarder: OutputForwarder,
         folder: Path,
-        standby: Keeper | None = None,
+        standby: _Standby | None = None,
     ) -> None:
         """Start the process.
 
@@ -180,7 +192,7 @@ class RankProcess:
                 self.origin = ", ".join(filter(None, (COLD, fork))) if isinstance(fork, str) else WARM
                 """Whether it came from the standby, or why not."""
                 with binding_children(full):
-                    self._process = (None if isinstance(fork, str) else fork) or subprocess.Popen(
+                    self._process: Child = (None if isinstance(fork, str) else fork) or subprocess.Popen(
                         with_parent_death_signal(command),
                         env=with_seeding(standby.observed(full) if standby else full, folder),
                         stdin=streams.descriptors[0],

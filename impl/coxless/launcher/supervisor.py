@@ -8,7 +8,6 @@ import contextlib
 import logging
 import os
 import signal
-import sys
 import tempfile
 import time
 import uuid
@@ -208,15 +207,15 @@ class Supervisor:
                 self._server = SupervisedServer(*self._serve_at, self._report, self._spawned_server)
                 self._server.start()
             patience = self._settings.duration(JOIN_TIMEOUT) or _JOIN_TIMEOUT
-            on_linux, alone = sys.platform.startswith("linux"), self.world_size == len(self._ranks)
-            script = script_of(self.command) if on_linux and not alone else ""
+            alone = self.world_size == len(self._ranks)
+            script = "" if alone else script_of(self.command)
             self._watcher = Watcher(
                 self.store_address, self.run_id, self._ranks.values(), self.world_size, patience.total_seconds(), script
             )
-            self._watcher.keeps_savepoints = self._declares_savepoints and on_linux
-            if on_linux and not alone:
+            self._watcher.keeps_savepoints = self._declares_savepoints
+            if not alone:
                 self._watcher.listing = Listing(self.store_address, prefix_of(self.run_id), self._first_rank, token)
-            line = line_of(self.command, self._settings) if on_linux else ()
+            line = line_of(self.command, self._settings)
             tenancy = None if alone or self._failover else Tenancy(line)
             access = self._own_failover.access if self._own_failover else tenancy
             opener = self._watcher.opener = access.connect if access else None
@@ -226,8 +225,7 @@ class Supervisor:
             self._forwarder = (self._console.forwarder if self._console else OutputForwarder)(self._forward)
             self._folder = Path(tempfile.mkdtemp(prefix="coxless-run-"))
             self._follow_the_store()
-            if on_linux:
-                self._snapshot = LedgerKeeper(self._folder / LEDGER_FILE, wrappers_of(self.command))
+            self._snapshot = LedgerKeeper(self._folder / LEDGER_FILE, wrappers_of(self.command))
             if self._new_extension is not None:
                 self._extension = self._new_extension(self._launch_of(line, tenancy, token))
             elif self._declares_savepoints:

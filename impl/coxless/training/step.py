@@ -3,15 +3,45 @@
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Protocol, Self
 
 import torch
 
 from coxless.training.data.sharding import shard
 from coxless.training.group.crew_interface import IterationLike
 
-if TYPE_CHECKING:
-    from coxless.training.driver.attempt import Attempt
+
+class StepWork(Protocol):
+    """The interface through which a `Step`, the object that a training loop gets, delegates its work to the trainer."""
+
+    unwinds: bool
+    """Whether the loop body is inside `with step:`, so that a failed collective exits that block."""
+
+    @property
+    def place(self) -> tuple[int, int, bool]:
+        """This rank's data-parallel index in the step, the data-parallel size, and whether this rank writes logs."""
+
+    def average(self, *, again: bool) -> None:
+        """Averages the gradients over the ranks. A second call in one step does nothing, unless `again` is true."""
+
+    def micro_batches(self, batch: Any, max_samples: int, weight: Callable[[Any], Any] | None) -> Iterator[Any]:
+        """Splits this rank's batch into micro-batches of at most `max_samples` samples, for gradient accumulation.
+
+        `weight` returns a micro-batch's weight in the gradient. With None, that is its number of samples.
+        """
+
+    def report(self, numbers: Mapping[str, Any]) -> None:
+        """Records named numbers, such as the loss, which are sent to all ranks with this step's gradients."""
+
+    def all_gather(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Returns the tensors of all ranks, concatenated along dimension 0."""
+
+    def failed(self, error: BaseException) -> bool:
+        """Returns whether to suppress an exception from `with step:`, and retry the step.
+
+        The script's own `Exception` fails the attempt and is suppressed, unless `DataParallel` has `on_error="leave"`.
+        A failed collective's exit from the block is always suppressed, and a CoxlessError or Ctrl-C never.
+        """
 
 
 @dataclass(slots=True)
@@ -48,7 +78,7 @@ class Step:
     """
     _cut: tuple[float, float] | None = field(default=None, init=False, repr=False)
     """The number of this rank's samples and of the global batch's, from the last call of `shard` or `weigh`."""
-    _work: "Attempt | None" = field(default=None, repr=False)  # noqa: UP037  (or `inspect.signature` would raise)
+    _work: StepWork | None = field(default=None, repr=False)
     samples: str = field(default="", init=False, repr=False)
     """A description of the batch's data source: see `loads`."""
     length: int = field(default=0, init=False, repr=False)

@@ -19,7 +19,8 @@ from coxless._internal.state.scaler import Scaler
 from coxless._internal.state.values import Values
 from coxless.errors import TrainingFinishedError
 from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings, check_duration, duration_from_env
-from coxless.training.driver.context import OnError, Policy
+from coxless.training.driver.attempt import OnError
+from coxless.training.driver.context import Policy
 from coxless.training.driver.driver import Driver
 from coxless.training.driver.evaluation import Evaluation
 from coxless.training.driver.loop import Loop

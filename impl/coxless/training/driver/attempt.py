@@ -18,7 +18,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Literal, Protocol
 
 from torch import Tensor
 
@@ -28,25 +28,75 @@ from coxless.protocol.notes import RAISED
 from coxless.protocol.text import encode_text
 from coxless.training.data.micro_batches import MicroBatches
 from coxless.training.driver.gather import Gathers
-from coxless.training.driver.participants import sum_of
-from coxless.training.driver.replica import place_of
+from coxless.training.driver.participants import Participants, sum_of
+from coxless.training.driver.replica import Replica, place_of
 from coxless.training.driver.retry_budget import first_line
 from coxless.training.group.agreement import exchange_rows
 from coxless.training.group.bucket import with_strides_of
+from coxless.training.group.crew_interface import CrewLike
 from coxless.training.group.streams import record_events, sticky_error
-from coxless.training.machine.state import Need, Verdict, Waiting
-from coxless.training.reports import OwnReport
+from coxless.training.health.quarantine import SumCadence
+from coxless.training.machine.state import Need, Plan, Verdict
+from coxless.training.reports import Names, OwnReport
 from coxless.training.state.buffers import Snapshot, put_buffers
 from coxless.training.state.pending_buffers import PendingBuffers
+from coxless.training.state.rollback import StepSnapshot
+from coxless.training.state.training_state import TrainingState
 from coxless.training.step import Step
 from coxless.training.update import Averager, Update
 
-if TYPE_CHECKING:
-    from coxless.training.driver.context import Context
-
 logger = logging.getLogger(__name__)
 
+OnError = Literal["retry", "leave"]
 AVERAGE, SUM = "an average of the gradients", "a sum"
+
+
+class Host(Protocol):
+    """The interface through which an `Attempt` uses the driver. `Context` implements it."""
+
+    replica: Replica
+    crew: CrewLike
+    state: TrainingState
+    participants: Participants
+    snapshot: StepSnapshot
+    cadence: SumCadence
+    report_names: Names
+
+    @property
+    def average_needs(self) -> Need | None:
+        """`Need.ROSTER` if a failed `step.average()` waits for all ranks that share the batch; None if it does not."""
+
+    @property
+    def is_in_call(self) -> bool:
+        """Whether the script is in a training loop, or in the trainer's `evaluate`, `once`, a sum, or its shutdown."""
+
+    @property
+    def plan(self) -> Plan:
+        """The outcome of the last rendezvous, such as which rank's state the others adopt, and which writes logs."""
+
+    def suspend(self, error: CollectiveError, need: Need, reach: int) -> None:
+        """Block after a collective in the loop body has failed with `error`, until it can be retried or is given up.
+
+        `need` says which ranks the retry needs, and `reach` is the collective's 1-based number in the loop body.
+        """
+
+    def can_suspend(self) -> bool:
+        """Return whether the loop body may block in a failed collective to wait for its retry (see `suspend`).
+
+        A rank that blocks there must be able to send a restarted rank the training state from before the loop body.
+        """
+
+    def seed(self, *place: int | str) -> None:
+        """Seed the global RNGs from the script's initial seeds, the global step and `place`, unless seeding is off.
+
+        `place` has any labels that tell this seeding from others at the same global step.
+        """
+
+    def averaged(self, seconds: float) -> None:
+        """Report that the gradient all-reduce has finished, after `seconds`."""
+
+    def warn_once(self, message: str, *arguments: object) -> None:
+        """Log a warning once for each format string `message`, whatever its `arguments`."""
 
 
 class _Unwind(BaseException):
@@ -56,13 +106,17 @@ class _Unwind(BaseException):
 class Attempt:
     """One run of the loop body. It implements the methods of `Step`, and logs their collectives for a replay."""
 
-    def __init__(self, host: Context, digest: int | None, parcel: dict[str, Any] | None) -> None:
+    def __init__(self, host: Host, digest: int | None, on_error: OnError, parcel: dict[str, Any] | None) -> None:
         """Create the `Step` for one run of the loop body, and arm the hooks that all-reduce its gradients.
 
-        `digest` is a checksum of the weights, if the ranks compare them in this step. `parcel` has the logged
-        collectives of a rank that is blocked in this attempt after a failure, to replay them; None for a new attempt.
+        Args:
+            host: The driver, which has the crew, the training state and the process group.
+            digest: A checksum of the weights, if the ranks compare them in this step.
+            on_error: Whether an exception in `with step:` retries the step, or is raised on this rank ("leave").
+            parcel: The logged collectives of a rank that is blocked in this attempt after a failure, to replay them;
+                None for a new attempt. The method `parcel` returns them.
         """
-        self._host, self._digest = host, digest
+        self._host, self._digest, self._on_error = host, digest, on_error
         self._replica, self.rank = host.replica, host.crew.world.rank
         self.roster: list[int] = parcel["roster"] if parcel else [row.rank for row in host.participants.rows]
         """The ranks that share the batch. A rank that joined during the attempt takes part with weight 0."""
@@ -70,7 +124,6 @@ class Attempt:
         self._index = self.roster.index(self.rank) if self.rank in self.roster else 0
         self.step = Step(host.state.position, host.crew.iteration, _work=self)
         self.unwinds = False
-        """Whether the loop body is inside `with step:`, so that a failed collective exits that block."""
         self.unwound = False
         """Whether an exception has exited `with step:`."""
         self.has_ended = False
@@ -173,7 +226,7 @@ class Attempt:
             name: Identifies the collective in errors. A recorded result with another name raises RuntimeError.
             perform: Runs the collective, and returns its result, never None. It is called again for each retry.
             need: Which ranks a retry needs: all that share the batch (ROSTER), or any survivors (ANYBODY). There is
-                no retry with None, or if `Context.can_suspend` is false.
+                no retry with None, or if `Host.can_suspend` is false.
         """
         self._replica.reshard()
         while len(self._log) >= len(self._parcel["log"]):
@@ -252,9 +305,7 @@ class Attempt:
             self._check_weight()
         self._said = self._saying()
         self._means = [None if mean is None else mean.clone() for mean in self._means()].copy  # buckets are used again
-        # Once a loop body has used a sum, whose inputs depend on this average, a failure waits for all ranks.
-        waits = self._host.cadence.last is not None and self._host.machine.waiting is not Waiting.NEVER
-        need = Need.ROSTER if waits and early and self.failure is None else None
+        need = self._host.average_needs if early and self.failure is None else None
         averaged = self.collective(AVERAGE, lambda: self._average(early=early), need)
         fields, self.reported, self._buffers_from = averaged or (None, {}, None)
         self.update = None if fields is None else Update(*fields)
@@ -336,7 +387,7 @@ class Attempt:
     def sum(self, tensor: Tensor) -> Tensor:
         """Return the sum of `tensor` over the ranks that share the batch. If one has died, wait for its restart.
 
-        Raises IncompleteSumError if that rank does not come back, if this one cannot wait (`can_suspend`), or if
+        Raises IncompleteSumError if that rank does not come back, if this one cannot wait (`Host.can_suspend`), or if
         the others have gone on without this one. Inside `with step:` it does not wait: a failure exits that block.
         """
         self._host.cadence = self._host.cadence.after(self.step.position)
@@ -497,7 +548,7 @@ class Attempt:
         self.unwound = True
         if isinstance(error, _Unwind):
             return True
-        if self._host.policy.on_error == "leave" or isinstance(error, CoxlessError) or not isinstance(error, Exception):
+        if self._on_error == "leave" or isinstance(error, CoxlessError) or not isinstance(error, Exception):
             return False
         if sticky_error(self._host.state.device) is not None:
             return False

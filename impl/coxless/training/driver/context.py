@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 from coxless.errors import (
     CollectiveError,
@@ -34,7 +34,7 @@ from coxless.runtime.fault_injection import observers_of_training
 from coxless.runtime.moving import await_unless_lost
 from coxless.training.cuda_graphs import GraphGuard
 from coxless.training.data.generators import Generators
-from coxless.training.driver.attempt import Attempt
+from coxless.training.driver.attempt import Attempt, OnError
 from coxless.training.driver.journal import FinalState, Journal
 from coxless.training.driver.participants import Participants, Transport
 from coxless.training.driver.progress import Progress
@@ -49,7 +49,7 @@ from coxless.training.health.waits import Waits
 from coxless.training.machine import state as machine
 from coxless.training.machine.overwrite import may_overwrite
 from coxless.training.machine.restore import Ending
-from coxless.training.machine.state import Event, Freshness, Kind, Need, Phase, Plan
+from coxless.training.machine.state import Event, Freshness, Kind, Need, Phase, Plan, Waiting
 from coxless.training.machine.steps import has_result, may_save, transition
 from coxless.training.recorded_steps import RecordedSteps
 from coxless.training.reports import Names, without_flags
@@ -64,7 +64,6 @@ from coxless.training.update import Update
 
 logger = logging.getLogger(__name__)
 
-OnError = Literal["retry", "leave"]
 REJOIN_PATIENCE = timedelta(minutes=1)
 """How long a sum waits for a dead rank, unless the launcher sets `--rejoin-timeout`."""
 FLUSH = 1.0
@@ -237,6 +236,11 @@ class Context(ABC):
     def update(self) -> Update | None:
         """The outcome of the latest attempt's gradient average; None if there is none."""
         return None if self.attempt is None else self.attempt.update
+
+    @property
+    def average_needs(self) -> Need | None:
+        """`Need.ROSTER` if a failed `step.average()` waits for all ranks that share the batch; None if it does not."""
+        return Need.ROSTER if self.cadence.last is not None and self.machine.waiting is not Waiting.NEVER else None
 
     def can_suspend(self) -> bool:
         """Return whether the loop body may block in a failed collective to wait for its retry (see `suspend`).

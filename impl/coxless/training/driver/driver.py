@@ -220,7 +220,7 @@ class Driver(Context):
         self.storage.set_up.end()
         self.machine = self.machine._replace(rank=self.crew.world.rank, waiting=self.waiting())
         if isinstance(self.crew, Crew):  # not in a crew of hosts, whose recordings lack these decisions
-            self.recorded_events = RecordedEvents(self)
+            self.recorded_events = RecordedEvents(self, self.recorded_steps)
         if self.policy.seeds:
             self.generators = Generators(self.state.parameters()[0].device)
             if self.state.seed is None:

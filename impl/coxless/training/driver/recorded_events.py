@@ -7,18 +7,33 @@ lists them.
 
 import weakref
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from coxless.runtime.recording import Recorder
+from coxless.training.group.crew_interface import CrewLike
 from coxless.training.machine import text
 from coxless.training.machine.state import Decided, Event, Loaded, Phase, Reduced, State
+from coxless.training.recorded_steps import RecordedSteps
+from coxless.training.state.rollback import StepSnapshot
 from coxless.training.state.several import optimizers_of
-
-if TYPE_CHECKING:
-    from coxless.training.driver.context import Context
+from coxless.training.state.training_state import TrainingState
+from coxless.training.update import Update
 
 _BEFORE_AN_UPDATE = {Phase.SETTLED, Phase.BEGIN, Phase.COMPUTE, Phase.REDUCE, Phase.VOTE, Phase.APPLY}
 """In these phases entries are buffered. Any other flushes them, so an update is on file before a peer receives it."""
+
+
+class Observed(Protocol):
+    """The attributes of the driver that the recording reads."""
+
+    crew: CrewLike
+    state: TrainingState
+    snapshot: StepSnapshot
+    machine: State
+
+    @property
+    def update(self) -> Update | None:
+        """The outcome of the latest attempt's gradient average; None if there is none."""
 
 
 class _StepCounts:
@@ -44,7 +59,8 @@ class _StepCounts:
 class RecordedEvents:
     """Writes the training state machine's events to the recording, one line for each update, for `coxless validate`."""
 
-    def __init__(self, driver: Context) -> None:
+    def __init__(self, driver: Observed, file: RecordedSteps) -> None:
+        self._file = file
         self._recorder: Recorder | None = None
         self._state: State | None = driver.machine
         """The state machine's state after the last recorded event; None while one is being recorded."""
@@ -61,7 +77,7 @@ class RecordedEvents:
         }
         self._steps = _StepCounts(len(optimizers_of(driver.state.optimizer)))
 
-    def take(self, driver: Context, before: State, event: Event) -> bool:
+    def take(self, driver: Observed, before: State, event: Event) -> bool:
         """Record `event`, which took the training state machine from the state `before` to `driver.machine`.
 
         Return False if the caller has to stop calling this: recording is switched off, or an earlier event is missing
@@ -85,12 +101,12 @@ class RecordedEvents:
         self._state = after
         return True
 
-    def _begin(self, driver: Context) -> bool:
+    def _begin(self, driver: Observed) -> bool:
         """Write the recording's header, and install hooks that count optimizer steps. Return False if recording is off.
 
         Call it once this rank has joined the crew, since the header identifies this process as a participant.
         """
-        self._recorder = driver.recorded_steps.recorder
+        self._recorder = self._file.recorder
         if self._recorder is None:
             return False
         iteration = driver.crew.iteration
@@ -103,7 +119,7 @@ class RecordedEvents:
                 weakref.finalize(self, hook.remove).atexit = False
         return True
 
-    def _observe(self, driver: Context, event: Event) -> None:
+    def _observe(self, driver: Observed, event: Event) -> None:
         entries = self._entries
         if any(counts := self._steps.take()):
             entries.append(f"stepped {' '.join(map(str, counts))}")

@@ -45,7 +45,7 @@ def begin(context: Context) -> Event:
     context.optimizer_states = states_of(state.optimizer)
     context.seed()
     parcel, context.parcel = context.parcel, None
-    context.attempt = Attempt(context, digest or None, parcel)
+    context.attempt = Attempt(context, digest or None, context.policy.on_error, parcel)
     context.since = time.monotonic()
     return machine.Began(frozenset(context.attempt.roster))
 
