@@ -46,6 +46,14 @@ def test_a_machine_that_a_sick_host_has_left_out_goes_on_with_its_replacement(na
     assert "h1.1: the job goes on without a quorum" in log_of(getattr(scenarios, name))
 
 
+@pytest.mark.long_after_first
+@pytest.mark.parametrize("seed", [293, 9])
+def test_a_host_that_is_stopped_before_it_knows_of_its_replacement_does_not_end_their_folder(seed):
+    assert "has ended without it" not in log_of(
+        Task(seed, Setup(2, loop="launchers"), 15.0, scenarios.STAYS_SICK.faults)
+    )
+
+
 def test_it_does_not_while_the_lease_shows_that_the_host_trains():
     log = log_of(scenarios.TRAINS_BEHIND_A_CUT)
     assert "gone on without this machine" in log and "without a quorum" not in log

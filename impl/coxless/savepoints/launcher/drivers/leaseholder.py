@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from coxless._internal.processes import ProcessId
+from coxless.errors import CheckpointError
 from coxless.launcher.failover import witness
 from coxless.savepoints.checkpoints import Folder
 from coxless.savepoints.launcher.drivers.driver import Driver
@@ -97,7 +98,7 @@ class Leaseholder:
             except OSError:  # the checkpoints tell of it
                 self._file.failed()
         for step in (self._mark_the_end, self._renew):
-            with suppress(OSError):
+            with suppress(OSError, CheckpointError):
                 step()
 
     def _mark_the_end(self) -> None:
@@ -106,6 +107,7 @@ class Leaseholder:
         view = state.ring.view
         is_first = not self._driver.job.alone and state.end.together and view.members[0] == view.me.member
         if is_first and (owner := ownership.read_owner(path)).job == self._folder.job:
+            self._folder.fence()  # the job may have gone on without this machine
             ownership.write_owner(path, owner._replace(ended=True))
             files.remove(path / witness.FOLDER)
             self._file.release_all(owner.job)
