@@ -32,7 +32,7 @@ def _read(name: str) -> str:
 def _tracked(title: str, name: str = "savepoints.md") -> list[float]:
     """A column of a result, without the rows of the control and the decorator."""
     lines = _read(name).splitlines()
-    kept = [line for line in lines if "unmodified twice" not in line and "@coxless.elastic" not in line]
+    kept = [line for line in lines if "unmodified twice" not in line]
     return column("\n".join(kept), title)
 
 

@@ -19,7 +19,8 @@ OF_FRAMEWORKS_TOO = {"_iterator", "_version"}
 OF_OTHER_LIBRARIES = {
     "Python": "_replace _asdict _fields _make _field_defaults _exit _data _find_and_load_unlocked _set_native_id "
     "_target _register_atexit _run_exitfuncs _SimpleCData _lru_cache_wrapper _thread _hashlib _blake2 _sha3 _queue "
-    "_getframe _current_frames _Environ _inheriting _forkserver _preload_modules _bootstrap _module_locks _initializing",
+    "_getframe _current_frames _Environ _inheriting _forkserver _preload_modules _bootstrap _module_locks "
+    "_initializing",
     "accelerate": "_drop_last",
     "datasets": "_state_dict _starting_state_dict _indices",
     "fsspec": "_find _unclosable _get_kwargs_from_urls _strip_protocol",

@@ -1,12 +1,11 @@
 """What launchers leave in the store for each other and for `coxless status`, as JSON."""
 
 import json
-from typing import NamedTuple, Self
+from typing import NamedTuple
 
 from coxless._internal.codec import typed
 from coxless.errors import CorruptStoreError
 from coxless.launcher.identity import Identity
-from coxless.protocol.version import __version__
 
 SCRIPT = "savepoints of"
 """Published while the job runs: the script's name. So a new launcher knows of the savepoints before its ranks do."""
@@ -48,18 +47,9 @@ class Announcement(NamedTuple):
     serial: int
     identity: Identity | None
 
-    @classmethod
-    def of(cls, serial: int, identity: Identity | None) -> Self:
-        """Build an announcement whose identity also names this coxless version.
-
-        A spare up to 0.6.0 checks no version, but exits if its command line lacks a part of the identity.
-        """
-        release = f"{_RELEASE}{__version__} there", ""
-        return cls(serial, identity and identity._replace(common=(*identity.common, release)))
-
     @property
     def of_the_lines(self) -> Identity | None:
-        """Return the identity without the coxless version that `of` adds, to compare command lines."""
+        """Return the identity without the coxless version that releases up to 0.8.0 add, to compare command lines."""
         if self.identity is None:
             return None
         return self.identity._replace(common=tuple(e for e in self.identity.common if not e[0].startswith(_RELEASE)))

@@ -31,13 +31,12 @@ def test_every_result_stands_in_the_manual_or_is_linked_from_its_method_once():
     assert Counter(requested("result") + linked) == Counter(path.stem for path in ROOT.glob("bench/results/*.md"))
 
 
-def test_the_overhead_spans_the_tracked_scripts_without_the_control_and_the_decorator(tmp_path, monkeypatch):
+def test_the_overhead_spans_the_tracked_scripts_without_the_control(tmp_path, monkeypatch):
     head = "| script | unmodified step, ms | times as long in all |\n|---|---|---|\n"
     (tmp_path / "savepoints.md").write_text(f"{head}| DDP | 50.2 | 1.120 (1.1 to 1.3) |\n| FSDP2 | 200 | 1.020 |\n")
     (tmp_path / "steps.md").write_text(
         f"{head}| DDP, unmodified twice | 1 | 0.950 (0.9 to 1.1) |\n"
         "| DDP | 3 | 0.999 (0.9 to 1.1) |\n"
-        "| DDP, `@coxless.elastic` | 9 | 0.900 (0.8 to 1.0) |\n"
         "| one rank | 2 | 1.200 (1.1 to 1.3) |\n"
     )
     monkeypatch.setattr(figures, "_RESULTS", tmp_path)

@@ -49,7 +49,7 @@ class Bulletin:
             }
             self._count += 1
             self._crew.publish(STATUS, json.dumps(status))
-            announcement = Announcement.of(self._count, None if ended else state.ring.past.identity)
+            announcement = Announcement(self._count, None if ended else state.ring.past.identity)
             self._crew.publish(IDENTITY, json.dumps(announcement))
         else:
             withdraw(self._crew, STATUS, IDENTITY)
