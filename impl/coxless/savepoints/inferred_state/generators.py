@@ -40,8 +40,6 @@ class CachedStateReader(StateReader):
 
 def _bytes_of(generator: Any, bits: object) -> object:
     """All state of a Mersenne Twister, with its spare normal deviate; None for another kind. bits: numpy's."""
-    if not memory.IS_READABLE:
-        return None
     if type(generator) is random.Random:
         return memory.body_of(generator), generator.gauss_next  # type: ignore[attr-defined]
     numpy = sys.modules.get("numpy.random")

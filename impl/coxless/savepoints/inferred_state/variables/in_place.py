@@ -25,10 +25,8 @@ from coxless._internal.trees.bits import storage_of
 from coxless.savepoints._internal.introspection.kinds import SETS, Kind, NotCarriedError, contents, kind_of
 from coxless.savepoints.inferred_state.variables import checksums
 from coxless.savepoints.inferred_state.variables.baseline import Baseline
-from coxless.savepoints.inferred_state.variables.bulk import memory
 from coxless.savepoints.inferred_state.variables.bulk.graph import Graph, Known, Route
 from coxless.savepoints.inferred_state.variables.bulk.memory import addresses_of, same
-from coxless.savepoints.inferred_state.variables.bulk.plain_graph import PlainGraph
 from coxless.savepoints.inferred_state.variables.costs import Costs
 from coxless.savepoints.inferred_state.variables.decoding import Decoder
 from coxless.savepoints.inferred_state.variables.encoding import Encoder
@@ -128,7 +126,7 @@ class InPlace:
         for path, items in unseen.items():
             container, graphs = baseline.objects[path], heapq.nlargest(_SHARED, graphs, attrgetter("size"))
             with self.costs.of_first_look(path):
-                graphs.append(graph := (Graph if memory.IS_READABLE else PlainGraph)(items, known, graphs))
+                graphs.append(graph := Graph(items, known, graphs))
             self._keys[graph] = depth, name, path
             self._seen[depth, name, path] = _Items(container, items, around, graph)
 

@@ -24,7 +24,6 @@ from coxless.savepoints.inferred_state.variables import baseline
 from coxless.savepoints.inferred_state.variables.attributes import Attributes
 from coxless.savepoints.inferred_state.variables.bulk import batches, copies, memory
 from coxless.savepoints.inferred_state.variables.bulk.graph import Graph, Known
-from coxless.savepoints.inferred_state.variables.bulk.plain_graph import PlainGraph
 from tests.fuzz.reach import reached, reaches
 
 
@@ -118,7 +117,7 @@ def edit(data, number, how):
             put(last, [number] if how == "replace" else True)  # which equals 1
 
 
-@pytest.fixture(params=["known layout", "no GIL", "unknown layout"])
+@pytest.fixture(params=["GIL", "no GIL"])
 def small_batches(request, monkeypatch):
     """A dozen rows count as large data, and fill several batches."""
     for owner, name in ((baseline, "_BULK"), (batches, "_BATCH"), (batches, "_TENSORS"), (memory, "_UNDER_THE_GIL")):
@@ -126,17 +125,6 @@ def small_batches(request, monkeypatch):
     monkeypatch.setattr(memory, "LONGEST_LIST", 8)
     monkeypatch.setattr(batches, "_factors", batches._factors.__wrapped__)
     monkeypatch.setattr(memory, "READS_LISTS", memory.READS_LISTS and request.param != "no GIL")
-    if request.param == "unknown layout":
-        request.getfixturevalue("unknown_layout")
-
-
-@pytest.fixture
-def unknown_layout(monkeypatch):
-    """Any read of raw memory raises."""
-    for name in ("IS_READABLE", "READS_LISTS"):
-        monkeypatch.setattr(memory, name, False)
-    for name in ("ctypes", "_Region", "_space"):
-        monkeypatch.delattr(memory, name)
 
 
 def watch(data):
@@ -264,18 +252,10 @@ def test_a_change_is_found_in_its_item_and_in_no_other(make, change):
     assert changed_by(lambda rows: change(rows[517]), [make() for _ in range(600)]) == [517]
 
 
-@pytest.mark.parametrize(("make", "change"), CHANGES.values(), ids=CHANGES)
-def test_plain_python_finds_the_same_change_without_raw_memory(make, change, unknown_layout):
-    graph = PlainGraph(rows := [make() for _ in range(4)], Known(()))
-    assert graph.changed(object()) == []
-    change(rows[2])
-    assert graph.changed(object()) == [2]
-
-
-def test_plain_python_follows_the_routes_of_a_savepoint_that_has_read_raw_memory():
+def test_another_graph_of_the_same_rows_follows_the_routes_to_all_their_objects():
     described(tuple(rows := dataset(EACH_KIND).rows), seen := {})
     routes = Graph(rows, Known(())).routes(np.array([*seen]))
-    assert {key: id(each) for key, each in PlainGraph(rows, Known(())).follow(routes).items()} == {n: n for n in seen}
+    assert {key: id(each) for key, each in Graph(rows, Known(())).follow(routes).items()} == {n: n for n in seen}
 
 
 def test_numbers_that_have_only_moved_are_no_change():

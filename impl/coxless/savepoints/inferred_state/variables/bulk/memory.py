@@ -6,7 +6,7 @@ whose address it passes.
 
 Patches:
     - The raw memory of lists, dicts and other objects of CPython is read through `ctypes` and numpy, to compare large
-      data without copying its pages. Nothing is written. With an unknown layout, plain Python compares.
+      data without copying its pages. Nothing is written. A probe checks their layout first.
     - torch's C++ `TensorImpl` and `StorageImpl` are read at offsets that a probe finds, to compare many small tensors
       at once. If the probe fails, they are compared one by one.
 """
@@ -22,6 +22,8 @@ from typing import Any
 import numpy as np
 import xxhash
 from numpy.typing import NDArray
+
+from coxless.errors import CoxlessError
 
 type Integers = NDArray[np.signedinteger[Any]]
 type Mask = NDArray[np.bool_]
@@ -56,12 +58,11 @@ def _has_known_layout() -> bool:
     )
 
 
-IS_READABLE = _has_known_layout()
-"""If not, only `addresses_of` and `same` may be called. They then use plain Python."""
-if IS_READABLE:
-    _memcmp = ctypes.PYFUNCTYPE(ctypes.c_int, *_ARGUMENTS)(("memcmp", ctypes.pythonapi))  # These keep the GIL.
-    _memcpy = ctypes.PYFUNCTYPE(ctypes.c_void_p, *_ARGUMENTS)(("memcpy", ctypes.pythonapi))
-READS_LISTS = IS_READABLE and not sysconfig.get_config_var("Py_GIL_DISABLED")
+if not _has_known_layout():
+    raise CoxlessError("coxless cannot read the objects of this Python: use 64-bit CPython, or --state explicit")
+_memcmp = ctypes.PYFUNCTYPE(ctypes.c_int, *_ARGUMENTS)(("memcmp", ctypes.pythonapi))  # These keep the GIL.
+_memcpy = ctypes.PYFUNCTYPE(ctypes.c_void_p, *_ARGUMENTS)(("memcpy", ctypes.pythonapi))
+READS_LISTS = not sysconfig.get_config_var("Py_GIL_DISABLED")
 """Only the GIL keeps another thread from freeing the items of a list while they are read."""
 
 
@@ -91,8 +92,6 @@ def _field(offset: int, addresses: Integers) -> Integers:
 
 def addresses_of(objects: list[Any]) -> Integers:
     """The `id` of each item, as a view that keeps the list alive. Nobody may change the list meanwhile."""
-    if not IS_READABLE:
-        return np.fromiter(map(id, objects), np.int64, len(objects))
     start = ctypes.c_void_p.from_address(id(objects) + _ITEMS).value
     return np.asarray(_Region(start, len(objects), "i8", _WORD, objects)) if start else np.empty(0, np.int64)
 
