@@ -2,7 +2,6 @@
 
 import ctypes
 import mmap
-import sys
 
 import torch
 from torch import Tensor
@@ -18,7 +17,7 @@ def empty_like(tensor: Tensor, device: str) -> Tensor:
     To fault small pages in one by one takes several times as long as the copy that fills them.
     """
     made = torch.empty_like(tensor, device=device)
-    if sys.platform == "linux" and made.is_cpu and made.nbytes >= _LARGE:
+    if made.is_cpu and made.nbytes >= _LARGE:
         skipped = -made.data_ptr() % mmap.PAGESIZE
         pages = ctypes.c_void_p(made.data_ptr() + skipped), ctypes.c_size_t((made.nbytes - skipped) & -mmap.PAGESIZE)
         madvise = ctypes.CDLL(None).madvise  # only hints, which an older kernel refuses

@@ -1,12 +1,12 @@
 """Trees for values that hold numbers and nothing else: constants, arrays, and generators of random numbers."""
 
 import datetime
-import importlib
 import json
 import pathlib
 import random
 from typing import Any
 
+import numpy as np
 import torch
 
 from coxless._internal.trees import released_generators
@@ -39,7 +39,7 @@ def array_tree(value: Any) -> list[Any]:
 def array_from(tree: list[Any]) -> Any:
     """The inverse of `array_tree`. A scalar comes as an array without dimensions."""
     dtype, shape, data = tree
-    return importlib.import_module("numpy").frombuffer(bytes_from(data), dtype=dtype).reshape(shape).copy()
+    return np.frombuffer(bytes_from(data), dtype=dtype).reshape(shape).copy()
 
 
 def constant_tree(value: Any) -> list[Any]:
@@ -105,8 +105,7 @@ def generator_from(tree: tuple[Any, ...]) -> Any:
     if kind not in ("numpy", "legacy"):
         generator = random.Random() if kind == "python" else torch.Generator(kind)
     elif (name := json.loads(state)["bit_generator"]) in _BIT_GENERATORS:
-        module = importlib.import_module("numpy.random")
-        generator = (module.Generator if kind == "numpy" else module.RandomState)(getattr(module, name)())
+        generator = (np.random.Generator if kind == "numpy" else np.random.RandomState)(getattr(np.random, name)())
     else:
         raise NotCarriedError("a generator of random numbers of an unknown kind")
     set_state(generator, state)

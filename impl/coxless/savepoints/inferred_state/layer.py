@@ -15,13 +15,12 @@ from coxless.savepoints.inferred_state.parts.heads import Heads
 from coxless.savepoints.inferred_state.parts.inputs import Inputs
 from coxless.savepoints.inferred_state.parts.own_checkpoints import OwnCheckpoints
 from coxless.savepoints.inferred_state.parts.paths import Paths
-from coxless.savepoints.inferred_state.parts.restored import RestoredPart
+from coxless.savepoints.inferred_state.parts.restored import Restored
 from coxless.savepoints.inferred_state.parts.scope import Scope
 from coxless.savepoints.inferred_state.parts.timers import Timers
 from coxless.savepoints.inferred_state.parts.variables import InPlacePart, VariablesPart
 from coxless.savepoints.inferred_state.script.constants import bound_numbers, constants
 from coxless.savepoints.inferred_state.script.frame_variables import script_variables
-from coxless.savepoints.inferred_state.script.restored import Restored
 from coxless.savepoints.inferred_state.variables.attributes import Attributes
 from coxless.savepoints.inferred_state.variables.carried import Carried
 from coxless.savepoints.inferred_state.variables.uncarried import Uncarried
@@ -53,8 +52,8 @@ class Search(Layer):
 
     def __init__(self, training: Training) -> None:
         super().__init__(training)
-        things = training.things
-        self.restored = Restored(things.stateful, [*things.given, *training.tensors.parameters.values()])
+        tracked = [*training.things.given, *training.tensors.parameters.values()]
+        self.restored = Restored(training.things.stateful, tracked, training.warn)
 
     @override
     def watch_loop(
@@ -121,7 +120,7 @@ class Inference(Search):
             VariablesPart(),
             *tracked,
             InitialNumbers(self.training.values),
-            RestoredPart(self.restored, warn),
+            self.restored,
             self._in_place,
             Bars(),
             Timers(client, self._scope, warn),

@@ -8,10 +8,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from coxless._internal.pytorch.private import (
-    buffers_of,
-    mark_stepped,
-)
+from coxless._internal.pytorch.private import buffers_of, mark_stepped
 from coxless._internal.state.buffers import put_buffer
 from coxless._internal.trees import generators
 from coxless._internal.trees.mapping import copied

@@ -7,7 +7,6 @@ import enum
 import functools
 import pathlib
 import random
-import sys
 import threading
 import types
 import weakref
@@ -18,6 +17,7 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Any, cast
 
+import numpy as np
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
@@ -121,15 +121,12 @@ def kind_of(cls: type) -> Kind:
         return Kind.OBJECT
     if cls in (random.Random, torch.Generator):
         return Kind.GENERATOR
-    if issubclass(cls, (*_CONSTANTS, torch.dtype, torch.device, torch.Size)):
+    if issubclass(cls, (*_CONSTANTS, torch.dtype, torch.device, torch.Size, np.generic)):
         return Kind.CONSTANT
-    if numpy := sys.modules.get("numpy"):
-        if cls is numpy.ndarray:
-            return Kind.ARRAY
-        if issubclass(cls, numpy.generic):
-            return Kind.CONSTANT
-        if str(cls.__module__).startswith("numpy.random") and cls.__name__ in ("Generator", "RandomState"):
-            return Kind.GENERATOR
+    if cls is np.ndarray:
+        return Kind.ARRAY
+    if str(cls.__module__).startswith("numpy.random") and cls.__name__ in ("Generator", "RandomState"):
+        return Kind.GENERATOR
     if issubclass(cls, tuple | frozenset | frozendict):
         return Kind.TUPLE
     if issubclass(cls, _COLLECTIONS):

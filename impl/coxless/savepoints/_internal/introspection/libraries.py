@@ -9,6 +9,7 @@ from itertools import dropwhile
 from types import FrameType, TracebackType
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import nn
 from torch.optim import Optimizer
@@ -92,7 +93,7 @@ def is_machinery(cls: type) -> bool:
         return any(in_packages(each.__module__, WRAPPERS | {"accelerate", *_LIGHTNING}) for each in cls.__mro__)
     if issubclass(cls, torch.optim.lr_scheduler.LRScheduler):  # torch's own methods cover all attributes
         return all(in_packages(getattr(cls, name).__module__, {"torch"}) for name in ("state_dict", "load_state_dict"))
-    if issubclass(cls, DataLoader | bytearray | torch.Tensor) or is_subclass(cls, "numpy", "ndarray"):
+    if issubclass(cls, DataLoader | bytearray | torch.Tensor | np.ndarray):
         return False
     return in_packages(cls.__module__, _MACHINERY) and not in_packages(cls.__module__, _DATA)
 

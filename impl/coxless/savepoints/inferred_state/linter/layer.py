@@ -13,7 +13,7 @@ from coxless.savepoints._internal.observers import observing
 from coxless.savepoints.calls import Untracked
 from coxless.savepoints.inferred_state.layer import Search
 from coxless.savepoints.inferred_state.linter.watches import LoopWatch, Watch
-from coxless.savepoints.inferred_state.script.restored import used_by
+from coxless.savepoints.inferred_state.parts.restored import used_by
 from coxless.savepoints.rank.extensions.layer import Layer, Training
 from coxless.savepoints.rank.parts.part import Draft, LoopStart, Part, Resume
 from coxless.savepoints.rank.state.aliases import mutable_objects

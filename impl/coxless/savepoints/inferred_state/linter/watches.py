@@ -3,11 +3,9 @@
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, override
 
-from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
 
 from coxless._internal.introspection import frames
-from coxless._internal.trees.mapping import mapped
 from coxless.savepoints._internal.clocks import clock_of
 from coxless.savepoints._internal.introspection.kinds import Global, Kind, fields, kind_of
 from coxless.savepoints.inferred_state.linter.advice import Advice, for_change, for_variable, label
@@ -31,9 +29,7 @@ class Watch:
         self._tracked = set(map(id, [*training.things.given, *of_trainer]))
         self.temporaries: set[tuple[int, str]] = set()
         """The variables that each iteration of this loop or of one within assigns anew, with the id of their code."""
-        tensors: list[Tensor] = []
-        mapped(training.tensors.state_dict(), tensors.append)
-        self._in_place = InPlace(lambda: tensors, self._carrier.uncarried)
+        self._in_place = InPlace(training.tensors.state_dict, self._carrier.uncarried)
         self._in_place.watch(0, "", self._carrier.baseline)
 
     def findings(self, lost: list[str]) -> Iterator[Advice]:

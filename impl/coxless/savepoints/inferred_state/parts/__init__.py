@@ -9,7 +9,7 @@ heads.py            applies the user's edits to the code between an epoch's star
 conflicts.py        merges the user's edits of values that the training sets too
 scope.py            looks up the script's single values by name, for the three above
 inputs.py           compares the data that the set-up has computed
-restored.py         compares the attributes that a `load_state_dict` should restore
+restored.py         finds the attributes that a `load_state_dict` should restore, and compares them
 own_checkpoints.py  notices a rollback through the script's own files
 paths.py            warns of folders and files that the set-up treats differently
 bars.py             the counts of progress bars that the script advances by hand

@@ -4,7 +4,6 @@ from collections.abc import Callable
 
 from torch import Tensor
 
-from coxless._internal.trees.mapping import mapped
 from coxless.savepoints import trees
 from coxless.savepoints.inferred_state.variables.carrier import Carrier, carrier_of
 from coxless.savepoints.inferred_state.variables.in_place import InPlace
@@ -49,15 +48,10 @@ class InPlacePart(Part):
     def __init__(
         self, tensors: Tensors, uncarried: Uncarried, signals: Signals, client: Client, warn: Callable[..., None]
     ) -> None:
-        self._tensors, self._signals, self._size = tensors, signals, client.size
+        self._signals, self._size = signals, client.size
         self._warn, self._tells_costs = warn, not client.rank
-        self._in_place = InPlace(self._tracked_tensors, uncarried)
+        self._in_place = InPlace(tensors.state_dict, uncarried)
         self._lists_by_rank: dict[tuple[int, str], list[str]] = {}
-
-    def _tracked_tensors(self) -> list[Tensor]:
-        found: list[Tensor] = []
-        mapped(self._tensors.state_dict(), found.append)
-        return found
 
     def save(self, draft: Draft) -> None:
         """Add those that have changed."""

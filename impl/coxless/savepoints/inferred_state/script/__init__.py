@@ -5,6 +5,5 @@ flow.py             the control flow graph of a code object, and liveness.py whi
 callers.py          how the script drives an iterator, and counting.py the `enumerate` around it
 sites.py            tells apart several trainings in one script
 constants.py, lengths.py              what the set-up has computed
-restored.py         which attributes a `load_state_dict` restores
 timers.py           which variables hold the time
 """

@@ -10,10 +10,8 @@ from typing import Any, override
 
 from coxless._internal.introspection import bytecode, frames
 from coxless._internal.introspection.frames import caller, frames_between, is_called_from
-from coxless.savepoints._internal.introspection.wrappers import (
-    DEPTH,
-    hands_on,
-)
+from coxless._internal.introspection.heap import instances
+from coxless.savepoints._internal.introspection.wrappers import DEPTH, hands_on
 from coxless.savepoints.inferred_state.script import counting, frame_variables
 from coxless.savepoints.inferred_state.variables import carried
 from coxless.savepoints.rank.extensions.callers import Callers
@@ -50,7 +48,7 @@ class InferredCallers(Callers):
         frame = caller()
         if not frame_variables.returns_result(frame.f_code, frame.f_lasti):
             return None
-        return next(iter(frame_variables.read(frame, frame.f_code.co_varnames[:1]).values()), None)
+        return next(iter(frame_variables.self_of(frame)), None)
 
     @override
     def loop_variables(self) -> dict[str, Any]:
@@ -95,15 +93,11 @@ def enumerates_around(iterator: object) -> list[tuple[Any, bool]]:
     between = frames_between()
     depths = {id(iterator): 0}
     for depth, frame in enumerate(between, 1):
-        own = (
-            [frame]
-            if frames.is_generator(frame)
-            else frame_variables.read(frame, frame.f_code.co_varnames[:1]).values()
-        )
+        own = [frame] if frames.is_generator(frame) else frame_variables.self_of(frame)
         depths |= dict.fromkeys(map(id, own), depth)
     plain = all(frames.package_of(each.f_globals) == "tqdm" for each in between)
     found = []
-    for counter in counting.counters():
+    for counter in instances(counting.ENUMERATE):
         layer = [counter]
         for steps in range(DEPTH):
             layer = gc.get_referents(*layer)

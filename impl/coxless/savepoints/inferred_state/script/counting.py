@@ -15,11 +15,11 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from coxless._internal.introspection.heap import instances
 from coxless._internal.pytorch.compiled import trace_as
 from coxless.savepoints._internal.observers import observing
 
-_ENUMERATE = builtins.enumerate
+ENUMERATE = builtins.enumerate
+"""The builtin, also while it is replaced."""
 _CONTAINERS = (list, tuple, str, bytes, range, dict, set, frozenset)
 _awaited: list[object] = []
 """The cursors whose resumed pass has not given a batch yet."""
@@ -43,7 +43,7 @@ def counting_from(cursor: object) -> Iterator[None]:
     """
     _make_traceable()
     _awaited.append(cursor)
-    if builtins.enumerate is _ENUMERATE:
+    if builtins.enumerate is ENUMERATE:
         vars(builtins)["enumerate"] = _Enumerate
     try:
         yield
@@ -66,11 +66,6 @@ def resumed_batch(cursor: object, skipped: int, warn: Callable[..., None]) -> No
             )
 
 
-def counters() -> list[Any]:
-    """Return each `enumerate` on the heap."""
-    return instances(_ENUMERATE)
-
-
 def count_of(counter: Any) -> int:
     """Return the number that an `enumerate` gives next."""
     return int(counter.__reduce__()[1][1] + getattr(counter, "offset", 0))
@@ -85,7 +80,7 @@ def count_on(counts: list[int], source: object) -> None:
 def _release(cursor: object) -> None:
     _awaited[:] = [each for each in _awaited if each is not cursor]
     if not _awaited and builtins.enumerate is _Enumerate:
-        vars(builtins)["enumerate"] = _ENUMERATE
+        vars(builtins)["enumerate"] = ENUMERATE
 
 
 def _make_traceable() -> None:
@@ -101,7 +96,7 @@ def _in_a_graph(iterable: Iterable[Any], start: int = 0) -> Iterator[tuple[int, 
 
 class _LikeBuiltin(type):
     def __instancecheck__(cls, instance: object) -> bool:
-        return isinstance(instance, _ENUMERATE) if cls is _Enumerate else super().__instancecheck__(instance)
+        return isinstance(instance, ENUMERATE) if cls is _Enumerate else super().__instancecheck__(instance)
 
 
 class _Enumerate(enumerate[Any], metaclass=_LikeBuiltin):
@@ -111,7 +106,7 @@ class _Enumerate(enumerate[Any], metaclass=_LikeBuiltin):
 
     def __new__(cls, iterable: Iterable[Any], start: int = 0) -> Any:
         if cls is _Enumerate and (type(iterable) in _CONTAINERS or not _awaited):
-            return _ENUMERATE(iterable, start)
+            return ENUMERATE(iterable, start)
         return super().__new__(cls, iterable, start)
 
     def __next__(self) -> tuple[int, Any]:

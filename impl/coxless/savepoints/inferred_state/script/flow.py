@@ -55,14 +55,6 @@ class Flow:
             index += 1
         return index
 
-    def repeated(self, index: int) -> int:
-        """The condition of a `while` is compiled twice. For a call in the first copy, this is that in the loop."""
-        here = self.nodes[index]
-        if "CALL" not in here.opname or here.span is None:
-            return index
-        twins = [each for each, node in enumerate(self.nodes) if (node.opname, node.span) == (here.opname, here.span)]
-        return min([index, *twins], key=lambda each: len(self.loop_around(each)) or len(self.nodes))
-
     def loop_around(self, index: int) -> frozenset[int]:
         """The instructions of the innermost loop around an instruction. Empty if there is none."""
         return min((body for body in _loops(self).values() if index in body), key=len, default=frozenset())
@@ -179,7 +171,7 @@ def _slot_accesses(instruction: dis.Instruction) -> Iterable[tuple[str, str]]:
     if name in _PAIRS:
         return zip(_PAIRS[name], instruction.argval, strict=True)
     verb = name.partition("_")[0].lower()
-    if verb in ("load", "store", "delete") and any(word in name for word in ("FAST", "DEREF", "CLOSURE")):
+    if verb in ("load", "store", "delete") and ("FAST" in name or "DEREF" in name):
         return [(verb, instruction.argval)]
     return []
 

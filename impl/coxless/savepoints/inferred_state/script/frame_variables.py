@@ -7,7 +7,7 @@ Patches:
 """
 
 from collections import ChainMap
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from types import CodeType, FrameType
 from typing import Any
 
@@ -51,14 +51,10 @@ def read(frame: FrameType, names: Iterable[str]) -> dict[str, Any]:
     return {name: visible[name] for name in names if name in visible}
 
 
-def write(frame: FrameType, values: Mapping[str, Any]) -> None:
+def write(frame: FrameType, values: dict[str, Any]) -> None:
     """Assigns to locals and cells."""
-    if _is_in_top_level_comprehension(frame):
-        frame.f_globals.update(values)
-        return
-    variables = frame.f_locals
-    for name, value in values.items():
-        variables[name] = value
+    variables = frame.f_globals if _is_in_top_level_comprehension(frame) else frame.f_locals
+    variables.update(values)
 
 
 def _is_in_top_level_comprehension(frame: FrameType) -> bool:
@@ -72,8 +68,13 @@ def _is_in_top_level_comprehension(frame: FrameType) -> bool:
     return flow.nodes[flow.index(frame.f_lasti)].in_comprehension
 
 
+def self_of(frame: FrameType) -> Iterable[Any]:
+    """The first argument of a method, unless it has deleted that."""
+    return read(frame, frame.f_code.co_varnames[:1]).values()
+
+
 def loop_targets() -> dict[str, Any]:
-    """The variables of the `for` statements that are running in those."""
+    """The variables of the `for` statements that are running in the script."""
     found: dict[str, Any] = {}
     for frame in script_frames():
         found = read(frame, targets_at(frame.f_code, frame.f_lasti)) | found

@@ -5,13 +5,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from types import CodeType
 
-from coxless.savepoints.inferred_state.script.flow import (
-    Flow,
-    flow_of,
-    globals_read,
-    is_module,
-    variables_of,
-)
+from coxless.savepoints.inferred_state.script.flow import Flow, flow_of, globals_read, is_module, variables_of
 
 
 @dataclass(frozen=True)
@@ -43,7 +37,7 @@ class Place:
 def place_of(code: CodeType, offset: int) -> Place:
     """Analyses the place of a frame whose `f_lasti` is `offset`."""
     flow = flow_of(code)
-    index = flow.repeated(flow.index(offset))
+    index = flow.index(offset)
     here = flow.nodes[index]
     body = flow.loop_around(index)
     loop = [flow.nodes[each] for each in body]

@@ -70,7 +70,7 @@ class Carried(CarriedVariables):
         inner = takewhile(lambda each: each is not frame, frames.stack())
         between = [each for each in inner if _hands_on(each) and not is_framework(each.f_globals)]
         if between and between[0] is sys._getframe(1) and not frames.is_generator(between[0]):
-            left_alone = [*left_alone, *_iterator_of(between.pop(0))]  # It is the tracked loop itself.
+            left_alone = [*left_alone, *frame_variables.self_of(between.pop(0))]  # It is the tracked loop itself.
         self.carrier = Carrier(f"The loop at {self._where}", frames.package_of(frame.f_globals), left_alone, warn)
         self._around, self._loaded = around, False
         self._last: dict[str, Any] = {"variables": {}, "changes": {}, "rare": {}}
@@ -218,8 +218,4 @@ def _identity(frame: FrameType) -> object:
     """Each call of an iterator's `__next__` has a new frame, so that is known by the iterator."""
     if frames.is_generator(frame) or not _hands_on(frame):
         return id(frame)
-    return id(frame.f_code), *map(id, _iterator_of(frame))
-
-
-def _iterator_of(frame: FrameType) -> Iterable[object]:
-    return frame_variables.read(frame, frame.f_code.co_varnames[:1]).values()
+    return id(frame.f_code), *map(id, frame_variables.self_of(frame))

@@ -23,11 +23,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from coxless._internal.pytorch.private import (
-    DDP_EXTRAS,
-    buffers_of,
-    non_persistent_buffers_of,
-)
+from coxless._internal.pytorch.private import DDP_EXTRAS, buffers_of, non_persistent_buffers_of
 from coxless._internal.trees.bits import storage_of, tensor_from
 from coxless._internal.trees.packing import pack
 from coxless._internal.trees.pieces import content_key
@@ -265,7 +261,9 @@ class Encoder:
     def _class(self, cls: type) -> list[Any]:
         if (path := self._baseline.paths.get(id(cls))) is not None:
             return ["at", path]
-        return class_tree(cls)
+        if "<locals>" in cls.__qualname__:
+            raise NotCarriedError(f"a {cls.__name__}, whose class is not defined in a module")
+        return ["class", cls.__module__, cls.__qualname__]
 
     def _module(self, module: nn.Module, depth: int) -> list[Any]:
         """`best_model = copy.deepcopy(model)` is made again in that way, and given its numbers and attributes."""
@@ -317,13 +315,6 @@ class Encoder:
 def _are_plain(items: list[Any]) -> bool:
     classes = set(map(type, items))
     return classes <= ATOMS and not (int in classes and any(map(may_be_address, items)))
-
-
-def class_tree(cls: type) -> list[Any]:
-    """Names a class that a module holds."""
-    if "<locals>" in cls.__qualname__:
-        raise NotCarriedError(f"a {cls.__name__}, whose class is not defined in a module")
-    return ["class", cls.__module__, cls.__qualname__]
 
 
 @functools.cache

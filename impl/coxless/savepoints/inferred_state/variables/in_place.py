@@ -4,13 +4,13 @@ A write through `.data`, numpy or a collective leaves no trace but the numbers. 
 the first loop that could reach it. Nothing is copied when a loop begins.
 """
 
+import functools
 import heapq
 import io
 import itertools
-import sys
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from operator import attrgetter
 from typing import Any
 
@@ -22,6 +22,7 @@ from coxless._internal.garbage import Reference
 from coxless._internal.pytorch.dtensors import local
 from coxless._internal.pytorch.private import version_of, without_wrappers
 from coxless._internal.trees.bits import storage_of
+from coxless._internal.trees.mapping import mapped
 from coxless.savepoints._internal.introspection.kinds import SETS, Kind, NotCarriedError, contents, kind_of
 from coxless.savepoints.inferred_state.variables import checksums
 from coxless.savepoints.inferred_state.variables.baseline import Baseline
@@ -79,11 +80,11 @@ class InPlace:
     """Those that each loop could reach when it began, and no loop around or before it.
 
     Args:
-        saved_otherwise: Gives the tensors that need no look.
+        saved_otherwise: Gives a tree of the tensors that need no look.
         uncarried: Is told of what changes and cannot be saved, and of what cannot be compared.
     """
 
-    def __init__(self, saved_otherwise: Callable[[], Iterable[Tensor]], uncarried: Uncarried) -> None:
+    def __init__(self, saved_otherwise: Callable[[], Any], uncarried: Uncarried) -> None:
         self._saved_otherwise, self._uncarried = saved_otherwise, uncarried
         self._seen: dict[Key, _Seen] = {}
         self._keys: weakref.WeakKeyDictionary[Graph, Key] = weakref.WeakKeyDictionary()
@@ -94,20 +95,24 @@ class InPlace:
         lasting = ((key, each) for key, each in self._seen.items() if key[0] < max(depth, 1))
         self._seen = {key: each for key, each in lasting if each.get() is not None}
         known = {each.identity: each for each in self._seen.values()}
-        others: set[int] | None = None
+        others = functools.cache(self._other_storages)
         for identity, path in baseline.paths.items():
             value = baseline.objects[path]
             if identity in known or identity in baseline.left_alone:
                 continue
             if (tensor := _as_tensor(value, baseline)) is not None:
-                others = set(map(storage_of, self._saved_otherwise())) if others is None else others
-                if storage_of(tensor) not in others:
+                if storage_of(tensor) not in others():
                     with self.costs.of_first_look(path):
                         self._seen[depth, name, path] = _Numbers(value, tensor)
             elif _is_native(value, baseline) and not self._uncarried.resumes(value):
                 with self.costs.of_first_look(path):
                     self._seen[depth, name, path] = _Native(value)
         self._watch_items(depth, name, baseline)
+
+    def _other_storages(self) -> set[int]:
+        found: set[int] = set()
+        mapped(self._saved_otherwise(), lambda each: found.add(storage_of(each)))
+        return found
 
     def _watch_items(self, depth: int, name: str, baseline: Baseline) -> None:
         earlier: dict[int, list[_Items]] = defaultdict(list)
@@ -243,12 +248,11 @@ class InPlace:
 
 def _as_tensor(value: Any, baseline: Baseline | None = None) -> Tensor | None:
     """The value as a tensor that shares its memory; None if it has no plain numbers of its own that can change."""
-    if _is_array(value) and value.flags.writeable and not (baseline and id(value) in baseline.watched):
-        numpy = sys.modules["numpy"]
-        if type(value) not in (numpy.ndarray, numpy.memmap) or value.dtype.hasobject:
+    if _is_unwatched_array(value, baseline):
+        if type(value) not in (np.ndarray, np.memmap) or value.dtype.hasobject:
             return None
         try:
-            value = torch.from_numpy(numpy.asarray(value))
+            value = torch.from_numpy(np.asarray(value))
         except TypeError, ValueError:  # of a dtype or with strides that torch lacks
             value = torch.from_numpy(value.reshape(-1).view("uint8")) if value.flags.c_contiguous else None
     if not issubclass(type(value), Tensor) or not storage_of(value):
@@ -258,8 +262,10 @@ def _as_tensor(value: Any, baseline: Baseline | None = None) -> Tensor | None:
     return None if expanded else value
 
 
-def _is_array(value: Any) -> bool:
-    return issubclass(type(value), getattr(sys.modules.get("numpy"), "ndarray", ()))
+def _is_unwatched_array(value: Any, baseline: Baseline | None) -> bool:
+    """Whether it is an array that can change, and that the baseline does not compare."""
+    is_writeable = issubclass(type(value), np.ndarray) and value.flags.writeable
+    return is_writeable and not (baseline and id(value) in baseline.watched)
 
 
 def _is_class(value: Any) -> bool:
@@ -271,8 +277,8 @@ def _is_native(value: Any, baseline: Baseline) -> bool:
         own = local(value)
         plain = type(own) in (Tensor, nn.Parameter) and own.layout is torch.strided and not own.is_quantized
         return not (plain or own.is_meta or nn.parameter.is_lazy(value))
-    if _is_array(value):
-        return bool(value.flags.writeable and value.size) and id(value) not in baseline.watched
+    if issubclass(type(value), np.ndarray):
+        return _is_unwatched_array(value, baseline) and value.size > 0
     return kind_of(type(value)) is Kind.NATIVE or shows_position(value)
 
 

@@ -60,12 +60,15 @@ class Uncarried:
 
     def resumes(self, value: Any) -> bool:
         """Whether it is an iterator whose position a restart finds again."""
-        return has_position(value) and resumes(value, self._tracked)
+        return has_position(value) and _resumes(value, self._tracked)
 
     def add(self, path: str, reason: object, value: Any = None) -> None:
         """Notes a path, unless its value resumes."""
-        if path not in self._reasons and not self.resumes(value):
-            self._reasons[path] = describe(value) if has_position(value) else str(reason)
+        if path in self._reasons or self.resumes(value):
+            return
+        if has_position(value):
+            reason = "an open file" if isinstance(value, io.IOBase) else "an iterator"
+        self._reasons[path] = str(reason)
 
     def add_unrestored(self, path: str, reason: object) -> None:
         """Notes a saved value that cannot be restored."""
@@ -84,12 +87,7 @@ def has_position(value: Any) -> bool:
     return hasattr(type(value), "__next__") and kind_of(type(value)) is not Kind.OBJECT
 
 
-def describe(iterator: Any) -> str:
-    """Says what it is."""
-    return "an open file" if isinstance(iterator, io.IOBase) else "an iterator"
-
-
-def resumes(iterator: Any, tracked: Collection[int]) -> bool:
+def _resumes(iterator: Any, tracked: Collection[int]) -> bool:
     """Whether a restart finds the position again: it is the end of a file, or that of a tracked loader.
 
     tracked: the `id` of each object that resumes by itself.
