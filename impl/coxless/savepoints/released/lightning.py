@@ -18,7 +18,7 @@ from coxless.savepoints.rank.state.things import is_a
 from coxless.savepoints.released.released import Released, Tree
 from coxless.savepoints.released.trees import decode
 from coxless.savepoints.trainers.lightning.logged import Logged
-from coxless.savepoints.trainers.lightning.packages import stock
+from coxless.savepoints.trainers.lightning.packages import callbacks_of, stock
 from coxless.savepoints.trainers.lightning.progress import Progress
 from coxless.training.state.optimizer_state import load_state
 
@@ -121,8 +121,7 @@ def _load_states(trainer: Any, tree: Tree, shared: Tree) -> None:
     for owner, saved in [(trainer.datamodule, state.get("datamodule")), *callbacks]:
         if saved:
             owner.load_state_dict(saved)
-    savers = [each for each in trainer.callbacks if isinstance(each, stock(trainer, "callbacks").ModelCheckpoint)]
-    for saver, values in zip(savers, state["unsaved"], strict=True):
+    for saver, values in zip(callbacks_of(trainer, "ModelCheckpoint"), state["unsaved"], strict=True):
         vars(saver).update(zip(_UNSAVED, values, strict=True))
 
 

@@ -3,6 +3,7 @@
 Each tensor is a file of `torch.save` within a `.distcp` file.
 """
 
+import functools
 import io
 import json
 import logging
@@ -78,18 +79,12 @@ def _has_nan(path: Path | Url, index: str) -> bool:
 
 
 def _verified(indexes: list[tuple[Path | Url, str]], rank: int) -> Callable[[int], Tree]:
-    states: dict[int, Tree] = {}
-
-    def state_of(rank: int) -> Tree:
-        if (shard := rank % len(indexes)) not in states:
-            states[shard] = _read(*indexes[shard])
-        return states[shard]
-
+    read = functools.cache(lambda shard: _read(*indexes[shard]))
     for shard, index in enumerate(indexes):
-        if shard != rank % len(indexes):
+        if shard != rank % len(indexes):  # not kept, so that only one is in memory
             _read(*index)
-    state_of(rank)
-    return state_of
+    read(rank % len(indexes))
+    return lambda rank: read(rank % len(indexes))
 
 
 def _read(path: Path | Url, index: str) -> Tree:

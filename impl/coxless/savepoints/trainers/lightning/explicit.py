@@ -8,7 +8,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from coxless.savepoints.trainers import exported
-from coxless.savepoints.trainers.lightning.packages import stock
+from coxless.savepoints.trainers.lightning.packages import callbacks_of, stock
 
 Tree = dict[str, Any]
 _OF_A_SAVER = ("_last_global_step_saved", "_last_checkpoint_saved")
@@ -22,8 +22,7 @@ class ExplicitState:
         """states: the caller fills it with the `state_dict`s before a save, and takes them from it after a load."""
         self._trainer, self._states = trainer, states
         self._added: Tree = {}
-        kind = stock(trainer, "callbacks").ModelCheckpoint
-        self._savers = {each.state_key: each for each in trainer.callbacks if isinstance(each, kind)}
+        self._savers = {each.state_key: each for each in callbacks_of(trainer, "ModelCheckpoint")}
 
     def state_dict(self) -> Tree:
         """Raises TypeError for a value that cannot be saved."""

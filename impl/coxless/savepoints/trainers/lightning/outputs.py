@@ -17,7 +17,7 @@ from fsspec.core import url_to_fs
 from coxless._internal.patching import overridden, wrapped
 from coxless.savepoints.rank.session import Session
 from coxless.savepoints.trainers.lightning import csv_rows
-from coxless.savepoints.trainers.lightning.packages import package_of, stock
+from coxless.savepoints.trainers.lightning.packages import callbacks_of, package_of, stock
 from coxless.savepoints.trainers.rollback import is_same
 
 Tree = dict[str, Any]
@@ -152,8 +152,7 @@ class Outputs:
             self._remove(path)
 
     def _savers(self) -> list[Any]:
-        kind = stock(self._trainer, "callbacks").ModelCheckpoint
-        return [each for each in self._trainer.callbacks if isinstance(each, kind)]
+        return callbacks_of(self._trainer, "ModelCheckpoint")
 
     def _exists(self, filepath: str, trainer: Any) -> bool:
         """Stands in for `ModelCheckpoint.file_exists`, which is asked just before a free name is taken."""
@@ -169,6 +168,7 @@ class Outputs:
         return bool(trainer.strategy.reduce_boolean_decision(taken, all=False))
 
     def _save(self, save: Callable[..., None], checkpoint: Tree, filepath: Any, *more: Any, **named: Any) -> None:
+        """Wraps the strategy's `save_checkpoint`. A savepoint follows at the next update."""
         self.unnamed.add(os.fspath(filepath))
         step = self._trainer.global_step
         self._newest = {path: at for path, at in self._newest.items() if at == step} | {os.fspath(filepath): step}
@@ -219,9 +219,9 @@ class Outputs:
 
     def is_newest(self, path: str) -> bool:
         """Whether this checkpoint was saved last, or is one that Lightning finds by itself for a resume."""
-        trainer, kinds = self._trainer, stock(self._trainer, "callbacks")
+        trainer = self._trainer
         paths = [*self._newest, *self._orphans, trainer._checkpoint_connector._hpc_resume_path or ""]
-        paths += [each.ckpt_path for each in trainer.callbacks if isinstance(each, kinds.OnExceptionCheckpoint)]
+        paths += [each.ckpt_path for each in callbacks_of(trainer, "OnExceptionCheckpoint")]
         for saver in self._savers():
             if saver.dirpath or self._is_pinned:  # else the look could choose a logger's version
                 paths += saver._find_last_checkpoints(trainer)

@@ -9,7 +9,7 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from coxless.savepoints._internal.introspection.libraries import Without
 from coxless.savepoints.rank.state.fields import Fields
-from coxless.savepoints.trainers.lightning.packages import stock
+from coxless.savepoints.trainers.lightning.packages import callbacks_of, stock
 
 
 def tracked(trainer: Any) -> list[Any]:
@@ -78,12 +78,10 @@ def with_attributes(trainer: Any) -> dict[str, Any]:
 
 def reconsider_stop(trainer: Any) -> None:
     """A new launch goes on after a stop by a callback, unless one of Lightning's would stop it again as it is now."""
-    kinds = stock(trainer, "callbacks")
-    stoppers = [each for each in trainer.callbacks if isinstance(each, kinds.EarlyStopping)]
-    left = [each.time_remaining() for each in trainer.callbacks if isinstance(each, kinds.Timer)]
-    stands = any(_still_stops(each, trainer) for each in stoppers) or any(
-        each is not None and each <= 0 for each in left
-    )
+    stoppers = callbacks_of(trainer, "EarlyStopping")
+    left = [each.time_remaining() for each in callbacks_of(trainer, "Timer")]
+    is_late = any(each is not None and each <= 0 for each in left)
+    stands = is_late or any(_still_stops(each, trainer) for each in stoppers)
     trainer.should_stop = trainer.strategy.reduce_boolean_decision(stands, all=False)
     for each in () if trainer.should_stop else stoppers:
         each.stopped_epoch, each.stopping_reason_message = 0, None
@@ -100,7 +98,7 @@ def _still_stops(stopper: Any, trainer: Any) -> bool:
 
 def unused_clocks(trainer: Any) -> list[Without]:
     """The timer of each ModelCheckpoint that does not save by time. If carried, each new launch would warn of it."""
-    savers = [each for each in trainer.callbacks if isinstance(each, stock(trainer, "callbacks").ModelCheckpoint)]
+    savers = callbacks_of(trainer, "ModelCheckpoint")
     return [Without(each, ["_last_time_checked"]) for each in savers if each._train_time_interval is None]
 
 

@@ -22,6 +22,11 @@ def stock(trainer: object, module: str) -> Any:
     return import_module(f"{package_of(trainer)}.{module}")
 
 
+def callbacks_of(trainer: Any, kind: str) -> list[Any]:
+    """This Trainer's callbacks of one of Lightning's classes, such as "ModelCheckpoint"."""
+    return [each for each in trainer.callbacks if isinstance(each, getattr(stock(trainer, "callbacks"), kind))]
+
+
 def check_version(package: str) -> None:
     """Raise ImportError for a version outside the supported range, and warn of one that is newer than the tested."""
     version, name = import_module(package).__version__, package.partition(".")[0]

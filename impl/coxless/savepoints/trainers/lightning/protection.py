@@ -1,8 +1,8 @@
 """What stands before the methods of a Trainer. Each function gets the method that it stands before."""
 
 import functools
-import itertools
 import weakref
+from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -32,8 +32,7 @@ class _Made:
 
     asked_ranks: int | None
     requeue_signal: int | None
-    session: Callable[[], Session | None] = lambda: None
-    """A weak reference."""
+    session: Session | None = None
     ordinal: int = -1
     """How many Trainers the script has made before it. Those within a training do not count: a resume may skip them."""
     outputs: Outputs | None = None
@@ -46,10 +45,10 @@ class _Made:
 
 
 _made: weakref.WeakKeyDictionary[Any, _Made] = weakref.WeakKeyDictionary()
-_trainers: weakref.WeakKeyDictionary[Session, int] = weakref.WeakKeyDictionary()
-_originals: weakref.WeakKeyDictionary[Session, dict[int, _Made]] = weakref.WeakKeyDictionary()
+_trainers = Counter[Session]()
+"""How many have an ordinal."""
+_originals: dict[int, _Made] = {}
 """By the number in the attribute `_NUMBER`, which the copies of a Trainer have too."""
-_numbers = itertools.count()
 _protected: set[str] = set()
 
 
@@ -97,10 +96,10 @@ def set_up(trainer: Any, construct: Callable[..., None], given: dict[str, Any]) 
     made = _made[trainer] = _Made(cluster.asked_ranks(given), requeue_signal(trainer, given))
     construct(**cluster.arguments_for_launcher(str(package_of(trainer)), given))
     cluster.check_start_method(trainer)
-    number = vars(trainer)[_NUMBER] = next(_numbers)
+    number = vars(trainer)[_NUMBER] = len(_originals)
     made.stock_attributes = frozenset(vars(trainer))
+    _originals[number] = replace(made)
     if (session := _session()) is not None:
-        _originals.setdefault(session, {})[number] = replace(made)
         _enlist(trainer, made, session)
 
 
@@ -108,21 +107,22 @@ def _adopt_copy(trainer: Any) -> None:
     """Treat the copy of a Trainer as a new one. A script may make one for each fold."""
     if trainer in _made or (session := current_session()) is None:
         return
-    if (original := _originals.get(session, {}).get(vars(trainer).get(_NUMBER, -1))) is not None:
+    if (original := _originals.get(vars(trainer).get(_NUMBER, -1))) is not None:
         _enlist(trainer, _made.setdefault(trainer, replace(original)), session)
 
 
 def _enlist(trainer: Any, made: _Made, session: Session) -> None:
-    made.session = weakref.ref(session)
+    made.session = session
     if not session.is_running():
-        made.ordinal = _trainers[session] = _trainers.get(session, -1) + 1
+        made.ordinal = _trainers[session]
+        _trainers[session] += 1
         _outputs(trainer, made, session, is_next=session.owner is None)  # the script may ask for the log folder now
 
 
 def forget(trainer: Any) -> None:
     """The Trainer has not run, and is going to be constructed again."""
-    if (made := _made.pop(trainer, None)) is not None and (session := made.session()) is not None:
-        _trainers[session] = _trainers.get(session, -1) - (made.ordinal >= 0)
+    if (made := _made.pop(trainer, None)) is not None and made.session is not None and made.ordinal >= 0:
+        _trainers[made.session] -= 1
 
 
 def _session() -> Session | None:
@@ -166,7 +166,7 @@ def protected_run(
             stack.enter_context(fit.installed())
         elif fits:
             cluster.warn_if_alone(trainer, made.asked_ranks)
-        if (session := made.session()) is None:
+        if (session := made.session) is None:
             return run(model, ckpt_path, *more, **named)
         # SIGTERM is the launcher's: Lightning's handler would make a collective in the middle of a step.
         stack.enter_context(skipped(trainer._signal_connector, "register_signal_handlers"))
@@ -186,7 +186,7 @@ def _claim(made: _Made | None) -> Session | None:
     except RuntimeError:
         warn_once(_NESTED)
         return None
-    if session is not None and (made is None or made.session() is not session):
+    if session is not None and (made is None or made.session is None):
         session.owner = None
         raise RuntimeError(
             "this Trainer was constructed without coxless, or in another process: construct it in this script, after "

@@ -69,7 +69,7 @@ def batches(addresses: Integers, known: Container[int], *, whole: bool) -> Itera
         if kind_of(cls) in (Kind.CONSTANT, Kind.OPAQUE, Kind.REPORTER):
             continue
         ways = [] if whole else list(_ways(cls, addresses[indices]))
-        for chosen, size, look in ways or [(slice(None), _BATCH, partial(_by_checksums, known))]:
+        for chosen, size, look in ways or [(slice(None), _BATCH, partial(_by_checksums, partial(_of_items, known)))]:
             alike = indices[chosen]
             for start in range(0, len(alike), size):
                 some = alike[start : start + size]
@@ -91,7 +91,7 @@ def _ways(cls: Any, addresses: Integers) -> Iterator[tuple[Integers | slice, int
     elif cls in (Tensor, nn.Parameter):
         yield every, _TENSORS, _by_numbers
     elif cls is np.ndarray:
-        yield every, _BATCH, _by_bytes
+        yield every, _BATCH, partial(_by_checksums, _of_arrays)
     elif kind is Kind.MAPPING and cls.items in (dict.items, OrderedDict.items):
         yield every, _BATCH, partial(_by_identity, _contents)
     elif kind in (Kind.TUPLE, Kind.COLLECTION) and cls.__iter__ in _PLAIN_ITERATORS:
@@ -216,26 +216,16 @@ def _by_numbers(addresses: Integers) -> tuple[None, Check]:
     return None, TensorChecksums(memory.objects_at(addresses))
 
 
-def _by_bytes(addresses: Integers) -> tuple[None, Check]:
-    return None, partial(_arrays_differ, _checksums_of_arrays(addresses))
+def _by_checksums(read: Callable[[list[Any]], Integers], addresses: Integers) -> tuple[None, Check]:
+    first = read(memory.objects_at(addresses))
+    return None, lambda now: read(memory.objects_at(now)) != first
 
 
-def _checksums_of_arrays(addresses: Integers) -> Integers:
+def _of_items(known: Container[int], items: list[Any]) -> Integers:
+    return np.frombuffer(checksums.of_items(items, known), np.int64)
+
+
+def _of_arrays(arrays: list[Any]) -> Integers:
     """An array can get another shape or dtype in place, with the same bytes."""
-    arrays = memory.objects_at(addresses)
     forms = np.fromiter(map(hash, map(attrgetter("dtype", "shape"), arrays)), np.int64, len(arrays))
-    return np.frombuffer(checksums.of_items(arrays, ()), np.int64) ^ forms
-
-
-def _arrays_differ(first: Integers, addresses: Integers) -> Mask:
-    changed: Mask = _checksums_of_arrays(addresses) != first
-    return changed
-
-
-def _by_checksums(known: Container[int], addresses: Integers) -> tuple[None, Check]:
-    return None, partial(_differ, known, checksums.of_items(memory.objects_at(addresses), known))
-
-
-def _differ(known: Container[int], first: Any, addresses: Integers) -> Mask:
-    changed: Mask = np.not_equal(checksums.of_items(memory.objects_at(addresses), known), first)
-    return changed
+    return _of_items((), arrays) ^ forms
