@@ -12,16 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from coxless.errors import StateMismatchError
-from coxless.savepoints.adapters.adapter import Adapter, register
-
-
-class _Resizable(Adapter):
-    def check_resize(self) -> None:
-        """Leave that to the parts."""
+from coxless.savepoints.adapters.adapter import Adapter, Resizable, register
 
 
 @register("accelerate.accelerator.Accelerator")
-class AcceleratorAdapter(_Resizable):
+class AcceleratorAdapter(Resizable):
     """The scaler, and the numbers of checkpoints."""
 
     name = "accelerator"
@@ -33,7 +28,7 @@ class AcceleratorAdapter(_Resizable):
 
 
 @register("accelerate.optimizer.AcceleratedOptimizer")
-class OptimizerAdapter(_Resizable):
+class OptimizerAdapter(Resizable):
     """A wrapper that only hands the calls on."""
 
     name = "prepared optimizer"
@@ -62,7 +57,7 @@ class SchedulerAdapter(Adapter):
             )
 
 
-class CheckpointNumbers(_Resizable):
+class CheckpointNumbers(Resizable):
     """Carries the number of `automatic_checkpoint_naming`, and lets `save_state` repeat an interrupted save."""
 
     name = "accelerator"

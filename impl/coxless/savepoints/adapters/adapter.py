@@ -130,6 +130,13 @@ class Adapter:
         raise StateMismatchError(f"the state of a {type(self.target).__name__} cannot be divided among other ranks")
 
 
+class Resizable(Adapter):
+    """An adapter whose own state does not depend on the number of ranks."""
+
+    def check_resize(self) -> None:
+        """Leave that to the parts."""
+
+
 _registered: dict[type | str, type[Adapter]] = {}
 
 

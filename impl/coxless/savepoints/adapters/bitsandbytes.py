@@ -5,13 +5,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from coxless.savepoints.adapters.adapter import Adapter, register
+from coxless.savepoints.adapters.adapter import Resizable, register
 
 _MOMENTS = ("state1", "state2")
 
 
 @register("bitsandbytes.optim.optimizer.Optimizer8bit")
-class OptimizerAdapter(Adapter):
+class OptimizerAdapter(Resizable):
     """Avoids their `load_state_dict`, which copies all moments, and moves the paged ones to the GPU."""
 
     name = "bitsandbytes"
@@ -27,10 +27,8 @@ class OptimizerAdapter(Adapter):
 
     def left_alone(self) -> list[Any]:
         """Each process has to apply the overrides in its first step, and has its own pages and tables."""
-        return [(self.target, ("initialized", "name2qmap", "_paged_fallback_warned")), *self._managers()]
-
-    def _managers(self) -> tuple[object, object]:
-        return self.target.mng, self.target.page_mng
+        optimizer = self.target
+        return [(optimizer, ("initialized", "name2qmap", "_paged_fallback_warned")), optimizer.mng, optimizer.page_mng]
 
     def before_load(self) -> None:
         """Keep the pages that the optimizer has."""
@@ -50,6 +48,3 @@ class OptimizerAdapter(Adapter):
                     if buffer.device != parameter.device:  # a kernel is filling it with zeros
                         torch.accelerator.synchronize(parameter.device)
                 state[key] = buffer.copy_(state[key])
-
-    def check_resize(self) -> None:
-        """Leave that to the engine, as for any optimizer."""

@@ -25,7 +25,7 @@ from coxless.savepoints.rank.extensions.variables import Variables
 from coxless.savepoints.rank.loops.engine import Moment, Tree
 from coxless.savepoints.rank.loops.feeds import Feed, Opened
 from coxless.savepoints.rank.loops.gradients import Gradients
-from coxless.savepoints.rank.loops.loops import RANGE
+from coxless.savepoints.rank.loops.position import RANGE
 from coxless.savepoints.rank.parts.part import Draft, LoopStart, Part, Resume
 from coxless.savepoints.rank.parts.tracked import GeneratorsPart, GradientsPart, ModelPart, ObjectsPart
 from coxless.savepoints.rank.resizing.loaders import Loaders
@@ -58,28 +58,28 @@ _FIRST_BOUNDARIES = 6
 
 
 class SlotEngine:
-    """The `Engine` of all front ends. Between two savepoints it only counts."""
+    """Takes the savepoints of one training, and restores one. Between two savepoints it only counts."""
 
     def __init__(
         self,
         client: Client,
         things: Things,
         values: Values,
-        wrappers: Wrappers,
         warn: Callable[..., None],
         installed: ExitStack,
-        of_session: Iterable[Part],
+        files: Part,
     ) -> None:
         """Look at the objects, and load the values and the loaders that this start resumes.
 
         installed: gets what removes its hooks. The caller closes it also if this constructor fails.
-        of_session: the parts that outlive this training.
+        files: the part that outlives this training.
 
         Raises:
             TypeError: An object has state that cannot be saved.
             StateMismatchError: The savepoint is of other objects.
         """
-        self._client, self._things, self._wrappers, self._warn = client, things, wrappers, warn
+        self._client, self._things, self._warn = client, things, warn
+        self._wrappers = wrappers = installed.enter_context(closing(Wrappers(things, warn)))
         self._signals = installed.enter_context(closing(Signals(client.row, things.given)))
         self._tensors = tensors = Tensors(things)
         devices = list(dict.fromkeys(each.device for each in tensors.parameters.values())) or [torch.device("cpu")]
@@ -88,16 +88,20 @@ class SlotEngine:
         self.resized = self._size_before != client.size
         may_differ = self.resized or client.is_new_launch
         aliases = Aliases(values, tensors.state_dict, warn, is_explicit=client.is_explicit, may_differ=may_differ)
-        self._objects = Objects(things, values, devices, aliases)
+        self.objects = Objects(things, values, devices, aliases)
         self._timeouts = Timeouts(Settings().duration(COLLECTIVE_TIMEOUT))
         self._apply_timeouts()
         try:
             trees.Flattened(tensors.state_dict() | self._settings.state_dict())
         except TypeError as error:
             raise TypeError(f"coxless.track cannot keep the state of these objects: {error}") from None
-        self.count = self._steps = self._last_savepoints = 0
+        self.count = 0
+        """The boundaries so far."""
+        self.has_later_weights = False
+        """Whether `load_weights` has loaded any."""
+        self._steps = self._last_savepoints = 0
         self._iterations: list[int] = []
-        self.has_later_weights = self._resumes_checkpoint = self._is_set_up = False
+        self._resumes_checkpoint = self._is_set_up = False
 
         self._loaders = installed.enter_context(closing(Loaders(client, things, warn)))
         self.feeds, self.gradients = self._loaders.feeds, Gradients(things.optimizers, warn)
@@ -110,17 +114,16 @@ class SlotEngine:
         self.layer = layer = extended(Layer)(
             Training(client, things, tensors, self._settings, values, self.feeds, self._signals, warn, installed)
         )
-        self.heads, self.restores_variables = layer.heads, layer.restores_variables
-        edits = Edits(client, things, tensors, self._settings, built, warn, layer.bound_numbers)
-        objects = ObjectsPart(things, self._objects)
+        self.heads = layer.heads
+        objects = ObjectsPart(things, self.objects)
         self._parts: list[Part] = [  # in the order of each phase
             Copies(client, built),
             Unplaced(client, things, built, warn),
-            *layer.parts(edits, [ModelPart(things, tensors, self._settings, warn), objects]),
+            *layer.parts(Edits(layer, built), [ModelPart(things, tensors, self._settings, warn), objects]),
             GradientsPart(tensors, wrappers),
             self._loaders,
-            GeneratorsPart(client, self._objects, Streams(things.generators, devices), warn),
-            *of_session,
+            GeneratorsPart(client, self.objects, Streams(things.generators, devices), warn),
+            files,
         ]
 
         with self._refusing():
@@ -204,7 +207,7 @@ class SlotEngine:
     def carried(
         self, frame: FrameType, place: tuple[int, str], left_alone: Iterable[object], warn: Callable[..., None]
     ) -> Variables:
-        """A loop begins: watch its variables."""
+        """A loop begins in this frame: watch its variables. place: its depth, and its name within its body."""
         self._signals.wrap()
         self.gradients.in_epochs = place[0] > 0 and not place[1].startswith(RANGE)
         return self._begin_loop(self.layer.watch_loop(frame, place, list(left_alone), warn))
@@ -227,7 +230,10 @@ class SlotEngine:
     # --- Saving
 
     def reached(self, iterations: list[int], *, last: bool, wanted: bool = False, final: bool = False) -> bool:
-        """Count a boundary. A step is an iteration with an update, or any iteration if nothing is optimized."""
+        """Count a boundary. A step is an iteration with an update, or any iteration if nothing is optimized.
+
+        iterations: of each active loop so far. last: the outermost loop ends here. Returns whether `take` is due.
+        """
         unfit = False
         if self.count < _FIRST_BOUNDARIES:
             if not self.count:
@@ -248,7 +254,7 @@ class SlotEngine:
 
     def let_objects_run_the_loop(self) -> None:
         """Such an object goes on from the state that `track` has given it, and has more that its `state_dict` omits."""
-        self._objects.skips_equal = True
+        self.objects.skips_equal = True
         self.layer.carry_whole(self._things.others.keys() - self.moment().large.keys())
 
     def moment(self) -> Moment:
@@ -256,15 +262,11 @@ class SlotEngine:
         self._tensors.find()
         self._settings.find()
         with self._signals.undone():  # a stop flag may be an item of a named value
-            objects, large = self._objects.state_dicts()
-        return Moment(self._settings.state_dict(), objects, self._objects.generators(), large)
-
-    def generators(self) -> Tree:
-        """Copy the random generators."""
-        return self._objects.generators()
+            objects, large = self.objects.state_dicts()
+        return Moment(self._settings.state_dict(), objects, self.objects.generators(), large)
 
     def take(self, moment: Moment, position: Tree, loop: tuple[Feed, Opened] | None) -> None:
-        """Write all state into a slot."""
+        """Write all state into a slot. position: where the script is. loop: the pass at whose `next` this is."""
         draft = Draft(dict(position), {}, moment, loop)
         with self._signals.uninterrupted(), self._signals.undone():
             self._phase(lambda part: part.save(draft))
@@ -277,13 +279,9 @@ class SlotEngine:
         self._apply_timeouts()
 
     def loop_ended(self, *, outermost: bool) -> None:
-        """Ranks with uneven inputs count alike again from here."""
+        """A range, or a pass that has trained, is over. Ranks with uneven inputs count alike again from here."""
         self._client.loop_ended(outermost=outermost)
-        self._objects.aliases.end_loop()
-
-    def loop_skipped(self) -> None:
-        """Register the named lists, dicts and tensors that a resume has restored for a skipped loop."""
-        self._objects.aliases.end_loop()
+        self.objects.aliases.end_loop()
 
     def check_end(self) -> None:
         """The training has run to its end."""
@@ -313,14 +311,10 @@ class SlotEngine:
 
     def _restoring(self) -> AbstractContextManager[None]:
         """Another stream may still write the initial state, as with Lightning, which makes its DDP on one."""
-        return between_synchronizations(self._objects.devices)
-
-    def load_generators(self, state: Tree) -> None:
-        """Undo `generators`."""
-        self._objects.load_generators(state)
+        return between_synchronizations(self.objects.devices)
 
     def load_weights(self) -> None:
-        """Load the large state, as far as the script has made its objects."""
+        """Load the large state once, as far as its objects exist, since the script runs before the resume point."""
         if not self.has_later_weights and (resume := self._resume) is not None:
             self._end_set_up()
             with self._restoring():
@@ -332,12 +326,15 @@ class SlotEngine:
         with self._refusing():
             self._settings.load_state_dict(moment.settings)
         with self._restoring():
-            self._objects.load(moment.objects)
-        self.load_generators(moment.generators)
+            self.objects.load(moment.objects)
+        self.objects.load_generators(moment.generators)
         self.heads.begin_head()
 
     def resume(self, loop: tuple[Feed, Opened] | None, load_variables: Callable[[], None]) -> None:
-        """The script is at the resume point: undo what the code before it has changed. Raises StateMismatchError."""
+        """The script is at the resume point: undo what the code before it has changed. Raises StateMismatchError.
+
+        load_variables: is called first, and again if a loader has changed something on its way to its position.
+        """
         client, resume = self._client, self._resume
         assert resume is not None
         resume.loop, resume.load_variables = loop, load_variables

@@ -23,7 +23,6 @@ from coxless.savepoints.rank.extensions.variables import Findings
 from coxless.savepoints.rank.process import Process
 from coxless.savepoints.rank.resumes.decorated import DecoratedJob
 from coxless.savepoints.rank.resumes.files import atomic_saves
-from coxless.savepoints.rank.state.ddp import Wrappers
 from coxless.savepoints.rank.state.things import Things
 
 logger = logging.getLogger(__name__)
@@ -62,7 +61,7 @@ class Session:
         """The addresses of those that have begun."""
         self._resumed: list[str] = []
         """The savepoint's trainings that the script has come to."""
-        self._has_begun = self._has_engine = False
+        self._has_engine = False
         source_snapshot().stage = partial(_stage_of, client)
         self._installed = ExitStack()
         self._files = extended(Files)(client)
@@ -82,8 +81,7 @@ class Session:
                 self.client.forget_training(self.trainings.pop())
                 self._resumed = self._resumed[: len(self.trainings)]
             self._end_training()
-        if not self._has_begun:
-            self._begin(extended(Site).here(len(self.trainings)))
+        self._begin(extended(Site).here(len(self.trainings)))
         self.owner = owner
 
     @cached_property
@@ -110,7 +108,7 @@ class Session:
                 self.warn("%s", text)
             client.begin_training(site.address, saved)
         self.trainings.append(site.address)
-        self._has_begun, self._has_engine = True, False
+        self._has_engine = False
         if not client.rank and sum(each.nbytes for each in client.earlier.tensors.values()) > _HEAVY:
             self.warn(
                 "Each savepoint also holds the last one of each earlier training, which is more than 1 GiB by now. "
@@ -130,8 +128,7 @@ class Session:
 
     def _end_training(self) -> None:
         self.before_return.clear()
-        self.mark, self.is_running, self._has_begun = None, lambda: False, False
-        self.save_last_weights = lambda: None
+        self.mark, self.is_running, self.save_last_weights = None, lambda: False, lambda: None
         self.at_end.close()
 
     def check_end(self) -> None:
@@ -159,10 +156,7 @@ class Session:
         for adapter in things.adapters.values():
             adapter.check(things.given)
         self.client.row[IN_TRAINING], self._has_engine = 1, True
-        wrappers = Wrappers(things, warn_once)
-        installed = self.at_end.enter_context(ExitStack())
-        installed.callback(wrappers.stop)
-        engine = SlotEngine(self.client, things, values, wrappers, warn_once, installed, [self._files])
+        engine = SlotEngine(self.client, things, values, warn_once, self.at_end, self._files)
         self.before_return.append(engine.check_end)
         return engine
 

@@ -24,17 +24,7 @@ from coxless.runtime.config import Settings
 from coxless.savepoints import calls, messages, seeding, trainings, trees
 from coxless.savepoints._internal.observers import observing
 from coxless.savepoints.frozen import Frozen, without_gradient, write_base
-from coxless.savepoints.messages import (
-    BOUNDARY,
-    DUE,
-    IN_LOOP,
-    PRIVATE,
-    READY,
-    RELEASED,
-    SEGMENT,
-    STEP,
-    TICK,
-)
+from coxless.savepoints.messages import BOUNDARY, DUE, IN_LOOP, PRIVATE, READY, RELEASED, SEGMENT, STEP, TICK
 from coxless.savepoints.rank.client import devices
 from coxless.savepoints.rank.client.last_weights import LastWeights
 from coxless.savepoints.rank.client.resumed import resumed
@@ -120,6 +110,8 @@ class Client:
         """Whether that was over at the savepoint. It runs from its own last one then, and takes none."""
         self.is_over = False
         """For `Record.is_over`."""
+        self.is_running = False
+        """Whether the script has begun to train in this start, beyond what its savepoint has."""
         self.earlier, self._first_tick = Earlier(self.rank, self.size), 0
         self._weights_step = -1
         """That of the last weights in the checkpoint. A savepoint of a step up to this one would count as older."""
@@ -142,7 +134,7 @@ class Client:
         """Those of the state, apart from the CPU."""
         self._grant: calls.Grant | None = None
         self._began, self._is_final = 0.0, False
-        self._is_new, self._prepared = True, False
+        self._prepared = False
         self._prepare_at = self.step + (1 if self.resume else _SETTLED)
         self._toucher: threading.Thread | None = None
         self._sampler: Sampler | None = None
@@ -227,8 +219,8 @@ class Client:
         """The script trains, from its start or from the savepoint, which it does not read any more."""
         if self.replays:
             self.resume = ()
-        elif self._is_new:
-            self._is_new, self.resume, self._latest, self.row[IN_LOOP] = False, (), (), 1
+        elif not self.is_running:
+            self.is_running, self.resume, self._latest, self.row[IN_LOOP] = True, (), (), 1
             self.of_release = None
             if self._sampler is not None:
                 self._sampler.follow()
@@ -238,11 +230,6 @@ class Client:
     def repeats_steps(self) -> bool:
         """Whether the training is behind the last weights of the checkpoint that it has resumed."""
         return self.step < self._weights_step
-
-    @property
-    def is_running(self) -> bool:
-        """Whether the script has begun to train in this start, beyond what its savepoint has."""
-        return not self._is_new
 
     def refuse(self, reason: str) -> None:
         """Say why the job cannot train with this number of ranks. The launcher ends this process."""
@@ -268,7 +255,7 @@ class Client:
         unfit = unfit or (self.step <= self._weights_step and not final)
         if (wanted or self.tick >= row[DUE]) and not unfit:
             return self._ask(wanted=wanted, final=final) or self._has_to_prepare()
-        if self._is_new:
+        if not self.is_running:
             self.running()
         return not self._prepared and self._has_to_prepare()
 
@@ -363,7 +350,7 @@ class Client:
             return
         if record.resume_step is None:
             record = record._replace(resume_step=saved.step if saved else 0)
-        contents = LastWeights(weights, last, self.rank, record._replace(is_final=True), under=SHARED)
+        contents = LastWeights(weights, last, self.rank, record._replace(is_final=True))
         self.loop_ended(outermost=True)
         self.step, self.tick = self.step + stepped, self.tick + 1
         self.row[STEP], self.row[TICK], self.row[BOUNDARY] = self.step, self.tick, self.tick

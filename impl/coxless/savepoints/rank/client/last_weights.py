@@ -19,6 +19,7 @@ from coxless.savepoints import trainings, trees
 from coxless.savepoints.rank.client.writer import Kept
 from coxless.savepoints.slots import Index, Reader, Stored, tensor_of
 from coxless.savepoints.trainings import Record
+from coxless.savepoints.trees import SHARED
 
 _KEY = "last weights"
 
@@ -26,22 +27,17 @@ _KEY = "last weights"
 class LastWeights:
     """One rank's slot of the final savepoint: the previous savepoint's state, plus the current weights."""
 
-    def __init__(
-        self, weights: Mapping[str, Tensor], last: Sequence[Reader], rank: int, record: Record, *, under: str
-    ) -> None:
-        """Combine the previous savepoint with `weights`.
-
-        last: the slots of that savepoint, if any. under: the tree's key for tensors that ranks may share.
-        """
+    def __init__(self, weights: Mapping[str, Tensor], last: Sequence[Reader], rank: int, record: Record) -> None:
+        """Combine the previous savepoint with `weights`. last: the slots of that savepoint, if any."""
         slot = last[rank] if last else None
         index = slot.index if slot else Index(pack({})[0], {}, {})
-        stored = {name: each for name, each in index.tensors.items() if not name.startswith(f"[{under!r}][{_KEY!r}]")}
+        stored = {name: each for name, each in index.tensors.items() if not name.startswith(f"[{SHARED!r}][{_KEY!r}]")}
         frozen = {
             key: name
             for key, name in index.weights.items()
             if key in weights and name in stored and _is_still(weights[key], stored[name], last)
         }
-        self.tree = trees.Flattened({under: {_KEY: {key: each for key, each in weights.items() if key not in frozen}}})
+        self.tree = trees.Flattened({SHARED: {_KEY: {key: each for key, each in weights.items() if key not in frozen}}})
         self.tree.text = pack(unpack(index.tree, []) | {trainings.KEY: record._asdict()})[0]
         self.names = {key: frozen.get(key) or str(self.tree.name_of(each)) for key, each in weights.items()}
         """The name of the stored tensor for each weight, as in `Index.weights`."""

@@ -11,7 +11,7 @@ from coxless.savepoints.rank.client.client import Client
 from coxless.savepoints.rank.extensions.variables import NamedNumbers, Variables
 from coxless.savepoints.rank.loops.engine import HeadEdits
 from coxless.savepoints.rank.loops.feeds import Feed
-from coxless.savepoints.rank.loops.loops import RANGE
+from coxless.savepoints.rank.loops.position import RANGE
 from coxless.savepoints.rank.parts.part import LoopStart, Part, Resume
 from coxless.savepoints.rank.signals import Signals
 from coxless.savepoints.rank.state.settings import Settings

@@ -196,13 +196,11 @@ class Anatomy:
     def replaced(self, attributes: dict[str, object]) -> Iterator[None]:
         """Give `base` other attributes while it makes an iterator. The script never sees them."""
         before = {name: getattr(self.base, name) for name in attributes}
-        if attributes:
-            self.put(**attributes)
+        self.put(**attributes)
         try:
             yield
         finally:
-            if attributes:
-                self.put(**before)
+            self.put(**before)
 
 
 def unsharded(dataset: Any) -> Any:

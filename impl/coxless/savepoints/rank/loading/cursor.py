@@ -81,12 +81,14 @@ class Cursor:
         self._optional = self._moved.intersection(numbers_of(within))
         """Checkpoints up to 0.6.0 lack these counters, so they stay as the script's `set_epoch` has left them."""
         self._layout = self._own_layout = layout_of(parts.samplers, size) | {"full": size == full_size}
-        self._resplit: Resplit | None = None
+        self.resplit: Resplit | None = None
+        """The batch sampler, while that keeps the global batches of another number of ranks."""
         self.weighted = False
         """See `Resplit.weighted`."""
         self._lasting = Lasting(parts)
         self._samples = "" if parts.stream or parts.dataset is None else dataset_fingerprint(parts.dataset)
-        self.may_change, self._count = edited.may_change(parts.dataset), self._count_samples()
+        self._count = None if parts.stream else _length_of(parts.dataset)
+        self.may_change = edited.may_change(parts.dataset)
         self.changes: list[Change] = []
         """What the user has edited since the loaded state."""
         self.keeps_batches = False
@@ -119,11 +121,6 @@ class Cursor:
     def is_open(self) -> bool:
         """Whether the latest pass has neither ended nor been left."""
         return (current := self._open()) is not None and current.is_open
-
-    @property
-    def resplit(self) -> Resplit | None:
-        """The batch sampler, while that keeps the global batches of another number of ranks."""
-        return self._resplit
 
     def left_alone(self) -> list[object]:
         """Return the counters and the generators that the cursor restores, for a `Carried` of the rest."""
@@ -302,8 +299,7 @@ class Cursor:
         self._progress = Progress(self._parts, self._lasting, self._own, recorded)
         iterate = partial(_itself if self.is_direct else self._iterate, self._parts.loader)
         check = self.kept_iterators.begin_pass(is_direct=self.is_direct)
-        opened = Pass(self._progress, self._at_start, self._progress.open(iterate))
-        opened.after_first_batch = check
+        opened = Pass(self._progress, self._at_start, self._progress.open(iterate), check)
         self._open = weakref.ref(opened)
         return opened
 
@@ -366,8 +362,8 @@ class Cursor:
             if len(recorded.get("workers", ())) != self._parts.workers:
                 recorded.pop("workers", None)
             return self._edited(recorded) if self.changes else recorded
-        if self._resplit is not None and state["size"] == self._layout["size"]:
-            self._resplit.known = recorded["consumed"] - 1, state["rank"], recorded["last"]
+        if self.resplit is not None and state["size"] == self._layout["size"]:
+            self.resplit.known = recorded["consumed"] - 1, state["rank"], recorded["last"]
         recorded["last"] = recorded["contents"] = recorded["inner"] = None
         then, now = recorded["length"], self._length()
         if then and now is not None and then != now:
@@ -411,9 +407,9 @@ class Cursor:
 
     def _keep_layout(self, layout: State) -> None:
         parts = self._parts
-        if self._resplit is not None:
+        if self.resplit is not None:
             parts.put(**{parts.slot: parts.samplers[0]})
-        self._layout, self._resplit = layout, None
+        self._layout, self.resplit = layout, None
         if layout["size"] == self._size:
             self._layout = self._own_layout
             return
@@ -424,7 +420,7 @@ class Cursor:
         resplit = Resplit(parts.samplers, layout, self._own_layout, self._rank, self._warn)
         if parts.transparent and not parts.stream and (samples := resplit.global_batch()):
             parts.put(**{parts.slot: resplit})
-            self._resplit, resplit.weighted = resplit, self.weighted
+            self.resplit, resplit.weighted = resplit, self.weighted
             self._warn(
                 f"{ranks}, the loader keeps its global batch of {samples} samples: up to {-(-samples // self._size)} "
                 "on each rank. Accumulate as many batches as before."
@@ -442,22 +438,20 @@ class Cursor:
         self._own = Generators.within(owners | {"dataset": parts.dataset})
 
     def _length(self) -> int | None:
-        parts = self._parts
-        try:  # A DataLoader that was asked for the length of a stream warns when that is exceeded.
-            return len(parts.dataset if parts.stream else parts.loader)  # type: ignore[arg-type]
-        except TypeError, NotImplementedError:
-            return None
-
-    def _count_samples(self) -> int | None:
-        try:
-            return None if self._parts.stream else len(self._parts.dataset)
-        except TypeError, NotImplementedError:
-            return None
+        # A DataLoader that was asked for the length of a stream warns when that is exceeded.
+        return _length_of(self._parts.dataset if self._parts.stream else self._parts.loader)
 
     def _end_pass(self) -> None:
         if (opened := self._open()) is not None and opened.is_open:
             opened.progress.forget_place()
             self._parts.end_workers(opened.detach())
+
+
+def _length_of(items: Any) -> int | None:
+    try:
+        return len(items)
+    except TypeError, NotImplementedError:
+        return None
 
 
 def _itself(loader: Any) -> Any:

@@ -18,11 +18,6 @@ LazyDigest = int | list[int]
 """A digest, or a copy of the indices to compute it from: only a savepoint needs one."""
 
 
-def resolved(lazy: LazyDigest) -> int:
-    """Return the digest."""
-    return lazy if isinstance(lazy, int) else digest(lazy)
-
-
 class Indices:
     """Stands in for a sampler. Persistent workers keep it, so it serves one pass after the other."""
 

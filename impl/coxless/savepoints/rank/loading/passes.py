@@ -24,7 +24,7 @@ from coxless._internal.trees.generators import set_state, state_of
 from coxless.savepoints.adapters import datasets
 from coxless.savepoints.rank.loading.anatomy import Anatomy
 from coxless.savepoints.rank.loading.bookmarks import CHECKED, Bookmarks
-from coxless.savepoints.rank.loading.indices import Draws, Indices, LazyDigest, StatefulIndices, resolved
+from coxless.savepoints.rank.loading.indices import Draws, Indices, LazyDigest, StatefulIndices
 from coxless.savepoints.rank.loading.prepared import first_dispatch
 from coxless.savepoints.rank.loading.rereading import Rereading
 from coxless.savepoints.rank.loading.sources import Generators, State, differing, reached
@@ -122,7 +122,7 @@ class Progress:
     @property
     def last(self) -> int | None:
         """A digest of the latest batch."""
-        return None if self._last is None else resolved(self._last)
+        return digest(self._last) if isinstance(self._last, list) else self._last
 
     @property
     def has_arrived(self) -> bool:
@@ -164,7 +164,8 @@ class Progress:
     def _opening(self) -> ExitStack:
         """Within it, the innermost loader makes its iterator."""
         parts, stack = self._parts, ExitStack()
-        stack.enter_context(parts.replaced(self._hooks))
+        if self._hooks:
+            stack.enter_context(parts.replaced(self._hooks))
         if self._bookmarks:
             stack.enter_context(self._bookmarks.reading())
         if parts.dispatches and parts.seeks:
@@ -239,8 +240,7 @@ class Progress:
         with suppress(StopIteration):
             while self.consumed < wanted and (parts.seeks or parts.saves_itself or parts.replays):
                 self.next(iterator)
-        self._batches.record()
-        self._draws.tape.record()
+        self._batches.is_playing = self._draws.tape.is_playing = False
         same = self.consumed == wanted
         if self._sought:
             is_proven = self._bookmarks.is_proven if self._bookmarks else not parts.reads
@@ -281,7 +281,9 @@ class Progress:
             return None
         if self._bookmarks.obstacle and self._parts.replays:
             return None
-        ends = [None if place["bookmarks"][each] else self._stamps.at_end(each) for each in range(self._parts.workers)]
+        ends = [
+            None if place["bookmarks"][each] else self._stamps.ends.get(each) for each in range(self._parts.workers)
+        ]
         return place | {"consumed": -(-place["batches"] // self._parts.gathers), "ends": ends}
 
     def rereading(self, *, has_fallen_back: bool) -> Rereading | None:
@@ -336,14 +338,15 @@ class Progress:
 class Pass:
     """The iterator that the script gets."""
 
-    def __init__(self, progress: Progress, at_start: State, iterator: Iterator[Any]) -> None:
+    def __init__(self, progress: Progress, at_start: State, iterator: Iterator[Any], check: Callable[[], None]) -> None:
+        """check: is called once, after the first batch."""
         self.progress, self.at_start, self._process = progress, at_start, os.getpid()
         self._iterator: Iterator[Any] | None = iterator
         self.source: Iterator[Any] | None = iterator
         """The loader's iterator, also when it has run out."""
         self.announce: Callable[[], None] | None = None
         """Called before each batch."""
-        self.after_first_batch: Callable[[], None] | None = None
+        self._check: Callable[[], None] | None = check
         self.gate: Gate | None = None
         """It is shut from a resume until the next batch."""
         self._living = weakref.ref(progress, lambda _: None)
@@ -370,8 +373,8 @@ class Pass:
             self._iterator = None
             self.progress.end(exhausted=True)
             raise
-        if self.after_first_batch is not None:
-            check, self.after_first_batch = self.after_first_batch, None
+        if self._check is not None:
+            check, self._check = self._check, None
             check()
         return batch
 

@@ -26,7 +26,7 @@ class Tape:
         """
         self._generators, self.later, self._keep = generators, later, keep
         self._marks: dict[str, dict[int, str]] = {name: dict(marks) for name, marks in (recorded or {}).items()}
-        self._playing = recorded is not None
+        self.is_playing = recorded is not None
         self._after: State = {}
         self._recent: dict[str, list[tuple[int, bool]]] = {}
         """The last few marks, and whether each follows a gap."""
@@ -40,7 +40,7 @@ class Tape:
         """Return the next item. Raises StopIteration."""
         number = self.position
         self.position += 1
-        if self._playing:
+        if self.is_playing:
             self._generators.set({name: marks[number] for name, marks in self._marks.items() if number in marks})
             return next(iterator)
         watched = self.later if number else self._generators
@@ -66,10 +66,6 @@ class Tape:
         if len(marks) > 1 + self._keep + self.gaps:
             del marks[sorted(marks)[1]]
             self.is_whole = False
-
-    def record(self) -> None:
-        """Stop playing."""
-        self._playing = False
 
     def state_dict(self) -> State:
         """Return a copy of the marks."""

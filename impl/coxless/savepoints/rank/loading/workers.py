@@ -24,14 +24,7 @@ from coxless.savepoints.adapters.datasets import Starts
 from coxless.savepoints.rank.extensions import extended
 from coxless.savepoints.rank.extensions.data import WorkerContents
 from coxless.savepoints.rank.loading.anatomy import END, datasets_within
-from coxless.savepoints.rank.loading.sources import (
-    Generators,
-    State,
-    differing,
-    is_counter,
-    reached,
-    set_numbers,
-)
+from coxless.savepoints.rank.loading.sources import Generators, State, differing, is_counter, reached, set_numbers
 
 WORKER_MODULES.append(__name__)
 
@@ -52,7 +45,8 @@ class Stamps:
         self.turn = 0
         """The worker whose batch comes next."""
         self._arrived: list[deque[State]] = [deque() for _ in first]
-        self._last: dict[int, State] = {}
+        self.ends: dict[int, State] = {}
+        """Of each persistent worker whose stream has ended."""
         self._key = next(_keys)
         _receivers[self._key] = self
 
@@ -61,13 +55,13 @@ class Stamps:
 
         lasting: they read a stream in pass after pass. placed: they begin at a `state_dict` of the loader.
         """
-        each = _Worker(self._key, list(self.latest), loader.worker_init_fn, loader.collate_fn, (lasting, placed))
+        each = _Worker(self._key, list(self.latest), loader, lasting=lasting, placed=placed)
         return {"worker_init_fn": each.begin, "collate_fn": each.collate}
 
     def arrive(self, worker: int, stamp: State) -> None:
         """Note a stamp that has come in. The thread that pins memory may call this."""
         if _CONTENTS in stamp:
-            self._last[worker] = stamp | {_CONTENTS: _tree_of(*stamp[_CONTENTS])}
+            self.ends[worker] = stamp | {_CONTENTS: _tree_of(*stamp[_CONTENTS])}
         else:
             self._arrived[worker].append(stamp)
 
@@ -79,32 +73,21 @@ class Stamps:
                 self.latest[worker] = self._arrived[worker].popleft()
                 return
 
-    def at_end(self, worker: int) -> State | None:
-        """Return the stamp of a persistent worker whose stream has ended."""
-        return self._last.get(worker)
-
     def end_pass(self) -> None:
         """Count all that has come in as handed out."""
         self.turn = 0
         for worker, arrived in enumerate(self._arrived):
             while arrived:
                 self.latest[worker] = arrived.popleft()
-            self.latest[worker] = self._last.pop(worker, self.latest[worker])
+            self.latest[worker] = self.ends.pop(worker, self.latest[worker])
 
 
 class _Worker:
     """What runs in a worker. It can be pickled if the script's two functions can."""
 
-    def __init__(
-        self,
-        key: int,
-        first: list[State],
-        begin: Callable[[int], None] | None,
-        collate: Callable[..., Any],
-        flags: tuple[bool, bool],
-    ) -> None:
-        self._key, self._first, self._begin, self._collate = key, first, begin, collate
-        self._lasting, self._placed = flags
+    def __init__(self, key: int, first: list[State], loader: Any, *, lasting: bool, placed: bool) -> None:
+        self._key, self._first, self._begin, self._collate = key, first, loader.worker_init_fn, loader.collate_fn
+        self._lasting, self._placed = lasting, placed
         # Chosen here, since a worker has the variables with which its fork server began.
         self._contents = extended(WorkerContents) if self._lasting else WorkerContents
 

@@ -56,13 +56,13 @@ class Hooks:
     """Installed when it is made, until `close`."""
 
     def __init__(self, things: Things, loops: Loops, link: Link) -> None:
-        self._loops, self._link, self._savepoints, self._warn = loops, link, loops.savepoints, loops.warn
+        self._loops, self._link, self._engine, self._warn = loops, link, loops.engine, loops.warn
         self._optimizers = set(map(id, things.optimizers.values()))
         containers = [each for each in things.others.values() if id(each) in self._optimizers]
         self._contained = {id(inner) for each in containers for inner in optimizers_within(each).values()}
         """The optimizers that a tracked one steps and saves."""
         self._schedulers = _with_parts([*things.schedulers.values(), *things.others.values()])
-        cursors = [feed.cursor for feed in self._savepoints.feeds.values()]
+        cursors = [feed.cursor for feed in self._engine.feeds.values()]
         self._loaders = _with_parts(things.loaders.values()) | {id(each) for one in cursors for each in one.within()}
         self._inner = {key: each for one in cursors for key, each in one.inner.items()}
         self._direct: dict[int, Pass] = {}
@@ -87,7 +87,8 @@ class Hooks:
         if loops.replays:
             self._watch_replay(things)
         else:
-            self._find_earlier_iterators()
+            earlier = (each for each in instances(ITERATOR_CLASS) if id(each) not in self._loaders)
+            self._untracked.update(dict.fromkeys(earlier, (0, 0)))
 
     def close(self) -> None:
         """Leave torch as it was."""
@@ -95,7 +96,7 @@ class Hooks:
         self._direct.clear()
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
-        loops, gradients = self._loops, self._savepoints.gradients
+        loops, gradients = self._loops, self._engine.gradients
         if id(optimizer) not in self._optimizers:
             if id(optimizer) in self._contained:
                 return
@@ -105,7 +106,7 @@ class Hooks:
                 type(optimizer).__name__,
             )
             return
-        has_begun = gradients.steps or loops.stack or (loops.is_marked and self._savepoints.resumed is None)
+        has_begun = gradients.steps or loops.stack or (loops.is_marked and not loops.replays)
         if not has_begun and _only_allocates(optimizer):
             return
         gradients.stepped(optimizer)
@@ -135,7 +136,7 @@ class Hooks:
 
         @functools.wraps(original)
         def __iter__(loader: Any) -> Any:
-            feed = self._savepoints.feeds.get(id(loader))
+            feed = self._engine.feeds.get(id(loader))
             loops = self._link.get() if type(loader) is kind and feed is not None else None
             # A DataLoader reads its sampler and its dataset ahead of the script.
             if loops and feed and not module_of(caller()).startswith(("torch.utils.", "torchdata")):
@@ -163,7 +164,7 @@ class Hooks:
         @functools.wraps(original)
         def __next__(wrapper: Any) -> Any:
             key, loops = id(wrapper), self._link.get()
-            if (feed := self._savepoints.feeds.get(key)) is None or loops is None or is_called_from(passes):
+            if (feed := self._engine.feeds.get(key)) is None or loops is None or is_called_from(passes):
                 return original(wrapper)
             if key not in self._direct:
                 feed.cursor.is_direct = True
@@ -186,10 +187,6 @@ class Hooks:
                 "persistent workers" if loader.persistent_workers else "a generator of its own",
             )
 
-    def _find_earlier_iterators(self) -> None:
-        found = instances(ITERATOR_CLASS) if ITERATOR_CLASS else []
-        self._untracked.update({each: (0, 0) for each in found if id(each) not in self._loaders})
-
     def _check_untracked(self) -> None:
         for iterator, (before, times) in list(self._untracked.items()) if self._untracked else ():
             if (now := batches_given(iterator) or 0) > before:
@@ -204,15 +201,15 @@ class Hooks:
         roots, install = set(map(id, things.modules.values())), self._replay.enter_context
 
         def used(module: nn.Module, *_: object) -> None:
-            if id(module) in roots and self._savepoints.has_later_weights and not self._link.callers.is_carrying():
-                self._savepoints.heads.has_used_later_weights = True
+            if id(module) in roots and self._engine.has_later_weights and not self._link.callers.is_carrying():
+                self._engine.heads.has_used_later_weights = True
                 self._warn(_LATER_WEIGHTS)
 
         install(watching_use(used))
         install(self._link.callers.counting_from(self))
-        assert self._savepoints.resumed is not None
-        kinds = [kind for loop in self._savepoints.resumed["loops"][-1:] for kind in loop["address"]]
-        for feed in self._savepoints.feeds.values():
+        assert self._engine.resumed is not None
+        kinds = [kind for loop in self._engine.resumed["loops"][-1:] for kind in loop["address"]]
+        for feed in self._engine.feeds.values():
             if feed.kind in kinds:
                 self._installed.enter_context(self._link.callers.counting_from(feed.cursor))
 

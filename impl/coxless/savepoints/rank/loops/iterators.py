@@ -22,8 +22,8 @@ from coxless.savepoints.rank.extensions import extended
 from coxless.savepoints.rank.extensions.callers import Callers
 from coxless.savepoints.rank.loops.bars import show_skipped
 from coxless.savepoints.rank.loops.feeds import Feed
-from coxless.savepoints.rank.loops.loops import RANGE, Loop, Loops
-from coxless.savepoints.rank.loops.position import Replay
+from coxless.savepoints.rank.loops.loops import Loop, Loops
+from coxless.savepoints.rank.loops.position import RANGE, Replay
 
 OTHER_THREAD = (
     "A tracked loader is read by another thread, so its place after a fault is not that of the training. Give "
@@ -100,6 +100,32 @@ class Endless:
 
     def __iter__(self) -> Iterator[int]:
         return itertools.count(self._start, self._step)
+
+
+class Enumerated[T]:
+    """What `State.enumerate` returns: the items of a tracked loop with their numbers, which go on after a resume."""
+
+    def __init__(self, link: Link | None, items: Iterable[T], start: int) -> None:
+        self._link, self._items, self._start = link, items, start
+
+    def __iter__(self) -> Iterator[tuple[int, T]]:
+        if self._link is None or self._link.callers.resumes_enumerate:
+            return enumerate(self._items, self._start)
+        return _Numbering(self._link, iter(self._items), self._start)
+
+    def __len__(self) -> int:
+        return len(cast(Sized, self._items))
+
+
+class _Numbering[T](Iterator[tuple[int, T]]):
+    def __init__(self, link: Link, items: Iterator[T], start: int) -> None:
+        self._link, self._items, self._number = link, items, start - 1
+
+    def __next__(self) -> tuple[int, T]:
+        self._link.skipped_items = 0
+        item = next(self._items)  # a loop resumes within this call
+        self._number += 1 + self._link.skipped_items
+        return self._number, item
 
 
 class _Counting:
@@ -203,7 +229,7 @@ class Pass:
         self._handed_on = self._opened.by_generator and module_of(frame).partition(".")[0] != "tqdm"
         self._handed_on |= is_next_method(frame)
         self._is_skipped = False
-        self._from_start, self._first_steps = True, loops.savepoints.gradients.steps
+        self._from_start, self._first_steps = True, loops.engine.gradients.steps
         self._savepoints: int | None = None
         self._warn: Callable[..., None] = loops.warn
 
@@ -272,7 +298,7 @@ class Pass:
         if not (loops.can_begin(frame) and callers.is_loop(frame, None if opened.consumed else self._opened_at)):
             if self._is_for is None:
                 self._opened = feed.as_stream(opened)
-            if loops.savepoints.gradients.steps > self._first_steps and self._link.loses_count(self, line_of(frame)):
+            if loops.engine.gradients.steps > self._first_steps and self._link.loses_count(self, line_of(frame)):
                 loops.warn(_ENUMERATES, line_of(frame))
             self._stream(loops)
             return
@@ -301,7 +327,7 @@ class Pass:
         return self._link.callers.counts(self, self._loop.where)
 
     def _stream(self, loops: Loops) -> None:
-        count, before, self._savepoints = loops.savepoints.count, self._savepoints, loops.savepoints.count
+        count, before, self._savepoints = loops.engine.count, self._savepoints, loops.engine.count
         if before is None or before == count:
             return
         if not self._feed.streams and counting_wrapper(self) == "cycle":

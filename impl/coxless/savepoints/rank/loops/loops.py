@@ -12,13 +12,13 @@ from typing import Any
 
 from coxless._internal.introspection.frames import line_of, site_of, statement_of
 from coxless.errors import StateMismatchError
+from coxless.savepoints.rank.engine import SlotEngine
 from coxless.savepoints.rank.extensions.variables import Variables
-from coxless.savepoints.rank.loops.engine import Engine, Tree, moment_of, opening_of
+from coxless.savepoints.rank.loops.engine import Tree, moment_of, opening_of
 from coxless.savepoints.rank.loops.feeds import Feed, Opened
+from coxless.savepoints.rank.loops.position import RANGE as RANGE
 from coxless.savepoints.rank.loops.position import Address, Body, Replay, replay_of, with_parts, without_parts
 
-RANGE = "range"
-"""The kind of the loops that `State` makes. That of a pass is its loader's name."""
 _OPENINGS = 4
 """So many iterations of a range copy their small state in case a loop within needs it. Later ones do once one has."""
 
@@ -55,8 +55,8 @@ class Loop:
 class Loops:
     """The stack of one training."""
 
-    def __init__(self, savepoints: Engine, left_alone: Iterable[object], warn: Callable[..., None]) -> None:
-        self.savepoints, self.warn = savepoints, warn
+    def __init__(self, engine: SlotEngine, left_alone: Iterable[object], warn: Callable[..., None]) -> None:
+        self.engine, self.warn = engine, warn
         self.left_alone = list(left_alone)
         """What the loops' variables need not carry."""
         self._function = Loop({}, (0, 0), "", False, 0, 0)
@@ -66,7 +66,7 @@ class Loops:
         """Whether the script has resumed in a loop that had made updates."""
         self.has_begun = False
         """Whether any loop has."""
-        self.is_marked = bool(savepoints.resumed and not savepoints.resumed["loops"])
+        self.is_marked = bool(engine.resumed and not engine.resumed["loops"])
         """Whether the script marks the boundaries of a library's loop, in place of loops of its own."""
         self.before_savepoint: Callable[[], None] = lambda: None
         self.at_resume_point: Callable[[], None] = lambda: None
@@ -74,7 +74,7 @@ class Loops:
     @property
     def replays(self) -> bool:
         """Whether the script is still on its way to the resume point."""
-        return self.savepoints.resumed is not None
+        return self.engine.resumed is not None
 
     @property
     def can_resume_at_end(self) -> bool:
@@ -82,11 +82,11 @@ class Loops:
 
         After a resume there, the code behind the loop would miss the variables of its last iteration, such as `loss`.
         """
-        return self.savepoints.restores_variables or len(self.stack) == 1
+        return self.engine.layer.restores_variables or len(self.stack) == 1
 
     @property
     def _steps(self) -> int:
-        return self.savepoints.gradients.steps
+        return self.engine.gradients.steps
 
     def has_trained(self, loop: Loop) -> bool:
         """Whether an optimizer has stepped in it, in this start or before."""
@@ -114,7 +114,7 @@ class Loops:
         address = outer.body.begin(f"{kind} at {site_of(frame)}", kind)
         where = line_of(frame)
         loop = Loop(address, statement_of(frame), where, kind != RANGE, self._steps, self._steps)
-        resumed, depth = self.savepoints.resumed, len(self.stack)
+        resumed, depth = self.engine.resumed, len(self.stack)
         if resumed is not None:
             body = resumed["rare"][f"body {depth}"]
             loop.replay, variables = replay_of(address, body, resumed["loops"][depth]["address"])
@@ -122,10 +122,10 @@ class Loops:
                 raise self.lost(f"the loop at {where} was not there before")
             innermost = loop.replay is Replay.RESUME and depth + 1 == len(resumed["loops"])
             if loop.replay in (Replay.RESUME, Replay.SKIP) and not innermost:
-                self.savepoints.load_weights()
+                self.engine.load_weights()
             if loop.replay is Replay.RESUME:
                 restore = partial(self._load_entered, outer, resumed["rare"], depth)
-                self.savepoints.heads.end_head(depth, restore, has_skipped=bool(outer.body.completed))
+                self.engine.heads.end_head(depth, restore, has_skipped=bool(outer.body.completed))
             if loop.replay is Replay.SKIP:
                 variables = with_parts(variables, resumed["rare"])
         site = next(iter(address))
@@ -143,7 +143,7 @@ class Loops:
             entered = outer.carried.state_dict()
             outer.entered = entered["rare"] | {f"entered {depth}": without_parts(entered)}
         warn = (lambda *words: loop.held_back.append(words)) if loop.is_pass else self.warn
-        loop.carried = self.savepoints.carried(frame, (depth, f"{kind} {address[kind]}"), self.left_alone, warn)
+        loop.carried = self.engine.carried(frame, (depth, f"{kind} {address[kind]}"), self.left_alone, warn)
         if loop.replay is Replay.SKIP:
             self._skip(loop, outer, variables, body["generators"], quietly=goes_on)
             return loop
@@ -153,14 +153,14 @@ class Loops:
     def _load_entered(self, outer: Loop, rare: Tree, depth: int) -> None:
         if outer.carried is not None:
             entered = with_parts(rare[f"entered {depth}"], rare)
-            outer.carried.load_state_dict(entered, only_carried=self.savepoints.resized)
+            outer.carried.load_state_dict(entered, only_carried=self.engine.resized)
 
     def _skip(self, loop: Loop, outer: Loop, variables: Tree, generators: Tree, *, quietly: bool) -> None:
         assert loop.carried is not None
         loop.carried.load_state_dict(variables)
         loop.carried.close()
-        self.savepoints.loop_skipped()
-        self.savepoints.load_generators(generators)
+        self.engine.objects.aliases.end_loop()  # for the named lists, dicts and tensors that were just restored
+        self.engine.objects.load_generators(generators)
         outer.body.complete(loop.address, variables, generators)
         if not quietly:
             self.warn(
@@ -172,12 +172,12 @@ class Loops:
 
     def place_to_resume(self) -> int:
         """The number of the iteration at which the innermost loop resumes."""
-        assert self.savepoints.resumed is not None
-        return int(self.savepoints.resumed["loops"][len(self.stack) - 1]["place"])
+        assert self.engine.resumed is not None
+        return int(self.engine.resumed["loops"][len(self.stack) - 1]["place"])
 
     def resume(self, loop: Loop, opened: tuple[Feed, Opened] | None) -> None:
         """The first `next` of a loop that was active at the savepoint."""
-        resumed, depth = self.savepoints.resumed, len(self.stack)
+        resumed, depth = self.engine.resumed, len(self.stack)
         assert resumed is not None and loop.carried is not None
         loop.iterations = 1
         if resumed["loops"][depth - 1]["trained"]:
@@ -186,25 +186,25 @@ class Loops:
             opening = resumed["rare"][f"body {depth}"]["opening"]
             opening |= {"variables": with_parts(opening["variables"], resumed["rare"])}
             loop.carried.load_state_dict(opening["variables"])
-            self.savepoints.load_moment(moment_of(opening))
+            self.engine.load_moment(moment_of(opening))
             loop.body, loop.steps_before, loop.nests = Body(opening), -1, True
             return
         variables = with_parts(resumed["variables"], resumed["rare"])
-        self.savepoints.resume(opened, partial(loop.carried.load_state_dict, variables))
+        self.engine.resume(opened, partial(loop.carried.load_state_dict, variables))
         loop.steps_before = self.steps_at_savepoint = self._steps
         self.resumed_training = self.has_trained(loop)
         self.at_resume_point()
         if not loop.is_pass:
-            opening = opening_of(self.savepoints.moment()) | {"variables": loop.carried.state_dict()}
+            opening = opening_of(self.engine.moment()) | {"variables": loop.carried.state_dict()}
             loop.body = Body(opening)
 
     def advance(self, loop: Loop, place: int, *, last: bool = False) -> None:
         """The `next` of a range, before the iteration with this number, or `last`: at its end. A boundary if it can."""
         if self.stack[-1] is not loop:
             self._leave_inner(loop)
-        if self.savepoints.resumed is not None:
+        if self.replays:
             raise self.lost(f"an iteration of the loop at {loop.where} has ended without the loop within it")
-        gradients = self.savepoints.gradients
+        gradients = self.engine.gradients
         if loop.iterations and gradients.steps == loop.steps_before:
             gradients.iteration_ended(loop.steps_before)
         loop.can_replay = loop.carried is not None and (loop.nests or loop.iterations < _OPENINGS)
@@ -216,10 +216,10 @@ class Loops:
             loop.body = Body()
             return
         assert loop.carried is not None
-        moment, variables = self.savepoints.moment(), loop.carried.state_dict()
+        moment, variables = self.engine.moment(), loop.carried.state_dict()
         loop.body = Body(opening_of(moment) | {"variables": variables})
         if due:
-            self.savepoints.take(moment, self._position(variables), None)
+            self.engine.take(moment, self._position(variables), None)
 
     def _reached(self, *, last: bool = False) -> bool:
         """The innermost loop is at a boundary. Returns whether a savepoint is due."""
@@ -231,15 +231,15 @@ class Loops:
         if not can_replay:
             return False
         self.before_savepoint()
-        self.steps_at_savepoint = self.savepoints.gradients.steps
-        return self.savepoints.reached([*iterations, self.stack[-1].iterations], last=last)
+        self.steps_at_savepoint = self.engine.gradients.steps
+        return self.engine.reached([*iterations, self.stack[-1].iterations], last=last)
 
     def advance_pass(self, loop: Loop, opened: tuple[Feed, Opened], can_resume: Callable[[Loops], bool]) -> None:
         """The `next` of a pass. It takes a savepoint only after an update: one rank may make an evaluation alone."""
-        gradients = self.savepoints.gradients
+        gradients = self.engine.gradients
         has_stepped = gradients.steps > loop.steps_before
         if has_stepped or self.has_trained(loop):
-            if self.savepoints.resumed is not None:
+            if self.replays:
                 raise self.lost(f"the loop at {loop.where} did not train before")
             if not has_stepped:
                 gradients.iteration_ended(loop.steps_before)
@@ -250,7 +250,7 @@ class Loops:
             while loop.held_back:
                 self.warn(*loop.held_back.pop(0))
             if variables is not None:
-                self.savepoints.take(self.savepoints.moment(), self._position(variables), opened)
+                self.engine.take(self.engine.moment(), self._position(variables), opened)
 
     def _position(self, variables: Tree) -> Tree:
         rare = dict(variables["rare"])
@@ -274,12 +274,12 @@ class Loops:
         outer = self.stack[-1] if self.stack else self._function
         if not self.replays and (self.has_trained(loop) or not loop.is_pass):
             if not exhausted:
-                self.savepoints.gradients.iteration_ended(loop.steps_before)
+                self.engine.gradients.iteration_ended(loop.steps_before)
             if loop.carried is not None:
-                outer.body.complete(loop.address, loop.carried.state_dict(), self.savepoints.generators())
-            for feed in self.savepoints.feeds.values():
+                outer.body.complete(loop.address, loop.carried.state_dict(), self.engine.objects.generators())
+            for feed in self.engine.feeds.values():
                 feed.has_trained |= feed.kind in loop.address
-            self.savepoints.loop_ended(outermost=not self.stack)
+            self.engine.loop_ended(outermost=not self.stack)
         if loop.carried is not None:
             loop.carried.close()
 
@@ -294,8 +294,8 @@ class Loops:
 
     def lost(self, reason: str) -> StateMismatchError:
         """The error for a replay that does not lead to the resume point."""
-        assert self.savepoints.resumed is not None
-        where = [each["where"] for each in self.savepoints.resumed["loops"]] or ["coxless.savepoint()"]
+        assert self.engine.resumed is not None
+        where = [each["where"] for each in self.engine.resumed["loops"]] or ["coxless.savepoint()"]
         return StateMismatchError(
             f"the script cannot resume in the loop that was at {where[-1]}: "
             f"{reason}. Each start must come to the same tracked loops in the same order. If the script has changed, "

@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any
 
+RANGE = "range"
+"""The kind of the loops that `State` makes. That of a pass is its loader's name."""
 Address = dict[str, int]
 """The number of a loop within its body: among those of its site, and among those of its kind, in this order."""
 

@@ -8,8 +8,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from coxless._internal.state.values import Values
-from coxless.savepoints.rank.loops.enumerated import Enumerated
-from coxless.savepoints.rank.loops.iterators import Counted, Endless, Link
+from coxless.savepoints.rank.loops.iterators import Counted, Endless, Enumerated, Link
 from coxless.savepoints.rank.state.things import Things, is_thing
 
 
@@ -46,11 +45,6 @@ class State:
         """Use `track`. Without a link the loops are plain ones."""
         for name, value in (("_link", link), ("_things", things), ("_values", values)):
             object.__setattr__(self, name, value)
-        self._yield_to_values()
-
-    def _yield_to_values(self) -> None:
-        if "enumerate" in self._things or "enumerate" in vars(self._values):
-            object.__setattr__(self, "__class__", _WithEnumerateValue)
 
     def range(self, *arguments: int) -> Counted[int]:
         """A resumable `range` for a `for` statement: after a fault it continues with the interrupted iteration.
@@ -98,17 +92,9 @@ class State:
         if name in self._things:
             raise AttributeError(f"{name!r} is a tracked object, and cannot be replaced: change it in place")
         setattr(self._values, name, value)
-        self._yield_to_values()
 
     def __repr__(self) -> str:
         return f"State({', '.join(f'{name}={value!r}' for name, value in vars(self._values).items())})"
-
-
-class _WithEnumerateValue(State):
-    """The state of a script that tracks something as `enumerate`, which releases before 0.6.0 allow."""
-
-    __slots__ = ()
-    enumerate: Any = property(lambda self: (self._things | vars(self._values))["enumerate"])
 
 
 def sorted_out(things: Iterable[Any], named: dict[str, Any], tracked: Things) -> tuple[dict[str, Any], Values]:
@@ -126,5 +112,5 @@ def sorted_out(things: Iterable[Any], named: dict[str, Any], tracked: Things) ->
 
 
 def _check_name(name: str) -> None:
-    if (hasattr(State, name) and name != "enumerate") or hasattr(Values, name):
+    if hasattr(State, name) or hasattr(Values, name):
         raise ValueError(f"{name!r} cannot be the name of a tracked value: choose another one")

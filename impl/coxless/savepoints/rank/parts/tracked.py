@@ -149,7 +149,7 @@ class GradientsPart(Part):
         """Add the gradients that exist."""
         parameters = self._tensors.with_gradients().items()
         draft.shared["gradients"] = taken_apart({name: each.grad for name, each in parameters if each.grad is not None})
-        draft.own["ddp"] = self._wrappers.state_dict()
+        draft.own["ddp"] = self._wrappers.buckets.state_dict()
         draft.own["local updates"] = sorted(self._wrappers.replicas.local)
 
     def attach(self, resume: Resume | None) -> None:
@@ -162,7 +162,7 @@ class GradientsPart(Part):
         for name, parameter in self._tensors.with_gradients().items():
             saved = resume.saved.copied(resume.shared["gradients"].get(name))
             parameter.grad = put_together({name: saved}, parameter)[name]
-        self._wrappers.restored()
+        self._wrappers.buckets.restored()
 
 
 class GeneratorsPart(Part):

@@ -37,14 +37,12 @@ from coxless.protocol.text import printable
 from coxless.runtime import config
 from coxless.savepoints._internal.clocks import clock_of
 from coxless.savepoints._internal.plain import OPAQUE, plain
-from coxless.savepoints.rank.client.client import Client
+from coxless.savepoints.rank.extensions.layer import Layer
 from coxless.savepoints.rank.loops.engine import Moment, Tree
 from coxless.savepoints.rank.parts.part import Draft, LoopStart, Part, Resume
 from coxless.savepoints.rank.resizing.old_ranks import moments
 from coxless.savepoints.rank.resumes import lambdas
 from coxless.savepoints.rank.resumes.groups import members, regrouped
-from coxless.savepoints.rank.state.settings import Settings
-from coxless.savepoints.rank.state.tensors import Tensors
 from coxless.savepoints.rank.state.things import Things, is_a
 
 _LEAVES = 256
@@ -77,19 +75,11 @@ _OTHER_NUMBERS = (
 class Edits(Part):
     """What one start has built. Only a new launch has edits: within one, a fault must change nothing."""
 
-    def __init__(
-        self,
-        client: Client,
-        things: Things,
-        tensors: Tensors,
-        settings: Settings,
-        built: Moment,
-        warn: Callable[..., None],
-        bound_numbers: Callable[[object], dict[str, Any]],
-    ) -> None:
-        """built: the small state before anything is restored. bound_numbers: that of the `Layer`."""
-        self._bound_numbers = bound_numbers
-        self._client, self._things, self._tensors, self._settings, self._warn = client, things, tensors, settings, warn
+    def __init__(self, layer: Layer, built: Moment) -> None:
+        """built: the small state before anything is restored."""
+        training, self._bound_numbers = layer.training, layer.bound_numbers
+        self._client, self._things = client, things = training.client, training.things
+        self._tensors, self._settings, self._warn = training.tensors, training.settings, training.warn
         small = {name: each for name, each in built.objects["own"]["others"].items() if each is not None}
         self._wrapped = [name for name in small if isinstance(unwrapped(things.others.get(name)), LRScheduler)]
         """Schedulers in a wrapper, such as Accelerate's. A savepoint has them among the other objects."""

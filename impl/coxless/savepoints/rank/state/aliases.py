@@ -26,7 +26,7 @@ from coxless._internal.trees.in_place import overwrite
 from coxless._internal.trees.mapping import ATOMS, mapped
 from coxless._internal.trees.pieces import same_trees
 from coxless.savepoints.rank.extensions.variables import Variables
-from coxless.savepoints.rank.state.views import restore_views, shared_storages
+from coxless.savepoints.rank.state.views import by_path, restore_views, shared_storages
 
 _TRACK, _SET_UP, _VARIABLE = "track", "set-up", "variable"
 _MUTABLE = (list, dict, Tensor)
@@ -146,7 +146,7 @@ class Aliases:
             return dict(copies)
         if not in_set_up:
             self._replace_stand_ins()
-        done, weights = set[int](), cache(lambda: _storages(self._weights()))
+        done, weights = set[int](), cache(lambda: set(map(storage_of, by_path(self._weights()).values())) - {0})
         unedited = {name for name, each in self._checksums.items() if state["checksums"].get(name) == each}
 
         def items_of(copy: Any, path: str) -> dict[Any, Any]:
@@ -285,12 +285,6 @@ def _share_memory(tensor: object, original: object) -> bool:
         return False
     own.data = other.data
     return True
-
-
-def _storages(tree: object) -> set[int]:
-    found: set[int] = set()
-    mapped(tree, lambda tensor: found.add(storage_of(tensor)))
-    return found - {0}
 
 
 def _checksum(value: object) -> int:

@@ -27,7 +27,7 @@ class Wrappers:
 
     def __init__(self, things: Things, warn: Callable[..., None]) -> None:
         """Add the state of their communication hooks to the things."""
-        self._warn, self._buckets = warn, Buckets(None)
+        self._warn, self.buckets = warn, Buckets(None)
         self._watched: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
         order = {id(module): number for number, (_, module) in enumerate(things.named_modules())}
         found = {id(each): each for each in (*things.given, *(module for _, module in things.named_modules()))}
@@ -47,10 +47,10 @@ class Wrappers:
                 things.others[f"communication hook {number}"] = Fields(state)
 
     def follow(self, resumed: dict[str, Any] | None) -> None:
-        """Begin where `state_dict` was. After a resume it is a collective."""
-        self._buckets = Buckets(resumed)
+        """Begin where the `state_dict` of `buckets` was. After a resume it is a collective."""
+        self.buckets = Buckets(resumed)
         try:
-            self._buckets.follow(self._found)
+            self.buckets.follow(self._found)
         except (RuntimeError, AttributeError) as error:
             if is_of_a_collective(error):
                 raise
@@ -76,14 +76,6 @@ class Wrappers:
                         self._watched.discard(ddp)
                         break
 
-    def restored(self) -> None:
-        """The modules and the gradients are those of the savepoint now."""
-        self._buckets.restored()
-
-    def state_dict(self) -> dict[str, Any]:
-        """It makes no collective."""
-        return self._buckets.state_dict()
-
-    def stop(self) -> None:
+    def close(self) -> None:
         """The training is over."""
-        self._buckets.stop()
+        self.buckets.stop()

@@ -17,6 +17,7 @@ from coxless.savepoints._internal.pytorch.state_dicts import read_state, write_s
 from coxless.savepoints.rank.state.adapters import AdapterState
 from coxless.savepoints.rank.state.aliases import Aliases
 from coxless.savepoints.rank.state.things import Things, is_a
+from coxless.savepoints.rank.state.views import by_path
 
 LARGE = 1 << 20
 """Bytes of tensors. A larger object, such as an average of the weights, is copied only into savepoints."""
@@ -53,7 +54,11 @@ class Objects:
             if missing := [name for name in ("_defaults", "_update_count", "_computed") if not hasattr(metric, name)]:
                 raise RuntimeError(f"this torchmetrics has no Metric.{missing[0]}: coxless is tested with version 1.9")
         for name, thing in self._others.items():
-            _refuse_unfit(name, read_state(thing))
+            state = read_state(thing)
+            try:
+                pack(mapped(state, lambda tensor: tensor))
+            except TypeError as error:
+                raise TypeError(f"coxless.track cannot keep the state of {name!r}: {error}") from None
 
     def state_dicts(self) -> tuple[dict[str, Any], dict[str, Any]]:
         """A copy of the private state, and the large objects' state, which is not copied."""
@@ -127,16 +132,6 @@ class Objects:
             generators.set_state(self._generators[name], private["generators"][name])
 
 
-def _refuse_unfit(name: str, state: Any) -> None:
-    """Raises TypeError for the state of an object that could not be saved."""
-    try:
-        pack(mapped(state, lambda tensor: tensor))
-    except TypeError as error:
-        raise TypeError(f"coxless.track cannot keep the state of {name!r}: {error}") from None
-
-
 def size_of(tree: Any) -> int:
     """The bytes of its tensors."""
-    sizes: list[int] = []
-    mapped(tree, lambda tensor: sizes.append(tensor.nbytes))
-    return sum(sizes)
+    return sum(each.nbytes for each in by_path(tree).values())

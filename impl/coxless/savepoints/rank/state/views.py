@@ -36,7 +36,7 @@ def shared_storages(named: Mapping[str, Tensor], weights: object) -> list[dict[s
     for path, each in named.items():
         if _is_plain(each):
             users.setdefault(_storage_key(each), {})[path] = each
-    for path, each in _by_path(weights).items():
+    for path, each in by_path(weights).items():
         if storage_of(each) and (key := _storage_key(each)) in users:
             users[key][path] = each
     return [{path: [*_layout(each)] for path, each in one.items()} for one in users.values() if len(one) > 1]
@@ -60,7 +60,7 @@ def restore_views(
         weights: A tree of the tracked tensors.
         warn: Called like `Logger.warning`.
     """
-    tracked = _by_path(weights)
+    tracked = by_path(weights)
     bases = {**built, **tracked}
     for users in storages:
         layouts = {path: _Layout(*each) for path, each in users.items()}
@@ -87,7 +87,7 @@ def _move(tensor: Tensor, storage: UntypedStorage, layout: _Layout, *, with_valu
         tensor.data = view
 
 
-def _by_path(tree: object) -> dict[str, Tensor]:
+def by_path(tree: object) -> dict[str, Tensor]:
     """The tensors of a tree by path. These paths begin with a bracket, unlike those of named values."""
     found: dict[str, Tensor] = {}
     mapped_with_paths(tree, found.__setitem__)

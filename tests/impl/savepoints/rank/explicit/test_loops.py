@@ -8,7 +8,6 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, default_collate
 from tqdm import tqdm
 
-import coxless
 from coxless.errors import StateMismatchError
 from tests.impl.savepoints.rank.tracked.kit import (
     calm,
@@ -293,9 +292,3 @@ def test_a_reset_that_finds_no_value_is_named(monkeypatch, tmp_path, warned):
     monkeypatch.setenv("COXLESS_RESET", "step;state.step")
     disturbed(single_pass_after_a_look, fault=calm, checkpoint=tmp_path)
     assert [each.split()[1] for each in warned() if "changes nothing" in each] == ["step"]
-
-
-def test_a_value_may_still_be_named_enumerate():
-    state = coxless.track(enumerate=1)
-    state.enumerate += 1
-    assert state.enumerate == 2

@@ -51,6 +51,7 @@ class Unsendable:
         ([], {"meter": Unsendable()}, TypeError, "the state of 'meter': a set cannot be sent"),
         ([], {"seen": {1}}, TypeError, "the value 'seen' cannot be kept"),
         ([], {"count": 0}, ValueError, "'count' cannot be the name"),
+        ([], {"enumerate": 0}, ValueError, "'enumerate' cannot be the name"),
     ],
 )
 def test_what_cannot_be_restored_is_refused_at_once(things, named, error, words):
