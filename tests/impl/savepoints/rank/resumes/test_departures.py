@@ -5,6 +5,7 @@ import shutil
 import signal
 import time
 from collections import deque
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,7 +15,7 @@ from torch.utils.data import DataLoader
 
 from coxless.errors import CoxlessError
 from coxless.savepoints.rank.resumes.copies import Location, is_of_original
-from tests.impl.savepoints.rank.tracked.kit import calm, disturbed
+from tests.impl.savepoints.rank.tracked.kit import Keeper, calm, disturbed
 
 pytestmark = pytest.mark.usefixtures("warned")
 
@@ -93,15 +94,8 @@ def test_a_resume_without_what_a_signal_handler_has_assigned_is_amended(launch, 
     assert ([launch(script, steps=steps) for steps in (1, 3)], verdicts) == ([True, False], ["amended"])
 
 
-class Keeper:
-    def __init__(self, **fields):
-        vars(self).update(fields)
-
-    def state_dict(self):
-        return dict(vars(self))
-
-    def load_state_dict(self, state):
-        vars(self).update(state)
+def launch_in(root, script, name, steps):
+    disturbed(script, root / name, steps, fault=calm, checkpoint=root / name / "state", max_attempts=1)
 
 
 def rotating(track, fault, output, epochs):
@@ -124,9 +118,7 @@ def rotating(track, fault, output, epochs):
 def test_a_copied_run_is_refused_until_it_drops_the_originals_paths(
     tmp_path, monkeypatch, verdicts, warned, mode, variables
 ):
-    def launch(name, epochs):
-        disturbed(rotating, tmp_path / name, epochs, fault=calm, checkpoint=tmp_path / name / "state", max_attempts=1)
-
+    launch = partial(launch_in, tmp_path, rotating)
     monkeypatch.setenv("COXLESS_STATE", mode)
     launch("first", 2)
     shutil.copytree(tmp_path / "first", tmp_path / "copy")
@@ -201,12 +193,10 @@ def train_with_transformers(track, fault, output, steps):
 @pytest.mark.parametrize("mode", ["inferred", "explicit"])
 @pytest.mark.parametrize("script", [fit_with_lightning, train_with_transformers])
 def test_the_copy_of_a_trainers_run_is_refused_and_the_original_goes_on(tmp_path, monkeypatch, verdicts, script, mode):
-    def launch(name, steps):
-        disturbed(script, tmp_path / name, steps, fault=calm, checkpoint=tmp_path / name / "state", max_attempts=1)
-
     def files():
         return {each: each.stat().st_mtime_ns for each in (tmp_path / "first").rglob("*")}
 
+    launch = partial(launch_in, tmp_path, script)
     monkeypatch.setenv("COXLESS_STATE", mode)
     launch("first", 2)
     shutil.copytree(tmp_path / "first", tmp_path / "copy")

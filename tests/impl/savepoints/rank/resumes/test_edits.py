@@ -12,7 +12,7 @@ from coxless._internal.state.changes import Change, applied, compare, table
 from coxless.errors import StateMismatchError
 from coxless.savepoints.rank.resumes.edits import Edits
 from tests.impl.savepoints.rank.resumes.tables import rows
-from tests.impl.savepoints.rank.tracked.kit import calm, disturbed, network, outcome, seed, untracked, update
+from tests.impl.savepoints.rank.tracked.kit import Keeper, calm, disturbed, network, outcome, seed, untracked, update
 
 pytestmark = pytest.mark.usefixtures("warned")
 
@@ -153,15 +153,9 @@ def test_a_memory_format_of_the_loop_is_restored_and_one_of_the_set_up_is_an_edi
     assert launch(script, steps=2, built=torch.channels_last) == expected
 
 
-class Stopper:
+class Stopper(Keeper):
     def __init__(self, number):
         self.patience, self.waited, self.labels = number, number, {"cat": number}
-
-    def state_dict(self):
-        return dict(vars(self))
-
-    def load_state_dict(self, state):
-        vars(self).update(state)
 
 
 def test_each_kind_of_setting_takes_the_edit_and_each_kind_of_state_stays(launch, warned):

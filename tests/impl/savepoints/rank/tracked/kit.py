@@ -79,6 +79,19 @@ def update(model, optimizer, batch):
     return loss.item()
 
 
+class Keeper:
+    """Its attributes are its `state_dict`."""
+
+    def __init__(self, **fields):
+        vars(self).update(fields)
+
+    def state_dict(self):
+        return dict(vars(self))
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
 def outcome(*modules, **more):
     """Plain numbers, which compare exactly. The last ones show the state of the generators."""
     weights = [{name: each.tolist() for name, each in module.state_dict().items()} for module in modules]

@@ -12,7 +12,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, DistributedSampler
 from tqdm import tqdm
 
-from tests.impl.savepoints.rank.tracked.kit import loss_of, network, outcome, parts, samples, seed, update
+from tests.impl.savepoints.rank.tracked.kit import Keeper, loss_of, network, outcome, parts, samples, seed, update
 
 
 def epochs_with_a_head_and_a_tail(track, fault):
@@ -269,7 +269,7 @@ def batches_from_a_permutation(track, fault):
     return outcome(model)
 
 
-class Average:
+class Average(Keeper):
     """As the helpers of timm and diffusers: no module, and it writes through `.data`."""
 
     def __init__(self, model):
@@ -280,12 +280,6 @@ class Average:
         self.count += 1
         for shadow, parameter in zip(self.shadow, model.parameters(), strict=False):
             shadow.data.lerp_(parameter.data, 1 / self.count)
-
-    def state_dict(self):
-        return dict(vars(self))
-
-    def load_state_dict(self, state):
-        vars(self).update(state)
 
 
 def averages_and_clamping(track, fault):

@@ -26,18 +26,25 @@ PLACES = "a", "b", "c", "state.one", "state.many[0]", "state.many[-1]", "state.k
 KINDS = (list, "{}.append(epoch)"), (lambda: torch.zeros(1), "{}.mul_(2).add_(1)")
 
 
+def checked(seed, new, kinds, places, returned=slice(None)):
+    """Draws a script from these statements, and compares what it returns with and without faults. Returns that."""
+    draw = random.Random(seed)
+    lines = ["; ".join(each.format(*draw.sample(places, 2)) for each in draw.choices(kinds, k=3)) for _ in range(4)]
+    faults = tuple(divmod(each, 3) for each in draw.sample(range(9), 3))
+    exec(source := SCRIPT.format(*lines), names := {"__name__": "script", "new": new, "faults": faults})
+    wanted = names["script"](untracked, calm)[returned]
+    assert repr(disturbed(names["script"], max_attempts=2)[returned]) == repr(wanted), f"{seed}: {faults}{source}"
+    return wanted
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("seeds", [range(20, 24), range(200)], ids=["few", "many"])
 def test_a_script_with_three_faults_returns_what_it_returns_undisturbed(seeds):
     shared = 0
     for seed in seeds:
-        draw, (new, write) = random.Random(seed), KINDS[seed % 2]
+        new, write = KINDS[seed % 2]
         kinds = write, write, write, "{} = {}", "{} = {}", "{} = new()", "state.many.append({})", "state.many.reverse()"
-        lines = ["; ".join(each.format(*draw.sample(PLACES, 2)) for each in draw.choices(kinds, k=3)) for _ in range(4)]
-        faults = tuple(divmod(each, 3) for each in draw.sample(range(9), 3))
-        exec(source := SCRIPT.format(*lines), names := {"__name__": "script", "new": new, "faults": faults})
-        *variables, one, many, keyed = wanted = names["script"](untracked, calm)
-        assert repr(disturbed(names["script"], max_attempts=2)) == repr(wanted), f"{seed}: {faults}{source}"
+        *variables, one, many, keyed = checked(seed, new, kinds, PLACES)
         shared += not set(map(id, variables)).isdisjoint(map(id, (one, *many, keyed["key"])))
     assert shared > len(seeds) / 2
 
@@ -49,14 +56,9 @@ def test_a_script_with_three_faults_returns_what_it_returns_undisturbed(seeds):
 def test_named_views_of_each_other_end_as_they_do_undisturbed(mode, seeds, monkeypatch):
     monkeypatch.setenv("COXLESS_STATE", mode)
     shared, (new, write) = 0, KINDS[1]
+    kinds = write, write, "{} = {}[:]", "{} = new()", "state.many.append({}[:])"
     for seed in seeds:
-        draw, kinds = random.Random(seed), (write, write, "{} = {}[:]", "{} = new()", "state.many.append({}[:])")
-        named = PLACES[3:]
-        lines = ["; ".join(each.format(*draw.sample(named, 2)) for each in draw.choices(kinds, k=3)) for _ in range(4)]
-        faults = tuple(divmod(each, 3) for each in draw.sample(range(9), 3))
-        exec(source := SCRIPT.format(*lines), names := {"__name__": "script", "new": new, "faults": faults})
-        one, many, keyed = wanted = names["script"](untracked, calm)[3:]
-        assert repr(disturbed(names["script"], max_attempts=2)[3:]) == repr(wanted), f"{seed}: {faults}{source}"
+        one, many, keyed = checked(seed, new, kinds, PLACES[3:], slice(3, None))
         tensors = {id(each): each for each in (one, *many, keyed["key"])}.values()
         shared += len({each.data_ptr() for each in tensors}) < len(tensors)
     assert shared > len(seeds) / 2

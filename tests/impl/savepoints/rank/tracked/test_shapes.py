@@ -10,20 +10,16 @@ WARNED = {shapes.phases_that_unfreeze: "was completed before the fault", shapes.
 QUICK = (shapes.accumulation_across_epochs, shapes.iterator_drained_by_next, shapes.averages_and_clamping)
 
 
-def check(script, every, warned, caplog):
-    assert disturbed(script, savepoint_every=every) == script(untracked, calm)
-    assert "a fault at" in caplog.text
-    assert bool(warned()) == (script in WARNED), warned()
-    assert all(WARNED[script] in each for each in warned()), warned()
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "script", [pytest.param(each, marks=() if each in QUICK else pytest.mark.long) for each in shapes.SHAPES]
 )
 @pytest.mark.parametrize("every", [1, 3])
 def test_a_fault_at_each_place_changes_no_bit(script, every, warned, caplog):
-    check(script, every, warned, caplog)
+    assert disturbed(script, savepoint_every=every) == script(untracked, calm)
+    assert "a fault at" in caplog.text
+    assert bool(warned()) == (script in WARNED), warned()
+    assert all(WARNED[script] in each for each in warned()), warned()
 
 
 @pytest.mark.slow
