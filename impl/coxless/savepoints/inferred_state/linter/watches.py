@@ -15,7 +15,7 @@ from coxless.savepoints.inferred_state.variables.carrier import carrier_of
 from coxless.savepoints.inferred_state.variables.in_place import InPlace
 from coxless.savepoints.rank.extensions.layer import Training
 from coxless.savepoints.rank.extensions.variables import Variables
-from coxless.savepoints.rank.loops.loops import RANGE
+from coxless.savepoints.rank.loops.position import RANGE
 from coxless.savepoints.rank.parts.part import LoopStart
 
 

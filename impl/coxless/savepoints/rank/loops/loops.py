@@ -16,8 +16,7 @@ from coxless.savepoints.rank.engine import SlotEngine
 from coxless.savepoints.rank.extensions.variables import Variables
 from coxless.savepoints.rank.loops.engine import Tree, moment_of, opening_of
 from coxless.savepoints.rank.loops.feeds import Feed, Opened
-from coxless.savepoints.rank.loops.position import RANGE as RANGE
-from coxless.savepoints.rank.loops.position import Address, Body, Replay, replay_of, with_parts, without_parts
+from coxless.savepoints.rank.loops.position import RANGE, Address, Body, Replay, replay_of, with_parts, without_parts
 
 _OPENINGS = 4
 """So many iterations of a range copy their small state in case a loop within needs it. Later ones do once one has."""

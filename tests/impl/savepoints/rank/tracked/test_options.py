@@ -5,8 +5,7 @@ import torch
 
 from coxless.savepoints.rank.state.settings import Settings
 from tests.impl.savepoints.rank.tracked.kit import calm, disturbed, untracked
-from tests.impl.training.loops.returning import rows_at
-from tests.impl.training.ranks import build, loss_of
+from tests.impl.training.ranks import build, loss_of, rows_at
 from tests.impl.training.state.test_param_groups import SAVED, SCHEDULES, TOTAL, set_up
 
 pytestmark = pytest.mark.slow
