@@ -9,7 +9,7 @@ once they are mirrored and committed. A machine's mirror and fetch take 8 times 
 The automatic interval is longer than the best, because it counts a part of a mirror's processor time as a pause.
 
 Neither kind of checkpoint slows the training while it is written, which flatters the frequent ones. Not modelled are
-warm restarts, the decorator, and the launchers' heartbeats, which are five times as frequent as those simulated. At
+warm restarts, and the launchers' heartbeats, which are five times as frequent as those simulated. At
 100 000 ranks there are 12 500 launchers, four times what one store is enough for.
 
 The sources of the constants below:

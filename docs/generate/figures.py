@@ -30,7 +30,7 @@ def _read(name: str) -> str:
 
 
 def _tracked(title: str, name: str = "savepoints.md") -> list[float]:
-    """A column of a result, without the rows of the control and the decorator."""
+    """A column of a result, without the control's rows."""
     lines = _read(name).splitlines()
     kept = [line for line in lines if "unmodified twice" not in line]
     return column("\n".join(kept), title)
