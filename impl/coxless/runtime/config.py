@@ -164,7 +164,7 @@ class World:
 
 
 def world_from(
-    rank: int | None, world_size: int | None, min_ranks: int, environ: Mapping[str, str] = os.environ
+    rank: int | None, world_size: int | None, min_ranks: int, environ: Mapping[str, str] | None = None
 ) -> World:
     """Return the validated rank, world size and minimum number of ranks of this process.
 
@@ -173,6 +173,7 @@ def world_from(
     Raises:
         ValueError: A value is missing or not a number.
     """
+    environ = os.environ if environ is None else environ  # not a default: the simulation replaces it
     return World(
         _integer("rank", "RANK", environ) if rank is None else rank,
         _integer("world_size", "WORLD_SIZE", environ) if world_size is None else world_size,

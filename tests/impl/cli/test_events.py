@@ -169,6 +169,6 @@ def test_the_documentation_has_every_event_and_the_code_tells_no_other() -> None
                 function = ast.unparse(node.func)
                 # An observer of training is told by a method of the same name, with an iteration instead of a text.
                 of_training = function == "self._tell" and isinstance(node.args[1], ast.Constant)
-                if function in ("happened", "self._report") or of_training:
+                if function in ("happened", "self._report", "_log") or of_training:
                     told.add(node.args[0].value)
     assert told == set(EVENTS)

@@ -72,7 +72,7 @@ CAMPAIGNS = {
         "training": Part("impl/training/ impl/hosts/"),
         "network": Part("impl/network/"),
         "launcher": Part("impl/launcher/ impl/savepoints/launcher/ impl/cli/ impl/metrics/"),
-        "savepoints": Part("impl/savepoints/"),
+        "savepoints": Part("impl/savepoints/ impl/test_dying_threads.py"),
         "tracking": Part("impl/savepoints/rank/ impl/savepoints/inferred_state/ impl/_internal/"),
         "integrations": Part("impl/savepoints/trainers/"),
         "releases": Part("releases/"),

@@ -43,7 +43,7 @@ ALLOWED = {
     ("protocol/values.py", "__str__"): "this label is written out",
     ("metrics/sharing.py", "_read"): "whether a file is another one than at the last look",
     ("training/restart/checkpoints.py", "_remove_debris"): "the age of half-written files that a dead process has left",
-    ("training/restart/checkpoints.py", "write"): "whether a file is another one than at the last look",
+    ("training/restart/checkpoints.py", "_write_file"): "whether a file is another one than at the last look",
     ("training/restart/checkpoints.py", "_non_finite_at"): "the same",
     (
         "savepoints/trainers/transformers/checkpoints.py",
