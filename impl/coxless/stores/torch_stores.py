@@ -1,7 +1,7 @@
 """Operations on any `torch.distributed.Store`, whatever its kind, and also under a PrefixStore."""
 
 import socket
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import timedelta
 
 from torch.distributed import PrefixStore, Store
@@ -63,7 +63,7 @@ def interrupt_waits(store: Store) -> None:
     getattr(base_of(store), "interrupt_waits", lambda: None)()
     with suppress(OSError):  # it is cut already
         if (own_socket := socket_of(store)) is not None:
-            with own_socket:
+            with closing(own_socket):
                 own_socket.shutdown(socket.SHUT_RDWR)
 
 

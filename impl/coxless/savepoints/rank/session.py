@@ -61,7 +61,7 @@ class Session:
         """The addresses of those that have begun."""
         self._resumed: list[str] = []
         """The savepoint's trainings that the script has come to."""
-        self._has_engine = False
+        self._has_begun = self._has_engine = False
         source_snapshot().stage = partial(_stage_of, client)
         self._installed = ExitStack()
         self._files = extended(Files)(client)
@@ -81,7 +81,8 @@ class Session:
                 self.client.forget_training(self.trainings.pop())
                 self._resumed = self._resumed[: len(self.trainings)]
             self._end_training()
-        self._begin(extended(Site).here(len(self.trainings)))
+        if not self._has_begun:  # an owner may have let go of a training that it had only set up
+            self._begin(extended(Site).here(len(self.trainings)))
         self.owner = owner
 
     @cached_property
@@ -108,7 +109,7 @@ class Session:
                 self.warn("%s", text)
             client.begin_training(site.address, saved)
         self.trainings.append(site.address)
-        self._has_engine = False
+        self._has_begun, self._has_engine = True, False
         if not client.rank and sum(each.nbytes for each in client.earlier.tensors.values()) > _HEAVY:
             self.warn(
                 "Each savepoint also holds the last one of each earlier training, which is more than 1 GiB by now. "
@@ -129,6 +130,7 @@ class Session:
     def _end_training(self) -> None:
         self.before_return.clear()
         self.mark, self.is_running, self.save_last_weights = None, lambda: False, lambda: None
+        self._has_begun = False
         self.at_end.close()
 
     def check_end(self) -> None:
