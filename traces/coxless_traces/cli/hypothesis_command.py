@@ -25,6 +25,8 @@ from coxless_traces.cli import code_commands, training_scripts
 from coxless_traces.cli.random_runs import MODEL, RandomRuns, random_options, random_page
 
 _OF_A_MUTANT, _OF_A_CREW = 1000, 25
+_EVENTS_OF_A_MUTANT = 5000
+"""A hang can take over 1000 examples to find. The search ends at the first failure."""
 _OTHER_SEEDS = 1 << 32
 _BEFORE_EVENTS = 0.75
 """The share of a time limit after which `ProtocolMachine` begins."""
@@ -49,7 +51,7 @@ def _page(command: click.Command, given: Mapping[str, str]) -> Page:
 @click.option(
     "--max-examples",
     type=click.IntRange(1),
-    help="How many examples to try.  [default: up to 25 for each machine of a model; 1000 for a mutant]",
+    help="How many examples to try.  [default: up to 25 for each machine of a model; up to 5000 for a mutant]",
 )
 @click.option(
     "--code",
@@ -115,7 +117,7 @@ def _search(runs: RandomRuns, seconds: float | None, options: dict[str, Any]) ->
     model, folder, most = runs.subject.model, options["output"], options["max_examples"]
     usual = _OF_A_CREW if runs.draws_jobs else model.lockstep_examples if runs.in_lockstep else model.examples
     steps = most or (_OF_A_MUTANT if runs.subject.guard and not runs.only_hangs else usual)
-    events = (most or (_OF_A_MUTANT if runs.subject.guard else usual)) if runs.has_events else 0
+    events = (most or (_EVENTS_OF_A_MUTANT if runs.subject.guard else usual)) if runs.has_events else 0
     screened = model.screened_examples if runs.in_lockstep and not most else 0
     reach = nothing_yet(runs.system)
 
