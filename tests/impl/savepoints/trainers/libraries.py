@@ -7,7 +7,7 @@ import tokenizers
 import transformers
 from datasets import Dataset
 from sentence_transformers import SentenceTransformer, SentenceTransformerTrainer, SentenceTransformerTrainingArguments
-from sentence_transformers.sentence_transformer.losses import SoftmaxLoss
+from sentence_transformers.sentence_transformer.losses import CoSENTLoss
 from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer
 
 WORDS = ["[PAD]", "[EOS]", *"abcdefghijklmn"]
@@ -55,7 +55,7 @@ def dpo(callbacks):
 
 
 def sentence_transformers(callbacks):
-    """Its loss has parameters, and its own sampler makes the batches."""
+    """Its own sampler makes the batches. Under DDP it refuses a loss that has parameters."""
     transformers.set_seed(0)
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
     for part in transformers.BertModel(transformers.BertConfig(vocab_size=len(WORDS), **sizes)), tokenizer():
@@ -64,4 +64,4 @@ def sentence_transformers(callbacks):
     data = Dataset.from_dict({"a": sentences(0), "b": sentences(1), "label": [each % 3 for each in range(34)]})
     more = {"batch_sampler": "no_duplicates", "ddp_find_unused_parameters": True}
     args = SentenceTransformerTrainingArguments("out", **OPTIONS, **more)
-    return SentenceTransformerTrainer(model, args, data, loss=SoftmaxLoss(model, 8, 3), callbacks=callbacks)
+    return SentenceTransformerTrainer(model, args, data, loss=CoSENTLoss(model), callbacks=callbacks)
