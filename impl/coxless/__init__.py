@@ -96,9 +96,9 @@ _HOME = {
 
 def __getattr__(name: str) -> object:
     if name == "elastic":
-        raise AttributeError(
-            "@coxless.elastic is gone: remove that line and start with 'coxless run', or use "
-            "coxless.training.DataParallel if the survivors of a fault have to go on"
+        raise ImportError(  # `from coxless import elastic` would drop the text of an AttributeError
+            "@coxless.elastic is gone: remove that line and start with 'coxless run --savepoints'. Its options are "
+            "flags, such as --checkpoint: see docs/upgrade.md. For survivors that go on, use DataParallel"
         )
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

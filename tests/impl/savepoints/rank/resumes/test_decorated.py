@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-import coxless
 from tests.releases import unpack
 
 DATA = Path(__file__).parent / "decorated"
@@ -81,5 +80,5 @@ def test_a_checkpoint_that_does_not_tell_its_training_is_refused(resumed):
 
 
 def test_the_decorator_names_the_way_out():
-    with pytest.raises(AttributeError, match=r"remove that line and start with 'coxless run'.*DataParallel"):
-        _ = coxless.elastic
+    with pytest.raises(ImportError, match=r"remove that line and start with 'coxless run --savepoints'.*DataParallel"):
+        from coxless import elastic  # noqa: F401
