@@ -53,9 +53,10 @@ def folders(tmp_path):
 
 
 KILLS = {
-    "gpt": (2, [("training@9", 1), ("evaluation@6", 0), ("saving@2", 0), ("training@23", 1)]),
-    "images": (3, [("training@3", 2), ("training@8", 0), ("evaluation@7", 1), ("saving@2", 0)]),
+    "gpt": (2, [("training@9", 1), ("evaluation@6", 0), ("saving@2", 0), ("training@13", 1)]),
+    "images": (3, [("training@3", 2), ("evaluation@2", 1), ("training@4", 0), ("saving@2", 0)]),
 }
+"""The places count anew in each start, since all ranks restart."""
 
 
 @pytest.mark.processes
