@@ -102,7 +102,8 @@ FAULTS: tuple[Fault, ...] = (
     Fault("savepoints.launcher.lifecycle.recovery:next_task",
         "plan.completes", "False",
         "the job falls back to an old checkpoint while it completes the newest",
-        (f"{SIMULATED}test_a_checkpoint_that_a_drained_machine_has_begun_is_completed_by_the_survivor",)),
+        ("impl/savepoints/launcher/lifecycle/rules/test_recovery.py::"
+            "test_a_machine_that_completes_a_checkpoint_votes_only_when_it_has_written_its_part",)),
     Fault("savepoints.launcher.lifecycle.planning:_complete",
         "latest == draft.past.completed", "False",
         "an upload that fails is tried for ever",

@@ -80,7 +80,7 @@ def test_the_survivors_of_a_rank_that_never_returns_finish_or_save_their_state()
 
 def test_a_rank_joins_a_suspended_step_that_has_grown_a_buffer():
     loop = Loop(3, "plain", statements("grow a buffer"), True, statements("sum"), faults=(IN_A_COLLECTIVE,))
-    assert survives(loop, features=()).counts["transfers"] == 1
+    assert survives(loop).counts["transfers"] == 1
 
 
 def test_a_rank_that_skips_a_loop_takes_the_buffer_that_has_grown_in_it():

@@ -253,3 +253,11 @@ def test_only_a_stop_leaves_the_job_open_to_a_machine_that_comes_during_its_end(
     for outcome in Outcome:
         state = prepared(down(), plan_of(Action.END, ending=Ending(outcome)))
         assert (state.end.ending is None) == (outcome is Outcome.STOPPED)
+
+
+def test_a_machine_that_completes_a_checkpoint_votes_only_when_it_has_written_its_part():
+    plan = plan_of(Action.WAIT, uploads=((PARTS[3], 3),))
+    state = down().with_ring(phase=Phase.PREPARING).with_recovery(plan=plan)
+    writing = state.with_checkpoints(order=Order(Target.CHECKPOINT, SAVED, (PARTS[3],)))
+    assert effects(recovery.next_task, writing) == []
+    assert do.Vote(ok=True) in effects(recovery.next_task, state)
