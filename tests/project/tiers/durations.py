@@ -18,6 +18,8 @@ RECORD_FROM = 0.5
 """Seconds for all cases of an unmarked function, below which it is not recorded."""
 UNRECORDED = 0.03
 """Seconds that are counted for a case of such a function."""
+_SELECTIONS = ("keyword", "markexpr", "area", "lf", "deselect")
+"""The options with which a run leaves tests out."""
 
 
 def function_of(nodeid):
@@ -54,7 +56,7 @@ class Recorder:
     def pytest_sessionfinish(self, session):
         before, durations, config = recorded(), recorded(), session.config
         whole = config.args_source is config.ArgsSource.TESTPATHS and session.exitstatus == 0
-        if whole and not (config.option.keyword or config.option.markexpr or config.option.area):
+        if whole and not any(getattr(config.option, each, None) for each in _SELECTIONS):
             durations |= {tier: {} for tier, _, _ in self._seconds}  # deleted tests leave the file
         for (tier, costly, function), cases in sorted(self._seconds.items()):
             if function in self._not_passed and function in before[tier]:

@@ -67,7 +67,11 @@ def test_only_the_timing_campaign_checks_a_wall_clock_bound(pytester):
     assert (run(pytester), run(pytester, "--timing")) == ({"passed": 2}, {"failed": 1, "deselected": 1})
 
 
-@pytest.mark.parametrize(("selection", "kept"), [(["-k", "test_"], ["other"]), ([], [])], ids=["some", "all"])
+@pytest.mark.parametrize(
+    ("selection", "kept"),
+    [(["-k", "test_"], ["other"]), (["--deselect=none"], ["other"]), ([], [])],
+    ids=["some", "deselected", "all"],
+)
 def test_costly_tests_are_recorded_and_only_a_whole_run_drops_records(pytester, monkeypatch, selection, kept):
     file = pytester.makefile(".json", json.dumps({"quick": {"stays": 1}, "gate": {"other": 1}}))
     monkeypatch.setattr(durations, "FILE", file)
