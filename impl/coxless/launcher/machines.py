@@ -37,7 +37,7 @@ class Machines:
         """Find out which launchers are alive, if that is due. Raises as `Census.look`."""
         self.census.look(connection, often=self._failover is not None and self._failover.is_host)
         if self._failover is not None:
-            self._failover.fencing.holders = self.census.holders
+            self._failover.permits.holders = self.census.holders
 
     def warn_without_a_quorum(self) -> None:
         """Log why the ranks of a job on the protocol cannot go on, if that is so."""

@@ -120,7 +120,7 @@ class ReplicaSupervisor(Supervisor):
             host = Rank(self._replica.number, self._restart, self._report)
             self._delegate = _Delegate(self._job_store, self._job_run, host, list(self._ranks.values()))
             if self._failover is not None:
-                self._failover.fencing.dead = self._delegate.marker.ended
+                self._failover.permits.dead = self._delegate.marker.ended
         except BaseException:
             self.stop()
             raise

@@ -238,7 +238,7 @@ class Supervisor:
             for state in self._ranks.values():
                 state.marker, state.flush_output = self._marker, self._forwarder.flush
             if self._own_failover is not None:
-                self._own_failover.fencing.dead = self._marker.ended
+                self._own_failover.permits.dead = self._marker.ended
         except BaseException:
             self.stop(grace=timedelta(0))
             raise

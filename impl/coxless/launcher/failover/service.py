@@ -77,7 +77,7 @@ class Failover:
         job = options.run, options.line, options.ranks, str(options.endpoint)
         self._state = State(timeout, *job, Slowness(timeout), self.voter.me)
         self.access = Access(lambda: self.state, partial(self.tell, News.TIMED_OUT))
-        self.fencing = PermitIssuer(timeout, options.nodes * options.ranks)
+        self.permits = PermitIssuer(timeout, options.nodes * options.ranks)
         self._admissions, self._candidate = Admissions(timeout), Candidate(self.voter)
         self._finder = Finder(self.voter, options.endpoint, options.run, options.line, self._refused)
         self._closed = threading.Event()
@@ -174,7 +174,7 @@ class Failover:
         return printable(self._own_obstacle() or told)
 
     def _own_obstacle(self) -> str:
-        return self._candidate.obstacle or (self.fencing.obstacle if self.is_host else "")
+        return self._candidate.obstacle or (self.permits.obstacle if self.is_host else "")
 
     def found(self, store: str, own: str) -> None:
         """This launcher has started a store at the endpoint. It begins a new job, unless it hears of a running one.
@@ -305,13 +305,13 @@ class Failover:
             case m.Write(key, record):
                 store.put(key, record)
             case Do.SEEK_RANKS if term:
-                return m.RanksSought(term, self.fencing.is_wanted(store, term, voter.me.member, self.state.seated))
+                return m.RanksSought(term, self.permits.is_wanted(store, term, voter.me.member, self.state.seated))
             case Do.MARK_THE_DEAD if term:
-                self.fencing.mark_the_dead(store, term)
+                self.permits.mark_the_dead(store, term)
             case Do.ADMIT_CREW if term:
                 return m.Applied(self._admissions.due(store, term))
             case Do.ISSUE_PERMIT if term:
-                return m.Applied(self.fencing.due(store, term))
+                return m.Applied(self.permits.due(store, term))
             case Do.AWAIT_APPLICATION if store.connection.wait(APPLICATION, timedelta(seconds=TICK)):
                 self.wake()  # the ranks wait for their permit
             case Do.SURVEY if term:
