@@ -85,7 +85,7 @@ class Extension:
         """The present one."""
         return Status()
 
-    def variables(self, local_rank: int, rank: int, environment: Mapping[str, str]) -> dict[str, str]:
+    def variables(self, rank: int, environment: Mapping[str, str]) -> dict[str, str]:
         """Return what to add to the environment of a rank's process."""
         return {}
 

@@ -85,8 +85,7 @@ class RankStarter:
         if len(self.ranks) > 1 and variable("OMP_NUM_THREADS", os.environ) is None:
             environment["OMP_NUM_THREADS"] = "1"  # as torchrun does; otherwise each rank uses all cores
         environment = environment | self.given
-        local_rank = rank - min(self.ranks)
-        return environment | self.extension.variables(local_rank, self.number_of(rank), {**os.environ, **environment})
+        return environment | self.extension.variables(self.number_of(rank), {**os.environ, **environment})
 
     def _seed_of(self, rank: int) -> dict[str, str]:
         """Return the variable with the seed. Any first start gets it, since the script may turn out to need it."""

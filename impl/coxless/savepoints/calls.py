@@ -54,7 +54,6 @@ class Hello(Call[Welcome]):
     """The first message of a connection."""
 
     start: str
-    process: int
     rank: str | None
     """As in the environment, and so is `world_size`."""
     world_size: str | None

@@ -21,7 +21,7 @@ from coxless.launcher.torch_environment import SAVEPOINTS
 from coxless.savepoints.machine import NEVER as NEVER
 
 ADDRESS = SAVEPOINTS
-"""The variable with the socket's name, the number of the start and that of the process, with slashes between."""
+"""The variable with the socket's name and the number of the start, with a slash between."""
 PRIVATE = -1
 """In place of a tensor's owner: no other rank has the same numbers, so it needs no checksum."""
 SEGMENT = 1 << 32

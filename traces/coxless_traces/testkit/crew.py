@@ -328,7 +328,7 @@ class Ranks:
             "GLOO_SOCKET_IFNAME": "lo",
             **os.environ,
             **self._machines.environment(rank.rank, rank.restarts, self._launch.restarts),
-            **(self._savepoints.environment(rank.rank) if self._savepoints else {}),
+            **(self._savepoints.environment() if self._savepoints else {}),
             **self._launch.environment,
             "COXLESS_MEMBER_FILE": str(rank.members),
             "COXLESS_RESCUE": str(self.folder / "rescue"),

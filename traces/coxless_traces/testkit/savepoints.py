@@ -89,9 +89,9 @@ class Savepoints:
         """Why the job has ended, if it has failed."""
         return self._group.reason if self._group else ""
 
-    def environment(self, rank: int) -> dict[str, str]:
+    def environment(self) -> dict[str, str]:
         """The variables of a rank's next process."""
-        variables = {messages.ADDRESS: self._keeper.address(rank)}
+        variables = {messages.ADDRESS: self._keeper.address()}
         if self._group is not None and self._group.store is not None:
             host, _, port = self._group.store.rpartition(":")
             variables |= {"MASTER_ADDR": host, "MASTER_PORT": port, "COXLESS_STORE": self._group.store, JOB_STORE: ""}

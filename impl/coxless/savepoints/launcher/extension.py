@@ -45,8 +45,8 @@ class Savepoints(Extension):
         return status._replace(ranks=keeper.start.ranks, world_size=keeper.start.world_size)
 
     @override
-    def variables(self, local_rank: int, rank: int, environment: Mapping[str, str]) -> dict[str, str]:
-        return {ADDRESS: self.keeper.address(local_rank)} | hash_variable(self.keeper.entropy, rank, environment)
+    def variables(self, rank: int, environment: Mapping[str, str]) -> dict[str, str]:
+        return {ADDRESS: self.keeper.address()} | hash_variable(self.keeper.entropy, rank, environment)
 
     @override
     def seeding(self, rank: int) -> dict[str, str]:

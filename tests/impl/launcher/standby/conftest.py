@@ -1,7 +1,6 @@
 """A project with a script, and libraries that are installed for it. Neither needs torch."""
 
 import json
-import os
 import sys
 from contextlib import ExitStack
 from datetime import timedelta
@@ -107,8 +106,6 @@ class Project(ExitStack):
 
 @pytest.fixture
 def project(tmp_path, monkeypatch):
-    if not os.path.exists("/proc/self"):
-        pytest.skip("a standby needs Linux")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(keeper, "_SETTLED", 0.02)
     monkeypatch.setattr(keeper, "_LOOK_EVERY", 0.01)

@@ -569,7 +569,7 @@ def test_the_signature_is_lightnings():
 
 
 def test_a_strategy_that_starts_processes_is_refused_under_the_launcher(alone, monkeypatch):
-    monkeypatch.setenv(ADDRESS, "nobody/0/0")
+    monkeypatch.setenv(ADDRESS, "nobody/0")
     with pytest.raises(ValueError, match=r"'ddp_spawn', is not supported.*strategy='ddp'"):
         Trainer(strategy="ddp_spawn", **BARE)
 
@@ -584,7 +584,7 @@ def test_what_no_savepoint_would_hold_is_refused_with_the_way_out(alone):
 
 def test_with_machines_of_unequal_sizes_the_data_is_divided_among_the_ranks_that_are_here(alone, monkeypatch):
     variables = {"RANK": "2", "WORLD_SIZE": "3", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2", "GROUP_RANK": "1"}
-    for name, value in (variables | {ADDRESS: "nobody/0/0"}).items():
+    for name, value in (variables | {ADDRESS: "nobody/0"}).items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(L.pytorch.utilities.rank_zero_only, "rank", 0)
     trainer = Trainer(devices=2, num_nodes=2, **BARE)

@@ -61,9 +61,9 @@ class Keeper:
         """The job's, or before the first plan this launcher's own."""
         return self.driver.state.ring.past.entropy or self.driver.job.entropy
 
-    def address(self, process: int) -> str:
-        """The value of `messages.ADDRESS` in the present start. The processes of a launcher count from 0."""
-        return f"{self.server.name}/{self.start.number}/{process}"
+    def address(self) -> str:
+        """The value of `messages.ADDRESS` in the present start."""
+        return f"{self.server.name}/{self.start.number}"
 
     def protect(self, *, started: bool) -> None:
         """The script keeps savepoints. Only the first call counts. started: its ranks run already."""

@@ -67,14 +67,14 @@ class Client:
         Raises:
             NotProtectedError: There is none that keeps savepoints.
         """
-        found = re.fullmatch(r"([^/]+)/(\d+)/(\d{1,9})", variable(messages.ADDRESS, os.environ) or "")
+        found = re.fullmatch(r"([^/]+)/(\d+)", variable(messages.ADDRESS, os.environ) or "")
         if found is None:
             raise NotProtectedError("start it with 'coxless run', which takes torchrun's flags")
         self._socket, self._sent = _connected(found[1]), 0
         rank, size = (variable(key, os.environ) for key in ("RANK", "WORLD_SIZE"))
         with ExitStack() as unless_welcome:
             unless_welcome.callback(self._socket.close)
-            hello = calls.Hello(found[2], int(found[3]), rank, size, only_asks, seeding.is_seeded())
+            hello = calls.Hello(found[2], rank, size, only_asks, seeding.is_seeded())
             welcome, descriptors = self.exchange(hello)
             if welcome.refusal:
                 raise NotProtectedError(welcome.refusal)

@@ -170,7 +170,7 @@ def connect(keeper):
 
 
 def hello(**fields):
-    return replace(calls.Hello("13", 1, "7", "8", False), **fields)
+    return replace(calls.Hello("13", "7", "8", False), **fields)
 
 
 def test_a_rank_is_welcomed_with_its_place_and_the_savepoint_to_resume(driver, connect, events):

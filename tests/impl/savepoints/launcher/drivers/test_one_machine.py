@@ -27,7 +27,7 @@ class Launch:
             job._replace(ranks=range(1), world_size=1, record=lambda kind, **line: self.lines.append(line), **fields)
         )
         self._answer = partial(keeper_module.Server.call_args.args[0], Caller())
-        self.welcome = self.ask(calls.Hello("0", 0, "0", "1", False, seeded=True))
+        self.welcome = self.ask(calls.Hello("0", "0", "1", False, seeded=True))
 
     def ask(self, call):
         answer, descriptors = self._answer(call)

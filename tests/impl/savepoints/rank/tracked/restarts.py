@@ -99,7 +99,7 @@ def run(function, variables, max_attempts):
         launcher = _Launcher(f"127.0.0.1:{server.port}", Path(folder))
         stack.callback(lambda: launcher.leave(finished=finished))
         while True:
-            with set_within(os.environ, {ADDRESS: launcher.environment(0)[ADDRESS]}), _process() as started:
+            with set_within(os.environ, {ADDRESS: launcher.environment()[ADDRESS]}), _process() as started:
                 client = launcher.running = started.client
                 result, error = _outcome(function, started)
                 is_killed, launcher.running = launcher.running is None, None
