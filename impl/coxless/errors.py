@@ -121,6 +121,13 @@ class NoProgressError(CoxlessError):
     """The weights are NaN, or the training makes no update, as when no gradient is finite. The message says which."""
 
 
+class LoopRuleError(CoxlessError):
+    """The training loop breaks a rule that right weights depend on. The message names the line or value, and the fix.
+
+    It ends the whole job before a wrong update is committed, and the ranks save their state.
+    """
+
+
 class IncompleteSumError(CoxlessError):
     """An all-reduce (`sum` or `mean`) cannot complete, because a rank is gone and has not come back in time.
 
