@@ -12,7 +12,7 @@ from coxless_traces.simulation.generated import vocabulary as words
 from coxless_traces.simulation.generated.program import NEVER, Cluster, Injection, Loop, Program, Statement
 from coxless_traces.simulation.generated.search import check_program
 from coxless_traces.simulation.generated.simulated import check
-from coxless_traces.simulation.generated.source import source_of
+from coxless_traces.simulation.generated.source import source_of, train_of
 from tests.traces.simulation.apart import apart
 
 pytestmark = pytest.mark.slow
@@ -180,8 +180,7 @@ def test_replicas_that_diverge_in_one_shard_save_all_their_shards():
 def edited(program, old, new):
     source = source_of(program)
     assert old in source
-    exec(source.replace(old, new), script := {"__name__": "script"})
-    return check(script["train"], program.cluster)
+    return check(train_of(source.replace(old, new)), program.cluster)
 
 
 def edited_where_hashes_fail(*arguments):
@@ -231,5 +230,4 @@ def first_difference_in_a_second_loop():
     source = source_of(Program(Cluster(2), (Loop(1, then=("once",)), Loop(1))))
     loop = "    for step in trainer.steps(2):\n"
     source = source.replace(loop, f"{loop}        job.compare('the class', type(job).__name__)\n")
-    exec(source, script := {"__name__": "script"})
-    return check(script["train"], Cluster(2)).wrong[0]
+    return check(train_of(source), Cluster(2)).wrong[0]

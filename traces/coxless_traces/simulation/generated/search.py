@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import hypothesis
 from hypothesis import HealthCheck, Phase, Verbosity
@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, Phase, Verbosity
 from coxless_model.testing.isolation import without_local_constants
 from coxless_traces.simulation.generated.program import Program, programs
 from coxless_traces.simulation.generated.simulated import Verdict, check
-from coxless_traces.simulation.generated.source import source_of
+from coxless_traces.simulation.generated.source import source_of, train_of
 from coxless_traces.simulation.run import frozen_heap
 
 _BATCH = 10
@@ -55,9 +55,7 @@ class _Stop(BaseException):
 
 def check_program(program: Program) -> Verdict:
     """Write the program's script, and check it."""
-    script: dict[str, Any] = {"__name__": "script"}
-    exec(compile(source_of(program), "<script>", "exec"), script)
-    return check(script["train"], program.cluster)
+    return check(train_of(source_of(program)), program.cluster)
 
 
 def _with_one_fault_less(program: Program) -> Iterator[Program]:

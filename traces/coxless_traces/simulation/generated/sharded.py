@@ -29,8 +29,8 @@ from coxless_traces.simulation.generated import vocabulary as words
 from coxless_traces.simulation.generated.history import History, Place, Results, Site, difference, flat
 from coxless_traces.simulation.generated.program import Cluster, Injection, Loop, Program, Statement
 from coxless_traces.simulation.generated.reference import run_reference
-from coxless_traces.simulation.generated.source import source_of
-from coxless_traces.simulation.generated.watched import Job, Train
+from coxless_traces.simulation.generated.source import source_of, train_of
+from coxless_traces.simulation.generated.watched import Job
 
 REPLICAS, SHARDS = 2, 2
 PATIENCE = 150.0
@@ -127,13 +127,6 @@ class RealJob(Job):
         """These scripts draw nothing."""
 
 
-def _train_of(source: str) -> Train:
-    script: dict[str, Any] = {"__name__": "script"}
-    exec(compile(source, "<script>", "exec"), script)
-    train: Train = script["train"]
-    return train
-
-
 def run(source: str, folder: Path) -> list[str]:
     """Run a script in sharded replicas, with its files in `folder`. Returns what is wrong with the job's end."""
     (folder / "script.py").write_text(source)
@@ -158,7 +151,7 @@ def differences(source: str, folder: Path) -> Iterator[str]:
     history = History()
     history.samples = dict(enumerate(batch_at(0, samples=11, batch_size=200).tolist()))
     places = (Place(call, position, loop) for call in range(9) for position in range(16) for loop in range(3))
-    wanted: Results = run_reference(_train_of(source), 1, history, dict.fromkeys(places, (0,)))
+    wanted: Results = run_reference(train_of(source), 1, history, dict.fromkeys(places, (0,)))
     last = 0
     for file in sorted(folder.glob("seen-*")):
         for (place, ordinal, what), seen in map(json.loads, file.read_text().splitlines()):
@@ -177,7 +170,7 @@ def main(seed: int, scripts: int, rank_in: Path | None) -> None:
     """Run generated scripts with a sharded model through faults, and compare them with plain torch."""
     if rank_in is not None:
         with hosts.join_from_env() as crew:
-            RealJob(crew, rank_in).run(_train_of((rank_in / "script.py").read_text()), crew)
+            RealJob(crew, rank_in).run(train_of((rank_in / "script.py").read_text()), crew)
         return
     for number in range(seed, seed + scripts):
         source = script_of(number)

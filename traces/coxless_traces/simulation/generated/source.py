@@ -1,11 +1,15 @@
 """Writes a `Program` as a Python script that a user can read, edit and run."""
 
+import hashlib
+import linecache
 from collections.abc import Iterable, Iterator
 from textwrap import indent
+from typing import Any
 
 from coxless_traces.simulation.generated import vocabulary as words
 from coxless_traces.simulation.generated.program import NEVER, Cluster, Injection, Loop, Program, Statement
 from coxless_traces.simulation.generated.vocabulary import Code, Feature
+from coxless_traces.simulation.generated.watched import Train
 
 _SCRIPT = '''\
 """A training loop with faults. Run this file to compare `DataParallel` on simulated ranks with plain torch.
@@ -92,6 +96,16 @@ def source_of(program: Program) -> str:
     if script.count("random.") == 1:
         script = script.replace("import random\n\n", "").replace("    random.seed(0)\n", "")
     return script
+
+
+def train_of(source: str) -> Train:
+    """Return the function `train` of a script. Tracebacks and the library's rules can read its source."""
+    name = f"<script {hashlib.sha256(source.encode()).hexdigest()[:8]}>"
+    linecache.cache[name] = len(source), None, source.splitlines(keepends=True), name
+    script: dict[str, Any] = {"__name__": "script"}
+    exec(compile(source, name, "exec"), script)
+    train: Train = script["train"]
+    return train
 
 
 def _several(names: list[str]) -> str:
