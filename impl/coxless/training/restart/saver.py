@@ -206,6 +206,10 @@ class Saver:
         """
         return first and not self.was_first and position not in (0, self._saved)
 
+    def has_missed(self, position: int) -> bool:
+        """Whether `due` was not called at this global step, as after a skipped update."""
+        return position != self._seen
+
     def due(self, position: int, *, first: bool) -> bool:
         """Whether this rank has to copy the state for a checkpoint. Call it once at the start of each step.
 
