@@ -219,7 +219,7 @@ class Context(ABC):
         """Log a warning once for each format string `message`, whatever its `arguments`."""
         if message not in self._warned:
             self._warned.add(message)
-            logger.warning(message, *arguments)
+            logger.warning(message, *arguments, stacklevel=2)
 
     @property
     def is_in_call(self) -> bool:

@@ -64,7 +64,8 @@ def _advance(context: Context) -> IterationLike:
     with context.termination.waiting(patient=now.ballot is Ballot.UPDATE and saver is not None and may_checkpoint(now)):
         if now.ballot is Ballot.UPDATE and saver is not None:
             assert context.update is not None
-            if saver.takes_over(now.position, first=may_save(now)):  # the writer has died while this step was suspended
+            # The writer has died while this step was suspended, or the gradients are finite again.
+            if saver.takes_over(now.position, first=may_save(now)) or saver.has_missed(now.position):
                 context.copy_if_due()
             saver.keep_up(context.state.position + context.update.positions)
         if now.stopped and now.gap:

@@ -12,6 +12,7 @@ from coxless.errors import CorruptStateError, StateTransferError
 from coxless.training.driver.context import Context
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Event, Freshness, Kind
+from coxless.training.restart.set_up import SET_UP
 from coxless.training.state.delta.loaded import Received
 
 logger = logging.getLogger(__name__)
@@ -71,7 +72,8 @@ def _hand_over(context: Context) -> None:
     helpers = [] if plan.overwrite else [index for index in participants.holders if index != source]
     receivers = [index for index in lacking if index != source]
     base = context.base() if me in receivers else None
-    came = participants.send(context.state_dict, [source, *helpers], receivers, base, replaces=True)
+    with_set_up, senders = context.storage.set_up.added_to, [source, *helpers]
+    came = participants.send(lambda: with_set_up(context.state_dict()), senders, receivers, base, replaces=True)
     participants.confirm_load(source, _load(context, came, source) if me in receivers else None)
     del came, base  # the observers may need their memory
     if me in lacking:
@@ -87,7 +89,7 @@ def _load(context: Context, came: object, source: int) -> Exception | None:
     if not isinstance(came, dict):
         return CorruptStateError("what came is not the state of a training")
     try:
-        sent = {part: Received(value) for part, value in came.items() if part != ON_DEVICE}
+        sent = {part: Received(value) for part, value in came.items() if part not in (ON_DEVICE, SET_UP)}
         _enter_call(context)
         context.load(came)
         if not context.participants.is_built_like(source):

@@ -126,6 +126,7 @@ def catch_up(context: Context) -> Event:
             state.pop(CHANGED, None)  # the state follows when the script has caught up
         if (kept := context.at_break.get(context.state.position)) is not None and kept.copied and now.stopped:
             state["at_break"] = kept.state_dict()  # the sender may die before the job ends, too
+        state = context.storage.set_up.added_to(state)
         return state | {"owner": now.owner, "roster": sorted(now.roster), "closing": now.kind is Kind.CLOSE}
 
     with context.replica.together("the start of a catch-up"):

@@ -19,8 +19,8 @@ from coxless.training.state.training_state import TrainingState
 
 logger = logging.getLogger(__name__)
 
-_KEY = "set_up"
-"""Only in checkpoints: a rank of an earlier release would refuse a transfer with a part that it does not know."""
+SET_UP = "set_up"
+"""The key of the record in a checkpoint or a transfer."""
 _PROGRESS = {"last_epoch", STEP_COUNT, LAST_RATES, "best", "num_bad_epochs", "cooldown_counter", "T_cur", "T_i"}
 """The entries of a scheduler's state that its steps change, and so are no hyperparameters."""
 _APPLIED = "the script has changed %s since the checkpoint of position %d. The training goes on with the change"
@@ -63,16 +63,19 @@ class SetUp:
         """
         self.end()
         record = {"built": self._recorded, "unknown": self._unknown, "run": self.run, "modes": self._modes}
-        return {**state, _KEY: record}
+        return {**state, SET_UP: record}
 
     def received(self, state: Mapping[str, Any]) -> None:
-        """Record which hyperparameters differ between this rank and the `state` from another, before that is loaded.
+        """Take over the record of what `state` was started with, before that is loaded.
 
-        The other rank may run an older version of the script, so their initial values are unknown. A later `resumed`
-        therefore does not apply them as edits. Values that a scheduler sets are not compared.
+        Without a record, the initial values of the hyperparameters that differ from this rank's are unknown. A later
+        `resumed` therefore does not apply them as edits. Values that a scheduler sets are not compared.
         """
         self.end()
-        self._unknown = [*{*self._unknown, *self._unexplained(self._present(), self._leaves(state))}]
+        if (record := state.get(SET_UP)) is not None:
+            self._recorded, self._unknown = record["built"], record["unknown"]
+        else:
+            self._unknown = [*{*self._unknown, *self._unexplained(self._present(), self._leaves(state))}]
         self._is_fresh = False
 
     def resumed(self, state: Mapping[str, Any], *, trained: bool) -> Mapping[str, Any]:
@@ -84,7 +87,7 @@ class SetUp:
         updates, which counts as a restart.
         """
         self.end()
-        own, saved, record = dict(leaves(self._own, ())), self._leaves(state), state.get(_KEY)
+        own, saved, record = dict(leaves(self._own, ())), self._leaves(state), state.get(SET_UP)
         # Values that the script assigns between its loops are not recorded.
         present = self._present() if self._is_fresh and not trained else own
         unknown = [path for path in own if repr(present.get(path)) != repr(own[path])]
