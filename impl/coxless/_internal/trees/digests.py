@@ -61,8 +61,14 @@ def separate_digests(tensors: Sequence[Tensor]) -> list[int]:
         yield from map(bytes_of, slices_of(tensor, WHOLE))
         yield zeros[: -tensor.nbytes % _ROW]
 
-    sums = _sums(_blocks(flat for each in tensors for flat in padded(each)), _ROW)
+    sums = _sums(_blocks(flat for each in tensors for flat in padded(each)), _ROW).cpu()
     return [xxhash.xxh3_64_intdigest(memory_of(own)) for own in sums.split([-(-e.nbytes // _ROW) for e in tensors])]
+
+
+def unawaited_digest(tensor: Tensor) -> Tensor:
+    """64 bits of a tensor, as a scalar on its device, which is not awaited. They have no kind."""
+    sums = _sums(_blocks(map(bytes_of, slices_of(tensor, WHOLE))))
+    return (sums * torch.arange(1, 2 * len(sums) + 1, 2, device=sums.device)).sum().to(tensor.device)
 
 
 def is_small(tensors: Iterable[Tensor]) -> bool:
@@ -129,7 +135,7 @@ def _digest(tensors: Sequence[Tensor], views: Iterable[Tensor], slices: int, *, 
     if by_torch or elsewhere is not None or any(map(_is_wrapper, tensors)):
         slices |= _BY_TORCH
         device = elsewhere or torch.device("cpu")
-        hasher.update(memory_of(_sums(_blocks(bytes_of(view).to(device) for view in views))))
+        hasher.update(memory_of(_sums(_blocks(bytes_of(view).to(device) for view in views)).cpu()))
     else:
         for view in views:
             # A transposition is several times as fast from a copy, which lies in the cache.
@@ -159,7 +165,7 @@ def _blocks(flats: Iterable[Tensor]) -> Iterator[Tensor]:
 
 
 def _sums(blocks: Iterable[Tensor], row: int = _BLOCK) -> Tensor:
-    """A number for each `row` bytes, on the CPU. Overwrites the blocks, and waits for the device once.
+    """A number for each `row` bytes, on the device of the blocks, which it overwrites.
 
     Each word is mixed with its place before the words are added. A sum that is linear in the words misses two flipped
     signs, and differences of the same size, as roundings are.
@@ -175,4 +181,4 @@ def _sums(blocks: Iterable[Tensor], row: int = _BLOCK) -> Tensor:
             words ^= shifted.bitwise_and_((1 << (64 - shift)) - 1)  # the shift of a signed number fills in its sign
             words *= factor
         sums.append(words.view(-1, min(len(words), row // 8)).sum(1))
-    return torch.cat(sums).cpu() if sums else torch.zeros(0, dtype=torch.int64, device="cpu")
+    return torch.cat(sums) if sums else torch.zeros(0, dtype=torch.int64, device="cpu")
