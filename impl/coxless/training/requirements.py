@@ -154,6 +154,8 @@ class LoopBodyGuard:
         `first` means that this is the process's first update. Hooks then record whether the body computes any gradient,
         so that `check_gradients` can detect a `zero_grad()` after the backward pass.
         """
+        if first and self._scaler is not None:  # a rank without samples scales nothing, and `unscale_` insists on it
+            self._scaler.scale(self._optimizers[0].param_groups[0]["params"][0].detach().new_zeros(()))
         self._refusing, self._had_gradients, self._before = True, False, (self._made(), notes_of(self._scaler))
         self._hooks = (
             [GradientHook(each, self._look, _has_nonzero_gradient) for each in self._trained()] if first else []

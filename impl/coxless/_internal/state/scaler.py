@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-import torch
 from torch.amp import GradScaler
 from torch.optim import Optimizer
 
@@ -24,8 +23,6 @@ class Scaler:
         if not ready:
             self.skip()
             return
-        # A rank without samples has not scaled anything, and the scaler insists on it.
-        self.scaler.scale(torch.zeros((), device=ready[0].param_groups[0]["params"][0].device))
         for optimizer in ready:
             self.scaler.step(optimizer)
         self.scaler.update()

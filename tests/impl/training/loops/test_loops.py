@@ -124,6 +124,27 @@ def test_an_overflow_on_one_rank_skips_the_update_on_all_and_lowers_the_scale(st
     same_as(first, [first, second])
 
 
+def test_a_rank_without_samples_unscales_and_clips_like_the_others(store):
+    def rank(_, crew):
+        model, optimizer = build_with_sgd(0)
+        scaler = torch.amp.GradScaler("cpu", init_scale=8.0)
+        for step in DataParallel(crew, model, optimizer, scaler=scaler, timeout=TIMEOUT).steps(3):
+            if len(rows := step.shard(rows_at(step.position)[: min(step.position, 1)])):
+                scaler.scale(loss_of(model, rows)).backward()
+            step.average()
+            scaler.unscale_(optimizer)
+            nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+        return model
+
+    reference, optimizer = build_with_sgd(0)
+    for position in (1, 2):
+        optimizer.zero_grad()
+        loss_of(reference, rows_at(position)[:1]).backward()
+        nn.utils.clip_grad_norm_(reference.parameters(), 0.1)
+        optimizer.step()
+    same_as(reference, on_ranks(store, rank))
+
+
 def test_an_attempt_that_fails_after_unscaling_can_be_made_again(store: Any) -> None:
     scaler = torch.amp.GradScaler("cpu")
     model, optimizer = build_with_sgd(0)
