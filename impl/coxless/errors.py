@@ -3,6 +3,8 @@
 All of them are CoxlessErrors. Wrong arguments are ValueErrors and TypeErrors, as everywhere in Python.
 """
 
+from coxless._internal.refusal import RefusalError
+
 
 class CoxlessError(RuntimeError):
     """Base of the errors that this library raises.
@@ -121,10 +123,11 @@ class NoProgressError(CoxlessError):
     """The weights are NaN, or the training makes no update, as when no gradient is finite. The message says which."""
 
 
-class LoopRuleError(CoxlessError):
+class LoopRuleError(CoxlessError, RefusalError):
     """The training loop breaks a rule that right weights depend on. The message names the line or value, and the fix.
 
-    It ends the whole job before a wrong update is committed, and the ranks save their state.
+    It ends the whole job before a wrong update is committed, even if only one rank breaks the rule. The state is saved,
+    and `coxless run` restarts no rank. With a checkpoint folder, the same command resumes once the script is mended.
     """
 
 

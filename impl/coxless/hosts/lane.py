@@ -31,7 +31,7 @@ class Lane:
         self.world, self._lanes = membership.hosts, crew.local.world.world_size
         self.trouble, self.waited, self.published = crew.trouble, crew.waited, crew.published
         self.send_heartbeat, self.before_leave = crew.send_heartbeat, crew.before_leave
-        self.expect_no_update = crew.expect_no_update
+        self.expect_no_update, self.publish_from_any_rank = crew.expect_no_update, crew.publish
         self._last: tuple[Iteration | None, Iteration | None] = None, None
 
     @property

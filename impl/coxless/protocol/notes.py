@@ -25,6 +25,10 @@ OPTIMIZER_SIZES = "training_optimizer_sizes"
 """The large tensors of the optimizer's state, as `BYTESxCOUNT` with spaces between them."""
 RAISED = "training_error"
 """The last error in a loop body, by `encode_text`."""
+REFUSED = "training_refused"
+"""The iteration in which a rank ended the job by LoopRuleError, a space, and the message by `encode_text`."""
+REFUSAL_OVER = "training_refusal_over"
+"""The iteration of the last `REFUSED` after which the job was launched again."""
 
 
 class ProcessNote(NamedTuple):

@@ -10,6 +10,7 @@ crew_effects.py     vote, rendezvous, wait
 handover.py         the effect that sends the training state to the ranks that lack it
 step_effects.py     an optimizer update, and the end of a trainer call
 recovery.py         the effects that bring a restarted rank back
+refusal.py          ends the whole job when one rank raises LoopRuleError
 attempt.py          the collectives of a loop body, and their retry after a failure
 gather.py           the differentiable all-gather of a loop body
 participants.py     the process group: rendezvous and state transfer
@@ -20,5 +21,6 @@ progress.py         the job's progress, published for ranks that come later
 retry_budget.py     limits failed attempts and skipped updates
 recorded_events.py  logs the state machine's events for `coxless validate`
 evaluation.py       one rank's share of `evaluate`
+breaks.py           finds the line of a `break`, and ends a job whose `break` cannot take effect
 loop.py             tells `break` from an exception
 """

@@ -132,6 +132,8 @@ class Context(ABC):
         self.progress = Progress(replica)
         self.generators: Generators | None = None
         self.iteration: IterationLike | None = None  # the last one that the state machine was told of
+        self.joined_in = 0  # the number of this process's first iteration
+        self.refused_by_others: str | None = None  # the message of the LoopRuleError with which a rank ended the job
         self.broke = False  # whether a `break` has left the loop, whose iterator is still alive
         self.parcel: dict[str, Any] | None = None  # the logged collectives of other ranks, for the next attempt
         self.work: Callable[[], Any] = type(None)

@@ -8,6 +8,7 @@ from coxless.errors import CrewEndedError
 from coxless.runtime.iteration import Iteration
 from coxless.training.driver import recovery
 from coxless.training.driver.context import Context
+from coxless.training.driver.refusal import refusal_of_others
 from coxless.training.group.crew_interface import IterationLike
 from coxless.training.machine import rendezvous
 from coxless.training.machine import state as machine
@@ -20,7 +21,8 @@ def vote(context: Context) -> Event:
     """Vote on whether this iteration has succeeded, wait until the ranks agree on the next, and return `Decided`.
 
     The first vote joins the crew. If the job has ended without this rank, return `Behind` if a final checkpoint lets it
-    finish its script alone. Otherwise raise CrewEndedError, or an error of `recovery.too_late`.
+    finish its script alone. Otherwise raise CrewEndedError, or an error of `recovery.too_late`. Return `Refused` if
+    another rank has ended the job by LoopRuleError.
     """
     now, before = context.machine, context.iteration
     iteration = context.crew.iteration
@@ -47,6 +49,10 @@ def vote(context: Context) -> Event:
         rejoined=iteration.rejoined,
         same_epoch=before is not None and before.epoch == iteration.epoch,
     )
+    if not (decided.committed and decided.same_epoch):
+        context.refused_by_others = refusal_of_others(context, iteration)
+        if context.refused_by_others is not None:
+            return machine.Refused()
     if iteration.rejoined:
         context.budget.forget()
     if not (takes_effect := vote_takes_effect(now, decided)):

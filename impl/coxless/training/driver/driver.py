@@ -3,7 +3,9 @@
 import logging
 import os
 import time
+import weakref
 from collections.abc import Callable, Generator
+from functools import partial
 from typing import Any
 
 import torch
@@ -14,14 +16,16 @@ from coxless.errors import (
     CoxlessError,
     CrewEndedError,
     IterationTimeoutError,
+    LoopRuleError,
     StoreUnreachableError,
 )
 from coxless.protocol.variables import variable
 from coxless.runtime.config import REJOIN_TIMEOUT
 from coxless.runtime.crew import Crew
 from coxless.training.data.generators import Generators
-from coxless.training.driver import crew_effects, handover, recovery, step_effects
+from coxless.training.driver import crew_effects, handover, recovery, refusal, step_effects
 from coxless.training.driver.attempt import Attempt
+from coxless.training.driver.breaks import is_asking_for_an_item
 from coxless.training.driver.context import CALLS, FLUSH, Context
 from coxless.training.driver.journal import scalars
 from coxless.training.driver.recorded_events import RecordedEvents
@@ -63,6 +67,11 @@ class Driver(Context):
     """Runs one rank's training state machine: feeds it what the user's script does, and performs its actions."""
 
     _loop: object = None  # the `token` that `turns` got for the loop that the script is in
+    _refusal: LoopRuleError | None = None  # the one that an action has raised in the last trainer call
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.crew.before_leave(partial(_close_if_refused_early, weakref.ref(self)))
 
     def turns(self, total: int, token: object) -> Generator[Step | None]:
         """Run a training loop up to global step `total`, and yield a `Step` for each attempt at an update.
@@ -78,7 +87,9 @@ class Driver(Context):
             try:
                 yield self.attempt.step if phase is Phase.COMPUTE else None
             except GeneratorExit:
-                if self._loop is token:
+                if self._loop is token and not self.broke and is_asking_for_an_item():  # a wrapper of this has raised
+                    self.settle(by_error=True, is_between_turns=True)
+                elif self._loop is token:
                     self.leave(token, by_error=not self.broke and is_unwinding())
                     self.settle()
                 raise
@@ -114,16 +125,17 @@ class Driver(Context):
             self.result = scalars(self.state.values.state_dict())
             self.keep_final()
 
-    def settle(self, *, by_error: bool = False) -> None:
+    def settle(self, *, by_error: bool = False, is_between_turns: bool = False) -> None:
         """End the trainer call that is still open, if any: a loop that the script has left, or an interrupted call.
 
         With `by_error`, an unfinished step is rolled back, unless a `break` has left the loop before. Otherwise the
-        loop ends as after a `break`, and the changes of the loop body stay.
+        loop ends as after a `break`, and the changes of the loop body stay. `is_between_turns` says that the error has
+        not interrupted the script's own code.
         """
         self._loop = None
         self.body_guard.release()
         if self.machine.phase in (Phase.COMPUTE, Phase.SETTLED):
-            if by_error and not self.broke:
+            if by_error and not (self.broke or is_between_turns):
                 self._note_half_an_update()
             reach = 0 if self.attempt is None else self.attempt.collectives
             self._run(machine.Left(by_error and not self.broke, reach))
@@ -184,21 +196,35 @@ class Driver(Context):
         """Shut the training down as the script leaves the crew, with the exception `error` or with None.
 
         Without an error, wait for the other ranks' scripts to end. After an `Exception` (so not after Ctrl-C or
-        SystemExit), save the training state if it could be lost.
+        SystemExit), save the training state if it could be lost. After a LoopRuleError, also one that the script has
+        caught, end the whole job.
         """
-        clean = False
+        clean, error = False, _refusal_in(error) or self._refusal or error
         try:
             self.settle(by_error=True)  # inside a loop body only this rank leaves: it is no `break`
             if error is None and not self._advanced_outside():
                 self.publish_result()
-                self._run(machine.Called(Kind.CLOSE))
-            elif isinstance(error, Exception) and self.replica.leave(error):  # one shard alone is of no use
-                self.rescue(self.replica.common_error(error))
+                try:
+                    self._run(machine.Called(Kind.CLOSE))
+                except LoopRuleError as refused:
+                    self._end_after(refused)
+                    raise
+            elif isinstance(error, Exception):
+                self._end_after(error)
             clean = error is None
         finally:
             self.replica.leave(error)
             self.participants.leave_group(self.crew.iteration, flush=FLUSH if error is None else INTERRUPTED_FLUSH)
             self.storage.close(clean=clean)
+
+    def _end_after(self, own: Exception) -> None:
+        refusal.announce(self, own)
+        if not self.replica.leave(own):  # one shard alone is of no use
+            return
+        if isinstance(error := self.replica.common_error(own), LoopRuleError):
+            refusal.end_job(self, error)
+        else:
+            self.rescue(error)
 
     def waiting(self) -> Waiting:
         """Return the policy that says at which points this rank waits for a dead rank to be restarted.
@@ -213,6 +239,7 @@ class Driver(Context):
 
     def _begin_call(self) -> None:
         self.settle(by_error=True)  # a loop that is still open has given up its attempt
+        self._refusal = None
         if self._advanced_outside():
             raise RuntimeError(f"iteration {self.machine.number} is over: was the crew advanced outside of steps()?")
         if self.machine.rank >= 0:
@@ -294,7 +321,9 @@ class Driver(Context):
         It is suppressed if the training is complete, and the store or the other ranks are merely gone or timed out.
         """
         before = self.machine
-        if before.phase is Phase.APPLIED:
+        if isinstance(error, LoopRuleError):  # the checks of an update come after the script's observer
+            self._refusal = LoopRuleError(*error.args)  # without the traceback, which refers to the script's tensors
+        elif before.phase is Phase.APPLIED:
             self._note_half_an_update()
         if isinstance(error, Terminated):
             logger.warning("SIGTERM: this rank leaves at position %d", self.state.position)
@@ -303,7 +332,7 @@ class Driver(Context):
                 self.storage.save_at_sigterm(self.checkpoint)
             elif is_together:
                 self.rescue()
-        elif before.kind is Kind.CLOSE and isinstance(error, CoxlessError):
+        elif before.kind is Kind.CLOSE and isinstance(error, CoxlessError) and self._refusal is None:
             self.rescue(None if isinstance(error, _UNREACHABLE) else error)  # `_UNREACHABLE` ends with exit code 0
         self.feed(machine.Raised(unreachable=isinstance(error, _UNREACHABLE)))
         if self.machine.phase in (Phase.COMPLETE, Phase.EXITED):
@@ -328,3 +357,15 @@ class Driver(Context):
         if self.health is not None:
             self.health.failed(error)
         self.tell("failed", reason=str(error))
+
+
+def _refusal_in(error: BaseException | None) -> LoopRuleError | None:
+    """Return `error`, or the exception that was being handled when it was raised, if that is a LoopRuleError."""
+    chain = (error, None if error is None else error.__context__)
+    return next((each for each in chain if isinstance(each, LoopRuleError)), None)
+
+
+def _close_if_refused_early(weak: weakref.ref[Driver], error: BaseException | None) -> None:
+    """End the job after a LoopRuleError that comes before the first trainer call has registered `Driver.close`."""
+    if (driver := weak()) is not None and driver.machine.rank < 0 and _refusal_in(error):
+        driver.close(error)

@@ -1,12 +1,14 @@
 """Publishes the job's global step and its end in the store, for ranks that start later."""
 
 import time
+from collections.abc import Callable
 from contextlib import suppress
 
 from coxless._internal.reasons import Elsewhere
 from coxless.errors import CollectiveError, CorruptStoreError, StoreUnreachableError
 from coxless.protocol import keys
-from coxless.protocol.notes import ENDED, ENDED_IN, FINISHED, LOOP_ENDED, REACHED, RESUMED
+from coxless.protocol.notes import ENDED, ENDED_IN, FINISHED, LOOP_ENDED, REACHED, REFUSAL_OVER, REFUSED, RESUMED
+from coxless.protocol.text import decode_text, encode_text
 from coxless.protocol.values import parse_counter
 from coxless.training.driver.replica import Replica
 from coxless.training.machine.restore import Ending
@@ -15,6 +17,7 @@ TELL_EVERY = 5.0
 """Minimum interval between progress reports, in seconds."""
 WRITTEN_WITHIN = 1.0
 """The longest wait, in seconds, until the store has a report that forbids a restart from scratch."""
+_LONGEST_MESSAGE = 4000
 
 
 class Progress:
@@ -36,7 +39,7 @@ class Progress:
             self._told, self._told_at = position, now
             self._crew.publish(REACHED, str(position))
         if passed:
-            self._await_write(REACHED, str(position))
+            self._await(REACHED, str(position).__eq__)
 
     def finished(self, ending: Ending) -> None:
         """Publish where a training loop has ended, without waiting for the store.
@@ -54,7 +57,7 @@ class Progress:
         """
         if not self._is_overtaken(iteration):
             self.finished(ending)
-            self._await_write(LOOP_ENDED, _text_of(ending))
+            self._await(LOOP_ENDED, _text_of(ending).__eq__)
 
     def furthest(self) -> int:
         """Return a global step that the job is known to have reached; 0 if none is published.
@@ -99,6 +102,36 @@ class Progress:
         covers = ending is not None and total <= max(ending.position, ending.total)
         return ending if ending is not None and covers and self.furthest() <= ending.position else None
 
+    def refuse(self, iteration: int, message: str) -> bool:
+        """Publish that this rank ends the job in iteration number `iteration`, and wait briefly for the write.
+
+        Return False, and write nothing, if another rank has done so in that iteration.
+        """
+        start = f"{iteration} "
+        with suppress(CollectiveError):
+            if (self._read(REFUSED) or "").startswith(start):
+                return False
+        publish = getattr(self._crew, "publish_from_any_rank", self._crew.publish)  # the replica's leader may be stuck
+        publish(REFUSED, start + encode_text(message[:_LONGEST_MESSAGE]))
+        self._await(REFUSED, lambda text: text.startswith(start))
+        return True
+
+    def refusal(self) -> tuple[int, str] | None:
+        """Return the iteration and the message of the last `refuse`; None if there was none. Only this rank reads."""
+        if (text := self._read(REFUSED)) is None:
+            return None
+        iteration, _, message = text.partition(" ")
+        return _counter(REFUSED, iteration), decode_text(message)
+
+    def end_refusal(self, iteration: int) -> None:
+        """Publish that the job was launched again after the refusal in `iteration`, and wait briefly for the write."""
+        self._crew.publish(REFUSAL_OVER, str(iteration))
+        self._await(REFUSAL_OVER, str(iteration).__eq__)
+
+    def refusal_over(self) -> int:
+        """Return the iteration of the last `end_refusal`, or 0. Only this rank reads."""
+        return _counter(REFUSAL_OVER, self._read(REFUSAL_OVER))
+
     def _is_overtaken(self, iteration: int) -> bool:
         with suppress(CollectiveError):
             return _counter(RESUMED, self._read(RESUMED)) > iteration
@@ -121,14 +154,14 @@ class Progress:
         """Return the text published under `name`, or None. In a sharded replica one rank reads it for all."""
         return self._replica.decide(f"a read of {name}", lambda: self._read(name))
 
-    def _await_write(self, name: str, text: str) -> None:
-        """Wait up to WRITTEN_WITHIN seconds until the store has `text` under `name`.
+    def _await(self, name: str, is_written: Callable[[str], bool]) -> None:
+        """Wait up to WRITTEN_WITHIN seconds until `is_written` accepts the store's text under `name`.
 
         Publishing is asynchronous, and this rank may die the next moment.
         """
         deadline = time.monotonic() + WRITTEN_WITHIN
         with suppress(CollectiveError):
-            while self._read(name) != text and time.monotonic() < deadline:
+            while not is_written(self._read(name) or "") and time.monotonic() < deadline:
                 time.sleep(0.001)
 
     def _read(self, name: str) -> str | None:

@@ -9,6 +9,7 @@ from coxless._internal.state.originals import IN_PLACE
 from coxless.errors import (
     CollectiveError,
     CrewEndedError,
+    LoopRuleError,
     StateLostError,
     StateMismatchError,
     TrainingFinishedError,
@@ -222,6 +223,8 @@ def _show(context: Context, recorded: dict[str, Any], *, again: bool) -> None:
 def fail(context: Context) -> NoReturn:
     """Raise the exception that explains the training state machine's `failure` to the user."""
     now = context.machine
+    if now.failure is Failure.REFUSED:
+        raise LoopRuleError(context.refused_by_others)
     if now.failure is Failure.PART_MISSING:
         raise incomplete_sum(now.position, f"ranks {sorted(now.roster - now.ranks)}")
     if now.failure is Failure.FIRST_LOST:

@@ -4,6 +4,7 @@
     rendezvous.py  the plan that the ranks derive from each other's `Status`
     overwrite.py   whether a rank receives the training state in place
     restore.py     which checkpoint to load when no rank has the training state
+    refusal.py     when a loop that breaks a rule ends the job
     steps.py       `transition(state, event)`
 
 A phase names the next action (*effect*). `coxless.training.driver` performs it, and reports the outcome as an event.

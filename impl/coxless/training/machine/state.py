@@ -85,6 +85,7 @@ class Failure(Enum):
     OTHER_CALL = "its script makes another call than the others"
     PART_MISSING = "a rank that has a part of the sum is gone"
     FIRST_LOST = "the first participant is gone, and has not finished its script"
+    REFUSED = "another rank has found that the loop breaks a rule"
 
 
 class Status(NamedTuple):
@@ -270,6 +271,10 @@ class Decided(NamedTuple):
     same_epoch: bool
 
 
+class Refused(NamedTuple):
+    """Event: the vote is over, and a rank has ended the job by LoopRuleError. What was voted on does not count."""
+
+
 class Restored(NamedTuple):
     """Event: this rank has looked for a checkpoint. The job must not resume from a global step below `floor`."""
 
@@ -381,6 +386,7 @@ Event = (
     | Left
     | Suspended
     | Decided
+    | Refused
     | Restored
     | Met
     | Waited

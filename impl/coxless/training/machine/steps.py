@@ -26,6 +26,7 @@ from coxless.training.machine.state import (
     Phase,
     Raised,
     Reduced,
+    Refused,
     Restored,
     Skipped,
     State,
@@ -365,6 +366,7 @@ def _loaded(state: State, event: Loaded) -> State:
 STEPS: dict[tuple[Phase | None, type], Callable[[State, Any], State]] = {
     (Phase.SCRIPT, Called): _called,
     (Phase.VOTE, Decided): _decided,
+    (Phase.VOTE, Refused): lambda state, _: _fail(_abandon(state), Failure.REFUSED),
     (Phase.VOTE, Behind): _behind,
     (Phase.RESTORE, Restored): _restored,
     (Phase.RESTORE, Behind): _behind,

@@ -72,6 +72,8 @@ class Ledger:
                 self._attempt, self._reduced = _Attempt.ABORTED if self._torn else _Attempt.VOTED, entry
             case events.Failed() if self._phase is Phase.REDUCE:
                 self._attempt = _Attempt.ABORTED
+            case events.Refused() if self._attempt is _Attempt.VOTED:
+                self._attempt = _Attempt.ABORTED
             case events.Decided():
                 self._decided(entry, event, decision)
             case events.Applied():
