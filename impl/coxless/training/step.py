@@ -78,6 +78,8 @@ class Step:
     """
     _cut: tuple[float, float] | None = field(default=None, init=False, repr=False)
     """The number of this rank's samples and of the global batch's, from the last call of `shard` or `weigh`."""
+    _asked_first: bool = field(default=False, init=False, repr=False)
+    """Whether the loop body has read `first`, and so may do something on that rank alone."""
     _work: StepWork | None = field(default=None, repr=False)
     samples: str = field(default="", init=False, repr=False)
     """A description of the batch's data source: see `loads`."""
@@ -99,6 +101,7 @@ class Step:
     @property
     def first(self) -> bool:
         """Whether this rank should write logs: true on exactly one rank, the one that has been in the job longest."""
+        self._asked_first = True
         return self.index == 0 if self._work is None else self._work.place[2]
 
     def shard(self, batch: torch.Tensor) -> torch.Tensor:

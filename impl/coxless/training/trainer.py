@@ -270,9 +270,9 @@ class DataParallel:
     def steps(self, total: int) -> Loop[Step]:
         """Yields a `Step` for each attempt at an optimizer update, until the global step (`position`) reaches `total`.
 
-        `break` ends the loop for the whole crew if one of the ranks that have been in the job longest executes it, and
-        none of those runs past it. It rolls nothing back. To take only this rank out of the job, call `crew.leave()`
-        before the `break`.
+        `break` on all ranks in the same step, which rolls nothing back. If a rank breaks and one of those that have
+        been in the job longest runs past that place, the job ends with LoopRuleError. A rank that joined later follows
+        their `break`. To take only this rank out of the job, call `crew.leave()` before the `break`.
 
         In a script with several loops, a restarted rank skips those that the crew has finished, but runs the code
         between them. In that code, the trainer's `evaluate`, `sum`, `mean` and `all_reduce` return their earlier
@@ -387,7 +387,7 @@ class DataParallel:
 
     def _warn_of_the_cost(self, name: str) -> None:
         attempt = self._driver.in_body()
-        if attempt is not None and not attempt.unwinds and attempt.step.first:
+        if attempt is not None and not attempt.unwinds and attempt.place[2]:
             self._driver.warn_once(
                 "the loop body calls trainer.%s(), which needs the part of every rank. From now on the survivors of a "
                 "death wait up to %g s for that rank, and then end with IncompleteSumError. To log a mean or to stop "
