@@ -3,6 +3,7 @@
 import operator
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import reduce
 from itertools import compress
 from typing import Any
 
@@ -10,6 +11,7 @@ import torch
 from torch import Tensor
 
 from coxless._internal.pytorch.private import copy_each, is_copy_on_write, mark_copy_on_write, write_count
+from coxless.errors import LoopRuleError
 from coxless.training.group.direct_sum import DirectSum
 from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.group.streams import current_stream
@@ -18,6 +20,8 @@ BUCKET_BYTES = 25 << 20
 """The default size of a bucket, as in torch's DistributedDataParallel."""
 _SMALL, _SMALL_ON_DEVICE = 8 << 10, 1 << 20
 """If a bucket's tensors have fewer elements than this on average, one batched copy beats scaling each by itself."""
+_ANY = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
+"""The dtypes that a gradient may have if `grad_dtype` is None."""
 
 
 class Bucket:
@@ -40,23 +44,26 @@ class Bucket:
         """Allocate a flat buffer in which the gradients of `parameters` are all-reduced together.
 
         Args:
-            parameters: All of one dtype, on one device.
-            like: A tensor with the dtype and the device of the gradients.
+            parameters: All with one `grad_dtype`, on one device.
+            like: One of them, or else a tensor with the dtype and the device of the buffer.
             dtype: The dtype in which the gradients are sent, if it is not their own. Complex gradients keep theirs.
             extra: The number of additional elements at the end of the buffer, for metadata.
             lend: Allocates the buffer, given its length, dtype and device. By default torch does.
         """
         self.parameters = list(parameters)
         sizes = [parameter.numel() for parameter in parameters]
-        dtype, length = bucket_dtype(like, dtype), sum(sizes) + extra
-        self._flat = like.detach().new_empty(length, dtype=dtype) if lend is None else lend(length, dtype, like.device)
-        self._dtype = like.dtype
-        self._wider = dtype.itemsize > like.dtype.itemsize
-        self.flat_sums, self.extra = torch.split(self._flat, [sum(sizes), extra])  # gradients, then metadata
+        self._dtype = gradient_dtype(like)
+        flags = 0 if self._dtype is not None else len(sizes) * len(_ANY)
+        dtype, length, device = bucket_dtype(like, dtype), sum(sizes) + flags + extra, like.device
+        self._flat = torch.empty(length, dtype=dtype, device=device) if lend is None else lend(length, dtype, device)
+        self._wider = self._dtype is None or dtype.itemsize > self._dtype.itemsize
+        self.flat_sums, kinds, self.extra = torch.split(self._flat, [sum(sizes), flags, extra])
+        # Without a `grad_dtype`, a rank that lacks a gradient learns its dtype from the others: a flag for each.
+        self._kinds = kinds.view(len(sizes), len(_ANY)) if flags else None
         self.extra.zero_()  # the rest is written whenever the bucket is sent
         parts = torch.split(self.flat_sums, sizes)
         small = _SMALL if like.is_cpu else _SMALL_ON_DEVICE
-        self._small = sum(sizes) < small * len(sizes) and dtype.itemsize >= like.dtype.itemsize
+        self._small = sum(sizes) < small * len(sizes) and (self._wider or dtype == self._dtype)
         # The stride of a dimension of size 1 is free, and `with_strides_of` would make a copy for it.
         self._views = [
             part.as_strided(p.shape, p.stride()) if p.is_contiguous() else part.view(p.shape)
@@ -103,15 +110,26 @@ class Bucket:
                     torch.mul(parameter.grad, scale, out=view)
                 else:
                     view.zero_()
+        if self._kinds is not None:
+            self._kinds.zero_()
+            for parameter, row in compress(zip(self.parameters, self._kinds, strict=True), self._present):
+                row[_ANY.index(parameter.grad.dtype)].fill_(1)
         self.started = True
         self._send(group)
 
     @torch.no_grad()  # type: ignore[untyped-decorator]  # torch's types are not followed
     def start_without(self, group: EpochGroup) -> None:
         """Starts the asynchronous all-reduce with zeros in place of this rank's gradients, which stay untouched."""
-        for view in self._views:
-            view.zero_()
+        self.flat_sums.zero_()
+        if self._kinds is not None:
+            self._kinds.zero_()
         self._send(group)
+
+    def _dtypes(self) -> list[torch.dtype]:
+        """Returns the dtype of each parameter's mean. Without a `grad_dtype`, that which holds all ranks' gradients."""
+        if self._kinds is None:
+            return [self._dtype] * len(self.parameters)
+        return [reduce(torch.promote_types, [*compress(_ANY, row)] or _ANY[:1]) for row in self._kinds.tolist()]
 
     def use_direct_sum(self, group: EpochGroup) -> None:
         """Switches this bucket from Gloo's ring to a one-round all-reduce, if `group.direct_sum` offers one for it.
@@ -176,7 +194,9 @@ class Bucket:
         self.reset()
         self._is_viewed = True
         # One at a time, so that each replaced gradient is freed before the next is converted.
-        sums = self._views if self._flat.dtype == self._dtype else (view.to(self._dtype) for view in self._views)
+        sums = (
+            self._views if self._flat.dtype == self._dtype else map(Tensor.to, self._views, self._dtypes(), strict=True)
+        )
         for parameter, gradient, flag in zip(self.parameters, sums, flags, strict=True):
             parameter.grad = with_strides_of(parameter, gradient) if flag else None
 
@@ -187,20 +207,22 @@ class Bucket:
         """
         self.reset()
         gradients = []
-        for parameter, flag in zip(self.parameters, flags, strict=True):
+        for parameter, dtype, flag in zip(self.parameters, self._dtypes(), flags, strict=True):
             own = parameter.grad
             if not flag:
                 parameter.grad = None
                 continue
-            if own is None or own.is_sparse or own.requires_grad or own.stride() != parameter.stride():
-                own = parameter.grad = torch.empty_like(parameter)
+            fits = own is not None and not (own.is_sparse or own.requires_grad) and own.dtype == dtype
+            if not fits or own.stride() != parameter.stride():
+                own = parameter.grad = torch.empty_like(parameter, dtype=dtype)
             gradients.append(own)
         if gradients:
             copy_each(gradients, list(compress(self._views, flags)))
 
     def sums(self) -> list[Tensor]:
         """Returns each parameter's all-reduced sum, in its dtype and strides; a view of the buffer if possible."""
-        return [with_strides_of(p, view.to(self._dtype)) for p, view in zip(self.parameters, self._views, strict=True)]
+        sums = map(Tensor.to, self._views, self._dtypes(), strict=True)
+        return list(map(with_strides_of, self.parameters, sums, strict=True))
 
     def gradients(self) -> list[Tensor | None]:
         """Returns each parameter's `.grad`; if all are views of the buffer, a list of one flat tensor spanning them."""
@@ -236,9 +258,17 @@ class Bucket:
         self._flat.mul_(assumed / total)
 
 
+def gradient_dtype(parameter: Tensor) -> torch.dtype | None:
+    """Returns the dtype of a parameter's gradient, or None if it may have any real one."""
+    dtype = parameter.grad_dtype if parameter.is_leaf else parameter.dtype
+    return dtype if dtype is not None or parameter.is_floating_point() else parameter.dtype
+
+
 def bucket_dtype(like: Tensor, dtype: torch.dtype | None) -> torch.dtype:
     """Returns the dtype in which to all-reduce the gradient of `like`: `dtype`, or its own if None or it is complex."""
-    return dtype if dtype is not None and like.is_floating_point() else like.dtype
+    if dtype is not None and like.is_floating_point():
+        return dtype
+    return gradient_dtype(like) or torch.promote_types(like.dtype, torch.float32)
 
 
 def _mark(gradient: Tensor, stream: Any) -> bool:
@@ -285,22 +315,27 @@ def has_gradient(parameter: Tensor, weight: float) -> bool:
             f"the gradient of a parameter of shape {tuple(parameter.shape)} is sparse, and the ranks average whole "
             "ones: make its nn.Embedding with sparse=False"
         )
+    if gradient.dtype is torch.float64 and parameter.dtype is not torch.float64 and gradient_dtype(parameter) is None:
+        raise LoopRuleError(
+            f"a {parameter.dtype} parameter of shape {tuple(parameter.shape)} has a float64 gradient, and with "
+            "grad_dtype None the ranks average in float32: set its grad_dtype to torch.float64"
+        )
     return True
 
 
 def buckets(tensors: Sequence[Tensor], limit: int) -> Iterator[list[Tensor]]:
-    """Groups consecutive tensors of one dtype and device into lists of at most `limit` bytes.
+    """Groups consecutive tensors of one dtype, `grad_dtype` and device into lists of at most `limit` bytes.
 
     A tensor that is larger than `limit` gets a list of its own.
     """
     bucket: list[Tensor] = []
-    size = 0
+    size, last = 0, None
     for tensor in tensors:
-        bytes_ = tensor.numel() * tensor.element_size()
-        if bucket and (size + bytes_ > limit or tensor.dtype != bucket[0].dtype or tensor.device != bucket[0].device):
+        bytes_, kind = tensor.numel() * tensor.element_size(), (tensor.dtype, gradient_dtype(tensor), tensor.device)
+        if bucket and (size + bytes_ > limit or kind != last):
             yield bucket
             bucket, size = [], 0
         bucket.append(tensor)
-        size += bytes_
+        size, last = size + bytes_, kind
     if bucket:
         yield bucket

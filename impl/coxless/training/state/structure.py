@@ -71,7 +71,7 @@ def structure_of(
     fixed["the optimizer"] = _classes(optimizer)
     fixed["the scheduler"] = "none" if scheduler is None else _classes(scheduler)
     fixed |= {f"what is registered as {name!r}": _class(thing) for name, thing in registered.items()}
-    carried = {f"parameter {name!r}": "trained" if p.requires_grad else "frozen" for name, p in parameters.items()}
+    carried = {f"parameter {name!r}": _use(p) for name, p in parameters.items()}
     for number, group in enumerate(optimizer.param_groups):
         carried[f"parameter group {number}"] = ", ".join(repr(names[id(p)]) for p in group["params"])
     for name, module, own in unique_buffer_slots(model):
@@ -81,6 +81,7 @@ def structure_of(
 
 
 _LOOK = attrgetter("requires_grad", "dtype", "shape")
+_PARAMETER_LOOK = attrgetter("requires_grad", "dtype", "shape", "grad_dtype")
 
 
 def cheap_key(
@@ -96,7 +97,7 @@ def cheap_key(
     held = list(map(id, buffers.values()))
     places = dict(zip(reversed(held), reversed(range(len(held))), strict=True))  # each buffer's first index, by id
     return (
-        *(list(map(len, groups)), Identities(parameters), list(map(_LOOK, parameters))),
+        *(list(map(len, groups)), Identities(parameters), list(map(_PARAMETER_LOOK, parameters))),
         *(list(buffers), list(map(_LOOK, buffers.values())), list(map(places.__getitem__, held))),
         list(registered),
     )
@@ -155,6 +156,13 @@ def _digest(words: Words) -> int:
 
 def _dtype(tensor: Any) -> str:
     return str(tensor.dtype).removeprefix("torch.")
+
+
+def _use(parameter: Tensor) -> str:
+    if not parameter.requires_grad:
+        return "frozen"
+    is_usual = not parameter.is_leaf or parameter.grad_dtype == parameter.dtype
+    return "trained" if is_usual else f"trained with grad_dtype {parameter.grad_dtype}"
 
 
 def _cut(tensor: Tensor) -> str:

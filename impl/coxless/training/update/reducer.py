@@ -15,7 +15,7 @@ from torch.nn.utils import get_total_norm
 
 from coxless._internal.pytorch.gradient_hooks import GradientHook
 from coxless.errors import CollectiveError
-from coxless.training.group.bucket import Bucket, buckets
+from coxless.training.group.bucket import Bucket, bucket_dtype, buckets
 from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.group.streams import side_stream
 from coxless.training.reports import Number
@@ -117,7 +117,7 @@ class Reducer:
 
     def _make_buckets(self) -> None:
         options, parts = self._options, list(buckets(self.trained, self._options.bucket_bytes))
-        end = parts.pop() if parts and parts[-1][0].dtype in _EXACT else []
+        end = parts.pop() if parts and bucket_dtype(parts[-1][0], None) in _EXACT else []
         said = {"size": self._group.size, "width": len(Row._fields) + options.report_width, "flags": self._flags + 1}
         like = end[0] if end else torch.zeros((), device=options.device)
         make = partial(Bucket, dtype=options.dtype, lend=options.pool.lend)
