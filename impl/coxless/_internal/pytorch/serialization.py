@@ -1,6 +1,7 @@
-"""`torch.save` and `torch.load` for a state with frozendicts, which `weights_only` refuses.
+"""`torch.save` and `torch.load` for a state with frozendicts and subclasses of Tensor, which `weights_only` refuses.
 
-The file has each as an OrderedDict with an attribute, so that plain `torch.load` still reads it.
+The file has an OrderedDict with an attribute for the first, and `subclasses.tree_of` for the second, so that plain
+`torch.load` still reads it.
 """
 
 from collections import OrderedDict
@@ -8,6 +9,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
+
+from coxless._internal.trees.subclasses import CLASS, has_inner, tensor_of, tree_of
 
 _FROZEN = "coxless_frozen"
 
@@ -18,8 +21,13 @@ def save(value: object, file: Any) -> None:
 
 
 def load(file: Any) -> Any:
-    """Read what `save` has written, with the tensors on the CPU. It runs no code from the file."""
+    """Read what `save` has written, with tensors on the CPU and subclasses apart. It runs no code from the file."""
     return _converted(torch.load(file, map_location="cpu", weights_only=True, mmap=False), _frozen)
+
+
+def with_subclasses(value: Any) -> Any:
+    """Put the subclasses of Tensor in a result of `load` together. Raises StateMismatchError for an unknown one."""
+    return _converted(value, lambda mapping: tensor_of(mapping) if CLASS in mapping else mapping)
 
 
 def _thawed(mapping: Mapping[Any, Any]) -> Mapping[Any, Any]:
@@ -32,8 +40,10 @@ def _frozen(mapping: Mapping[Any, Any]) -> Mapping[Any, Any]:
     return frozendict(mapping) if hasattr(mapping, _FROZEN) else mapping
 
 
-def _converted(node: Any, convert: Callable[[Mapping[Any, Any]], Mapping[Any, Any]]) -> Any:
-    """The tree with each mapping converted. A container in which nothing changes stays the same object."""
+def _converted(node: Any, convert: Callable[[Mapping[Any, Any]], Any]) -> Any:
+    """The tree with each mapping converted, also that of a subclass. An unchanged container stays the same object."""
+    if has_inner(node):
+        node = tree_of(node)
     if isinstance(node, list | tuple):
         items = [_converted(each, convert) for each in node]
         return node if all(new is old for new, old in zip(items, node, strict=True)) else type(node)(items)

@@ -5,6 +5,7 @@ from torch import Tensor, nn
 
 from coxless._internal.pytorch.private import buffers_of
 from coxless._internal.trees.pieces import same_bits
+from coxless._internal.trees.subclasses import copy_inner, has_inner, with_inner
 
 
 def put_buffer(model: nn.Module, module: nn.Module, name: str, value: Tensor) -> None:
@@ -15,9 +16,11 @@ def put_buffer(model: nn.Module, module: nn.Module, name: str, value: Tensor) ->
     """
     buffer = buffers_of(module)[name]
     if buffer is None:
-        buffers_of(module)[name] = value.clone()
-    elif buffer.shape != value.shape or buffer.dtype != value.dtype or not _writable(buffer):
-        new = value.to(buffer.device, copy=True)
+        buffers_of(module)[name] = with_inner(value, Tensor.clone)
+    elif has_inner(buffer) and (same_bits(buffer, value) or copy_inner(buffer, value)):
+        pass
+    elif has_inner(value) or buffer.shape != value.shape or buffer.dtype != value.dtype or not _writable(buffer):
+        new = with_inner(value, lambda each: each.to(buffer.device, copy=True))
         for sharing in list(model.modules()):
             buffers_of(sharing).update({own: new for own, held in buffers_of(sharing).items() if held is buffer})
     elif not same_bits(buffer, value):

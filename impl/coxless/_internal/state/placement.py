@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from coxless._internal.trees.mapping import mapped_with_paths
+from coxless._internal.trees.subclasses import with_inner
 
 ON_DEVICE = "on_device"
 """The part of a state that lists them. A model on the CPU has none."""
@@ -33,6 +34,8 @@ def moved(tree: Any, paths: list[str], device: torch.device) -> Any:
     wanted = set(paths)
     if not wanted:
         return tree
-    return mapped_with_paths(
-        tree, lambda path, each: each.to(device) if each.is_cpu and path in wanted else each, keeps_frozen=True
-    )
+
+    def move(path: str, tensor: Tensor) -> Tensor:
+        return with_inner(tensor, lambda each: each.to(device)) if tensor.is_cpu and path in wanted else tensor
+
+    return mapped_with_paths(tree, move, keeps_frozen=True)

@@ -13,6 +13,7 @@ import xxhash
 from torch import Tensor
 
 from coxless._internal.trees.bits import bytes_of, memory_of
+from coxless._internal.trees.subclasses import is_wrapper, plain_tensors
 
 SLICES = 8
 """Each tensor is cut into so many. A set of slices is a mask with a bit for each."""
@@ -37,6 +38,7 @@ def weights_digest(tensors: Sequence[Tensor], slices: int = WHOLE, *, by_torch: 
 
     Returns 0, which is no digest, if a tensor has no values yet.
     """
+    tensors = _plain(tensors)
     views = (view for tensor in tensors for view in slices_of(tensor, slices))
     return _digest(tensors, views, slices, by_torch=by_torch)
 
@@ -45,6 +47,7 @@ def sampled_digest(tensors: Sequence[Tensor], *, by_torch: bool = False) -> int:
     """`weights_digest` of small tensors. Of large ones, 64 bits of the beginning of each: `SMALL / 2` bytes in all."""
     if is_small(tensors):
         return weights_digest(tensors, by_torch=by_torch)
+    tensors = _plain(tensors)
     share = SMALL // 2 // len(tensors)
     views = (view for each in tensors for view in _views(each, 0, min(each.numel(), share // each.element_size() or 1)))
     return _digest(tensors, views, WHOLE, by_torch=by_torch)
@@ -67,7 +70,7 @@ def separate_digests(tensors: Sequence[Tensor]) -> list[int]:
 
 def unawaited_digest(tensor: Tensor) -> Tensor:
     """64 bits of a tensor, as a scalar on its device, which is not awaited. They have no kind."""
-    sums = _sums(_blocks(map(bytes_of, slices_of(tensor, WHOLE))))
+    sums = _sums(_blocks(bytes_of(view) for each in plain_tensors(tensor) for view in slices_of(each, WHOLE)))
     return (sums * torch.arange(1, 2 * len(sums) + 1, 2, device=sums.device)).sum().to(tensor.device)
 
 
@@ -132,7 +135,7 @@ def _digest(tensors: Sequence[Tensor], views: Iterable[Tensor], slices: int, *, 
         return 0
     hasher = xxhash.xxh3_64(array("q", [each.nbytes for each in tensors]).tobytes())
     elsewhere = next((each.device for each in tensors if not each.is_cpu), None)
-    if by_torch or elsewhere is not None or any(map(_is_wrapper, tensors)):
+    if by_torch or elsewhere is not None or any(map(is_wrapper, tensors)):
         slices |= _BY_TORCH
         device = elsewhere or torch.device("cpu")
         hasher.update(memory_of(_sums(_blocks(bytes_of(view).to(device) for view in views)).cpu()))
@@ -143,9 +146,8 @@ def _digest(tensors: Sequence[Tensor], views: Iterable[Tensor], slices: int, *, 
     return slices << _HASH_BITS | hasher.intdigest() >> (64 - _HASH_BITS)
 
 
-def _is_wrapper(tensor: Tensor) -> bool:
-    """Whether its elements may lie elsewhere than at its address."""
-    return type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
+def _plain(tensors: Sequence[Tensor]) -> list[Tensor]:
+    return [each for tensor in tensors for each in plain_tensors(tensor)]
 
 
 def _blocks(flats: Iterable[Tensor]) -> Iterator[Tensor]:

@@ -9,6 +9,7 @@ from torch import Tensor
 from coxless._internal.pytorch.dtensors import local
 from coxless._internal.trees.bits import storage_of
 from coxless._internal.trees.pieces import same_bits
+from coxless._internal.trees.subclasses import copy_inner, has_inner
 
 
 def overwrite(tensor: Tensor, saved: Tensor) -> bool:
@@ -17,6 +18,10 @@ def overwrite(tensor: Tensor, saved: Tensor) -> bool:
     It gets new memory if its own has another shape or dtype, or is read-only. Its version counter stays.
     """
     with torch.inference_mode(tensor.is_inference()), torch.no_grad():
+        if has_inner(tensor) or has_inner(saved):
+            if (differs := not same_bits(tensor, saved)) and not copy_inner(tensor, saved):
+                raise RuntimeError(f"a {type(saved).__name__} does not fit into this {type(tensor).__name__}")
+            return differs
         target, source = local(tensor).data, local(saved)
         if same_bits(target, source):
             return False

@@ -7,6 +7,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from coxless._internal.trees.subclasses import with_inner
+
 ATOMS = frozenset({type(None), bool, int, float, str})
 
 
@@ -46,4 +48,4 @@ def copied(tree: Any) -> Any:
 def copy_of(tensor: Tensor) -> Tensor:
     """A detached copy with the same layout, which can be written outside of inference mode."""
     with torch.inference_mode(False):
-        return tensor.detach().clone()
+        return with_inner(tensor, lambda each: each.detach().clone())

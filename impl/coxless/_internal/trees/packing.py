@@ -5,13 +5,15 @@ import json
 import math
 from collections import Counter
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
 
+from coxless._internal.pytorch.dtensors import is_dtensor
 from coxless._internal.trees.bits import memory_of
 from coxless._internal.trees.mapping import ATOMS
+from coxless._internal.trees.subclasses import has_inner, is_wrapper, tensor_of, tree_of
 from coxless.errors import CorruptStateError
 
 LARGEST_STATE = 1 << 42
@@ -33,7 +35,8 @@ _DTYPES = {
 def pack(tree: object) -> tuple[str, list[Tensor]]:
     """Splits nested containers of plain values and tensors into a JSON description and a list of the tensors.
 
-    Raises TypeError for anything else in it, and says where it is.
+    Of a subclass with `__tensor_flatten__`, the list has the inner tensors. Raises TypeError for anything else, and
+    says where it is.
     """
     tensors: list[Tensor] = []
     return json.dumps(_describe(tensors, tree, None), check_circular=False), tensors
@@ -64,6 +67,14 @@ def _describe(tensors: list[Tensor], node: object, place: _Place) -> object:
         case None | bool() | int() | float() | str():
             return node
         case Tensor():
+            if type(node) is not Tensor and node.layout is torch.strided and not is_dtensor(node):
+                if has_inner(node):
+                    return {**cast("dict[str, Any]", _describe(tensors, tree_of(node), place)), "subclass": True}
+                if is_wrapper(node) and node.numel() and not node.data_ptr():
+                    raise TypeError(
+                        f"a {type(node).__name__} has no memory of its own, and cannot be sent{_at(place)}: give its "
+                        "class __tensor_flatten__ and __tensor_unflatten__, or use a plain tensor"
+                    )
             name = str(node.dtype).removeprefix("torch.")
             if name not in _DTYPES or node.layout is not torch.strided or node.device.type == "meta":
                 raise TypeError(f"a {node.layout} tensor of {name} on {node.device} cannot be sent{_at(place)}")
@@ -98,7 +109,7 @@ def unpack(shape: str, tensors: list[Tensor]) -> Any:
         tree = _build(left, parsed(shape))
     except StopIteration:
         raise CorruptStateError("the shape of the state names more tensors than came") from None
-    except (RecursionError, TypeError) as error:  # too deep; a key that cannot be one
+    except (RecursionError, TypeError, KeyError) as error:  # too deep; a key that cannot be one; half a subclass
         raise CorruptStateError(f"not the shape of a state: {error}") from None
     if next(left, None) is not None:
         raise CorruptStateError("the shape of the state names fewer tensors than came")
@@ -117,6 +128,8 @@ def _build(left: Iterator[Tensor], node: Any) -> Any:
             return {_build(left, key): _build(left, value) for key, value in map(_pair, items)}
         case {"dict": list(items), "frozen": True, **rest} if not rest:
             return frozendict(_build(left, {"dict": items}))
+        case {"dict": list(items), "subclass": True, **rest} if not rest:
+            return tensor_of(_build(left, {"dict": items}))
         case {"counter": list(items), **rest} if not rest:
             return Counter({_build(left, key): _build(left, value) for key, value in map(_pair, items)})
         case {"tuple": list(items), **rest} if not rest:
@@ -128,7 +141,7 @@ def digest_of(tree: object) -> str:
     """Returns the SHA-256 of all that a tree holds.
 
     It does not depend on the device of a tensor, on the order of the entries of a dictionary, or on whether that
-    is frozen.
+    is frozen. A subclass has the digest of its `tree_of`.
 
     Raises TypeError, as `pack`.
     """

@@ -13,6 +13,7 @@ from torch import Tensor
 from coxless._internal.trees.bits import bytes_of, memory_of
 from coxless._internal.trees.mapping import mapped
 from coxless._internal.trees.packing import pack
+from coxless._internal.trees.subclasses import has_inner, plain_tensors
 
 PIECE_BYTES = 8 << 20
 
@@ -60,6 +61,9 @@ def same_bits(one: Tensor, other: Tensor) -> bool:
     """Whether two tensors have one dtype and shape, and equal bits. It needs memory for a piece at most."""
     if one.dtype != other.dtype or one.shape != other.shape:
         return False
+    if has_inner(one) or has_inner(other):
+        (text, tensors), (other_text, others) = pack(one), pack(other)
+        return text == other_text and all(map(same_bits, tensors, others, strict=True))
     for pair in zip(pieces_of(one), pieces_of(other), strict=True):
         flats = [bytes_of(each).to(one.device) for each in pair]
         if not any(each.numel() % 8 or each.storage_offset() % 8 for each in flats):
@@ -85,6 +89,8 @@ def pieces_of(tensor: Tensor, most: int = PIECE_BYTES) -> Iterator[Tensor]:
 
 def has_nan(tensor: Tensor) -> bool:
     """Whether a dense tensor has a NaN. It needs memory for a piece at most."""
+    if has_inner(tensor):
+        return any(map(has_nan, plain_tensors(tensor)))
     has_sum = tensor.element_size() > 1 and tensor.dtype is not torch.complex32
     if has_sum and cmath.isfinite(tensor.sum().item()):  # the quick way, which waits for a device once
         return False
@@ -93,5 +99,5 @@ def has_nan(tensor: Tensor) -> bool:
 
 def same_trees(tree: object, other: object) -> bool:
     """Whether two trees have the same structure and the same bits."""
-    (text, tensors), (other_text, others) = (pack(mapped(each, Tensor.cpu)) for each in (tree, other))
+    (text, tensors), (other_text, others) = (pack(mapped(each, lambda own: own)) for each in (tree, other))
     return text == other_text and all(map(same_bits, tensors, others, strict=False))

@@ -27,6 +27,7 @@ from torch import Tensor
 
 from coxless._internal.pytorch import serialization
 from coxless._internal.pytorch.private import tree_leaves
+from coxless._internal.trees.subclasses import plain_tensors
 from coxless.errors import CheckpointError, StateMismatchError
 from coxless.protocol.text import printable
 from coxless.runtime.config import Settings
@@ -45,6 +46,9 @@ logger = logging.getLogger(__name__)
 
 FORMAT = 1
 """The version of the files. Increase it when earlier versions of this library could misread a file."""
+BEGAN = "began"
+"""The key, in a checkpoint's "set_up", of the description of the model and optimizer before the first loop."""
+_SOURCE = "read_from"
 _NAME = re.compile(r"position-(\d{9,})\.pt")
 _MANIFEST = re.compile(r"position-(\d{9,})\.json")
 _SHARD = re.compile(r"shard-\d+-of-(\d+)")
@@ -375,9 +379,11 @@ class Checkpoints:
             raise
         except Exception:  # noqa: BLE001  (damage can cause any error)
             return None
-        return None if non_finite(saved).nans else saved
+        return None if non_finite(saved).nans else _usable(saved)
 
-    def furthest(self, trains: Words, *, beyond: int = -1, below: float = math.inf) -> dict[str, Any] | None:
+    def furthest(
+        self, trains: Words, *, beyond: int = -1, below: float = math.inf, began: Words | None = None
+    ) -> dict[str, Any] | None:
         """Load the undamaged checkpoint with the highest global step.
 
         One with NaN in its trained parameters is passed over with a warning, if an earlier one has none.
@@ -386,6 +392,8 @@ class Checkpoints:
             trains: A description of this model and optimizer (`Structure.fixed`), which the checkpoint's must equal.
             beyond: Only checkpoints after this global step count.
             below: Only checkpoints before this global step count.
+            began: `trains` as it was before this script's first loop. A script may change its model between loops, so
+                a checkpoint of a script that began alike is returned too, for `refuse_another_model`.
 
         Returns:
             The state that was saved; None if there is no usable checkpoint between `beyond` and `below`.
@@ -413,11 +421,11 @@ class Checkpoints:
                 failed = str(error).partition("\n")[0] or type(error).__name__
                 logger.warning("the checkpoint %s is damaged and passed over: %s", path, failed)
                 continue
-            if list(saved["trains"].items()) != list(trains.items()):
-                raise StateMismatchError(
-                    f"the checkpoint {path} is one of another model: {differences(trains, saved['trains'])}. "
-                    "Give another folder, or build the model that was saved"
-                )
+            saved[_SOURCE] = str(path)
+            if began is None or saved.get("set_up", {}).get(BEGAN) != began:
+                refuse_another_model(saved, trains)
+            if began is None or "final" in saved:  # its "trains" is of the script's end, and not of this state
+                del saved[_SOURCE]
             if non_finite(saved).nans:
                 diverged = diverged or saved
                 continue
@@ -428,9 +436,9 @@ class Checkpoints:
                     position,
                     diverged["position"],
                 )
-            return saved if position > beyond else None
+            return _usable(saved) if position > beyond else None
         if diverged:
-            return diverged
+            return _usable(diverged)
         if not failed and self._has_shards():
             raise StateMismatchError(
                 f"the checkpoints in {self.folder} are sharded: start the job with 'coxless run --sharded', or give "
@@ -584,8 +592,22 @@ def _suspects(values: Iterable[object]) -> list[Tensor]:
 
     A sum needs no memory, unlike `isfinite`. One-byte dtypes are skipped, since torch cannot add up float8.
     """
-    tensors = [each for each in values if isinstance(each, Tensor) and each.element_size() > 1]
+    plain = (own for each in tree_leaves([*values]) if isinstance(each, Tensor) for own in plain_tensors(each))
+    tensors = [each for each in plain if each.element_size() > 1]
     return [each for each in tensors if not cmath.isfinite(each.detach().sum().item())]
+
+
+def refuse_another_model(saved: Mapping[str, Any], trains: Words) -> None:
+    """Raise StateMismatchError if `saved` is from `Checkpoints.furthest`, and is not of the model `trains`."""
+    if _SOURCE in saved and list(saved["trains"].items()) != list(trains.items()):
+        raise StateMismatchError(
+            f"the checkpoint {saved[_SOURCE]} is one of another model: {differences(trains, saved['trains'])}. "
+            "Give another folder, or build the model that was saved"
+        )
+
+
+def _usable(saved: dict[str, Any]) -> dict[str, Any]:
+    return dict(serialization.with_subclasses(saved))
 
 
 def _count_in(path: Path | Url) -> NonFinite | None:

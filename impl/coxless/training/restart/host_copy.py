@@ -76,8 +76,8 @@ class Memory:
 
 
 def _staged(sources: Mapping[object, Tensor]) -> dict[object, Tensor]:
-    """The tensors that go into page-locked memory: the plain ones of the first GPU that has any."""
-    plain = {key: each for key, each in sources.items() if each.numel() and not hasattr(each, "__tensor_flatten__")}
+    """The tensors that go into page-locked memory: those of the first GPU that has any."""
+    plain = {key: each for key, each in sources.items() if each.numel()}
     device = next((each.device for each in plain.values() if not each.is_cpu and can_lock_for(each.device)), None)
     return {key: each for key, each in plain.items() if each.device == device}
 

@@ -27,6 +27,14 @@ class Layout:
         self._groups = [group for groups in self.modules.values() for group in groups]
         self.data_ranks = fsdp2.ranks_of(self._groups[0]) if self._groups else [dist.get_rank()]
         """The local ranks, including this one, that split the replica's batch, and over which FSDP averages."""
+        self._followed: list[object] = []
+        self.reshard()
+
+    def follow(self, thing: object) -> None:
+        """Reshard `thing` with the model from now on: a module under FSDP, or an object that has one, as an EMA may."""
+        for held in (thing, *getattr(thing, "__dict__", {}).values()):
+            for module in held.modules() if isinstance(held, nn.Module) else ():
+                self._followed += fsdp2.groups_of(module)
         self.reshard()
 
     def reshard(self) -> None:
@@ -34,7 +42,7 @@ class Layout:
 
         All ranks of the replica have to call it, or their next all-gathers differ.
         """
-        for group in self._groups:
+        for group in (*self._groups, *self._followed):
             fsdp2.reshard(group)
 
     @property

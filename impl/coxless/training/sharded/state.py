@@ -9,6 +9,7 @@ from coxless._internal.pytorch.dtensors import is_dtensor, local, offsets_of, wi
 from coxless.errors import StateMismatchError
 from coxless.training.sharded.layout import Layout
 from coxless.training.state.contents import Contents
+from coxless.training.state.optimizer_state import load_weights
 from coxless.training.state.several import Optimizers, optimizers_of
 from coxless.training.state.structure import Structure
 from coxless.training.state.training_state import Stateful, TrainingState
@@ -29,7 +30,12 @@ class _Shard(nn.Parameter):  # type: ignore[misc]  # torch's types are not follo
 
     @grad.setter
     def grad(self, gradient: Tensor | None) -> None:
-        self.whole.grad = None if gradient is None else with_local(self.whole, gradient)
+        wrap = with_local if gradient is None or gradient.dtype == self.whole.dtype else _like
+        self.whole.grad = None if gradient is None else wrap(self.whole, gradient)
+
+    @property
+    def grad_dtype(self) -> Any:
+        return self.whole.grad_dtype
 
     def register_post_accumulate_grad_hook(self, hook: Callable[[Tensor], None]) -> Any:
         return self.whole.register_post_accumulate_grad_hook(lambda _: hook(self))
@@ -106,6 +112,7 @@ class ShardedState(TrainingState):
 
         If its state dict has DTensors at the top level, as an EMA's may, only this rank's shards are saved and sent.
         """
+        self._layout.follow(thing)
         state = thing.state_dict()
         is_sharded = isinstance(state, Mapping) and any(map(is_dtensor, state.values()))
         super().register(name, _Sharded(thing) if is_sharded else thing)
@@ -193,7 +200,7 @@ class _Sharded:
     def load_state_dict(self, state_dict: Mapping[str, Any], **options: bool) -> None:
         own = {name: each for name, each in self._thing.state_dict().items() if is_dtensor(each)}
         whole = {name: _like(own[name], each) if name in own else each for name, each in state_dict.items()}
-        self._thing.load_state_dict(whole, **options)
+        load_weights(self._thing, whole, **options)
 
 
 def _like(other: Any, shard: Tensor) -> Any:

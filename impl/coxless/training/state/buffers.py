@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from coxless._internal.pytorch.private import buffers_of, non_persistent_buffers_of
 from coxless._internal.state.buffers import put_buffer
+from coxless._internal.trees.mapping import copy_of
 from coxless._internal.trees.pieces import same_bits
 from coxless.training.state.contents import Contents
 from coxless.training.state.copies import Copies
@@ -79,7 +80,7 @@ class Snapshot:
         self._then.fill([held[name] for name in self._small])
         # Large buffers are copied one by one. A table that many layers share is copied once.
         large = {id(held[name]): held[name] for name in self._large}
-        copies = {key: buffer.detach().clone() for key, buffer in large.items()}
+        copies = {key: copy_of(buffer) for key, buffer in large.items()}
         self._copies = {name: copies[id(held[name])] for name in self._large}
 
     def _held(self) -> dict[str, Tensor]:
@@ -130,7 +131,7 @@ class Snapshot:
     def put_into(self, *states: dict[str, Any]) -> None:
         """Overwrites the buffers in these state dicts with copies of the snapshot's values."""
         for state in states:
-            state.update({name: value.clone() for name, value in self.values().items() if name in state})
+            state.update({name: copy_of(value) for name, value in self.values().items() if name in state})
 
     def restore(self) -> None:
         """Restores the model's buffers from the snapshot.

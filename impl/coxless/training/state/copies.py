@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from coxless._internal.pytorch.private import copy_each
+from coxless._internal.trees.subclasses import has_inner, plain_tensors, with_inner
 
 _ALIGNED = 16
 """The alignment of each copy in bytes. A view with another dtype has to begin at a multiple of its element size."""
@@ -22,22 +23,37 @@ class Copies:
 
     def __init__(self, tensors: Sequence[Tensor], device: torch.device) -> None:
         """Allocates a zeroed buffer on `device` for the dtypes and shapes of `tensors`. `fill` copies the values."""
-        sizes = [tensor.nbytes for tensor in tensors]
+        self._has_inner = any(map(has_inner, tensors))
+        plain = self._plain(tensors)
+        sizes = [tensor.nbytes for tensor in plain]
         room = [-(-size // _ALIGNED) * _ALIGNED for size in sizes]
         self.memory = torch.zeros(sum(room), dtype=torch.uint8, device=device)
         """The whole buffer, as bytes."""
-        self.each = [
+        self._views = [
             part[:size].view(tensor.dtype).view(tensor.shape)
-            for part, size, tensor in zip(torch.split(self.memory, room), sizes, tensors, strict=True)
+            for part, size, tensor in zip(torch.split(self.memory, room), sizes, plain, strict=True)
         ]
+        views = iter(self._views)
+        self.each = [with_inner(tensor, lambda _: next(views)) for tensor in tensors]
         """One view of the buffer for each tensor."""
-        self._places = list(pairwise(accumulate((size // _WORD.itemsize for size in room), initial=0)))
+        rooms = iter(room)
+        words = (sum(next(rooms) for _ in plain_tensors(tensor)) // _WORD.itemsize for tensor in tensors)
+        self._places = list(pairwise(accumulate(words, initial=0)))
+
+    def _plain(self, tensors: Sequence[Tensor]) -> list[Tensor]:
+        return [each for tensor in tensors for each in plain_tensors(tensor)] if self._has_inner else list(tensors)
+
+    @torch.no_grad()  # type: ignore[untyped-decorator]  # torch's types are not followed
+    def put_into(self, tensors: Sequence[Tensor]) -> None:
+        """Copies the flat buffer into `tensors`, which undoes `fill`."""
+        if self.each:
+            copy_each(self._plain(tensors), self._views)
 
     @torch.no_grad()  # type: ignore[untyped-decorator]  # torch's types are not followed
     def fill(self, tensors: Sequence[Tensor]) -> None:
         """Copies `tensors` into the flat buffer. Their dtypes and shapes must be those given to the constructor."""
         if self.each:
-            copy_each(self.each, list(tensors))
+            copy_each(self._views, self._plain(tensors))
 
     def spans(self, indices: Sequence[int]) -> Tensor:
         """Returns where the tensors with these indices begin and end in the buffer, for `differs_on_device`."""

@@ -5,7 +5,6 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from coxless._internal.pytorch.private import copy_each
 from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.state.buffers import put_buffers
 from coxless.training.state.contents import Contents
@@ -49,8 +48,7 @@ class Delivery:
         """Overwrites this rank's model buffers with those from the broadcast, which must have finished."""
         values = self.values()
         try:
-            with torch.no_grad():
-                copy_each(self._buffers(), self._copies.each)
+            self._copies.put_into(self._buffers())
         except RuntimeError:  # a buffer is not writable, and has to be replaced
             put_buffers(self._contents.model, values)
 

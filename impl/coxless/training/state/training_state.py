@@ -3,6 +3,7 @@
 import cmath
 import logging
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import cache
 from itertools import islice, zip_longest
 from types import MappingProxyType
@@ -23,20 +24,25 @@ from coxless._internal.trees.bits import storage_of
 from coxless._internal.trees.digests import WHOLE, is_small, sampled_digest, slices_of, weights_digest
 from coxless._internal.trees.packing import pack
 from coxless._internal.trees.pieces import has_nan
+from coxless._internal.trees.subclasses import copy_inner, has_inner, plain_tensors
 from coxless.errors import StateMismatchError
 from coxless.training.divergence.schedule import Schedule
 from coxless.training.group.gradients import all_finite
 from coxless.training.state.buffers import Snapshot, all_buffer_slots, not_persistent, put_buffers, unique_buffer_slots
 from coxless.training.state.contents import Contents
-from coxless.training.state.optimizer_state import load_state, state_of
+from coxless.training.state.optimizer_attributes import note_original_numbers
+from coxless.training.state.optimizer_state import load_state, load_weights, state_of
 from coxless.training.state.param_groups import note_original_options
-from coxless.training.state.several import Optimizers, Schedulers, optimizers_of, step_schedulers
+from coxless.training.state.portable import Portability
+from coxless.training.state.rate_functions import RATE_FUNCTIONS, add_functions, repetitions
+from coxless.training.state.several import Optimizers, Schedulers, optimizers_of, schedulers_of, step_schedulers
 from coxless.training.state.structure import Structure, cheap_key, loose_parameters, parameter_names, structure_of
 
 logger = logging.getLogger(__name__)
 
 SCALER = "scaler"
 """The name under which the gradient scaler is registered."""
+_GRAD_DTYPES = {str(each): each for each in (None, *vars(torch).values()) if isinstance(each, torch.dtype | None)}
 _COPIES = (
     "the state is of coxless 0.7.0 or earlier, so its kept lists, dictionaries and tensors are now copies of those "
     "that the script has given: use them only through the object that keep() returns"
@@ -92,12 +98,14 @@ class TrainingState:
         """The data source of a state that was loaded, until the next update."""
         self._structure: tuple[object, Structure, tuple[int, int]] | None = None
         self._checked: object = None
+        self._portability = Portability()
         self.contents = Contents(model)
         self._buffers: Snapshot | None = None
         self.schedule = Schedule()
         """Says when the ranks compare which part of their weights."""
         for each in optimizers_of(optimizer):
             note_original_options(each)
+            note_original_numbers(each)
 
     def parameters(self) -> list[nn.Parameter]:
         """Returns the optimizer's parameters, including frozen ones. Of a sharded model, returns this rank's shards."""
@@ -107,10 +115,15 @@ class TrainingState:
         """Returns the optimizer's parameters in its order, including frozen ones. Sharded ones stay DTensors."""
         return [parameter for group in self.optimizer.param_groups for parameter in group["params"]]
 
+    def schedulers(self) -> list[object]:
+        """Returns the schedulers, and the registered objects, which may be some."""
+        return [*schedulers_of(self.scheduler), *self.registered.values()]
+
     def register(self, name: str, thing: Stateful) -> None:
         """Adds `thing` to the training state under `name`, so that it is rolled back, transferred and checkpointed."""
         self.registered[name] = thing
         note_original_options(thing)
+        note_original_numbers(thing)
 
     def keep(self, initial: dict[str, Any]) -> None:
         """Adds these values to the training state. One that was loaded before wins over its initial value."""
@@ -187,6 +200,7 @@ class TrainingState:
                 for optimizer in optimizers:
                     optimizer.step()
             step_schedulers(self.scheduler, metric)
+            self._portability.updates += 1
         elif self.scaler is not None:
             self.scaler.skip()
         self.position += positions
@@ -199,12 +213,13 @@ class TrainingState:
 
     def load_model(self, state: Mapping[str, Any], **options: bool) -> None:
         """Loads a state dict from `model_state` into the model. `options` go to the model's `load_state_dict`."""
-        self.model.load_state_dict(state, **options)
+        load_weights(self.model, state, **options)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the whole training state, as a checkpoint holds it. Its tensors are not copies."""
         values = self.values.state_dict()
         names = parameter_names(self.model, self.optimizer)
+        firsts = repetitions(self.schedulers())
         state = {
             "position": self.position,
             "model": self.model_state(),
@@ -215,6 +230,8 @@ class TrainingState:
             "parameters": {name: p.detach() for name, p in loose_parameters(self.model, self.optimizer).items()},
             "groups": self._groups(),
             "trained": {names[id(p)]: p.requires_grad for p in (*self.model.parameters(), *self.optimized())},
+            **({"grad_dtypes": kinds} if (kinds := self._grad_dtypes(names)) else {}),
+            **({RATE_FUNCTIONS: firsts} if any(len(each) > 1 for each in firsts) else {}),
             "modes": {name: module.training for name, module in self.model.named_modules()},
             "seed": self.seed,
             "registered": {name: state_of(thing) for name, thing in self.registered.items()},
@@ -225,6 +242,10 @@ class TrainingState:
         if self.device.type != "cpu":
             state[ON_DEVICE] = paths_on_device(self._placeless(state))
         return state
+
+    def _grad_dtypes(self, names: Mapping[int, str]) -> dict[str, str]:
+        """Returns the `grad_dtype` of each of the optimizer's parameters that has another one than its dtype."""
+        return {names[id(p)]: str(p.grad_dtype) for p in self.optimized() if p.grad_dtype != p.dtype}
 
     def _placeless(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the buffers, the registered objects' states and the `DataParallel.keep` values of a state dict.
@@ -246,7 +267,7 @@ class TrainingState:
         if device.type == "cpu":
             return parts
         if ON_DEVICE not in state:  # of a model on the CPU, or of an earlier version
-            return parts | {"buffers": {name: each.to(device) for name, each in parts["buffers"].items()}}
+            return parts | {"buffers": moved(parts["buffers"], [f"[{name!r}]" for name in parts["buffers"]], device)}
         placed: dict[str, Any] = moved(parts, state[ON_DEVICE], device)
         return placed
 
@@ -267,7 +288,8 @@ class TrainingState:
         loose = loose_parameters(self.model, self.optimizer)
         with torch.no_grad():
             for name, value in state.get("parameters", {}).items():
-                loose[name].copy_(value)
+                if not copy_inner(loose[name], value):
+                    loose[name].copy_(value)
         names = parameter_names(self.model, self.optimizer)
         saved = {**state["model"], **state.get("parameters", {})}
         keep_dtypes = all(saved.get(names[id(p)], p).dtype == p.dtype for p in self.optimized())
@@ -275,11 +297,16 @@ class TrainingState:
         trained = state.get("trained", {})
         for parameter in (*self.model.parameters(), *self.optimized()):
             parameter.requires_grad_(trained.get(names[id(parameter)], parameter.requires_grad))
+        for parameter in self.optimized() if "grad_dtypes" in state else ():
+            kind = state["grad_dtypes"].get(names[id(parameter)], str(parameter.dtype))
+            if kind != str(parameter.grad_dtype):
+                parameter.grad, parameter.grad_dtype = None, _GRAD_DTYPES[kind]
         modes = state.get("modes", {})
         for name, module in self.model.named_modules():
             module.training = modes.get(name, module.training)  # `train()` would recurse, and may change weights
         if state.get("seed") is not None:
             self.seed = state["seed"]
+        add_functions(self.schedulers(), state.get(RATE_FUNCTIONS, []))
         if self.scheduler is not None:
             self.scheduler.load_state_dict(state["scheduler"])
         for name, value in placed["registered"].items():
@@ -352,6 +379,10 @@ class TrainingState:
         """Returns a description of the model and optimizer (names, dtypes, shapes) that the ranks compare."""
         return self._described()[1]
 
+    def last_structure(self) -> Structure:
+        """Returns the last result of `structure`, without looking for changes, unless `invalidate_structure` came."""
+        return self.structure() if self._structure is None else self._structure[1]
+
     def fingerprints(self) -> tuple[int, int]:
         """Returns two 64-bit hashes of the set-up of model and optimizer, for the ranks to compare. They are cached.
 
@@ -415,15 +446,30 @@ class TrainingState:
         if self.device.type != "cpu" and all_finite(map(local, trained)):  # one wait, and few kernels
             return None
         # `isnan` needs a byte for each element. A sum needs none, and is finite only if all values are.
-        sums = [(each, view, view.sum()) for each in trained for view in slices_of(local(each), slices)]
+        plain = [(each, own) for each in trained for own in plain_tensors(local(each)) if own.element_size() > 1]
+        sums = [(each, view, view.sum()) for each, own in plain for view in slices_of(own, slices)]
         found = next((each for each, view, total in sums if not cmath.isfinite(total.item()) and has_nan(view)), None)
         return None if found is None else parameter_names(self.model, self.optimizer)[id(found)]
+
+    def _check_portable(self) -> None:
+        if self._portability.is_due:
+            things = [*optimizers_of(self.optimizer), *self.registered.values()]
+            others: dict[str, object] = {}
+            for name, each in self.registered.items():
+                with suppress(Exception):  # `check` reports it
+                    others[f"what is registered as {name!r}"] = (
+                        None if isinstance(each, nn.Module) else each.state_dict()
+                    )
+            weights = [each for each in self.weights() if has_inner(each)]  # the others are loaded in place
+            others |= {"a kept value": self.values.state_dict(), "the model": weights}
+            self._portability.check([each for each in things if isinstance(each, Optimizer)], others)
 
     def check(self) -> None:
         """Raises TypeError if the training state cannot be serialized, as a transfer or a checkpoint requires.
 
         To be cheap in each step, it checks only in the first call, and when the cached `fingerprints` or the number of
-        the optimizer's state entries differ from those in the last call.
+        the optimizer's state entries differ from those in the last call. After this process's first updates it also
+        raises LoopRuleError if a transfer or a resume would alter the state.
         """
         entries = self.optimizer.state.values()
         known = self.fingerprints() if self._structure is None else self._structure[2]
@@ -431,6 +477,7 @@ class TrainingState:
         if key != self._checked:
             self._checked = key
             pack(self.state_dict())
+        self._check_portable()
 
 
 def _some(names: list[str] | None) -> str:

@@ -55,4 +55,4 @@ def test_a_conjugate_view_is_not_taken_for_tied_to_its_tensor():
 
 def test_wrapper_subclasses_of_one_shape_are_not_taken_for_tied_although_they_have_no_address():
     copies, _ = Memory().copy([TwoTensor(each, each.clone()) for each in (torch.ones(2), torch.zeros(2))])
-    assert [each.tolist() for each in copies] == [[1, 1], [0, 0]]
+    assert [(each.a.tolist(), each.b.tolist()) for each in copies] == [([1, 1], [1, 1]), ([0, 0], [0, 0])]

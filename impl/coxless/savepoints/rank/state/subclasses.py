@@ -1,16 +1,13 @@
-"""Takes subclasses of Tensor apart, such as torchao's weights and 8-bit moments, by torch's `__tensor_flatten__`."""
+"""Takes the subclasses of Tensor in a savepoint's weights and optimizer state apart, also within DTensors."""
 
-import sys
 from collections.abc import Iterator
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from coxless._internal.pytorch.dtensors import is_dtensor, local
+from coxless._internal.trees.subclasses import CLASS, has_inner, tensor_of, tree_of
 from coxless.errors import StateMismatchError
-
-_CLASS, _DTYPE = "(subclass)", "(dtype)"
 
 
 def inner_tensors(name: str, tensor: Tensor) -> Iterator[tuple[str, Tensor]]:
@@ -45,57 +42,28 @@ def put_together(entries: Any, parameter: Tensor) -> Any:
     if type(entries) is not dict:
         return entries
     return {
-        key: _tensor(each, parameter) if type(each) is dict and _CLASS in each else each
-        for key, each in entries.items()
+        key: _tensor(each, parameter) if type(each) is dict and CLASS in each else each for key, each in entries.items()
     }
 
 
 def _is_subclass(value: object) -> bool:
-    return isinstance(value, Tensor) and hasattr(local(value), "__tensor_flatten__")
+    return isinstance(value, Tensor) and has_inner(local(value))
 
 
 def _tree(tensor: Tensor) -> dict[str, Any]:
-    own = local(tensor)
-    names, context = own.__tensor_flatten__()
-    return {
-        _CLASS: [type(own).__module__, type(own).__name__],
-        "tensors": taken_apart({name: getattr(own, name) for name in names}),
-        "context": _encoded(context),
-        "shape": [*own.shape],
-        "stride": [*own.stride()],
-        "is shard": is_dtensor(tensor),
-    }
+    tree = tree_of(local(tensor))
+    return tree | {"tensors": taken_apart(tree["tensors"]), "is shard": is_dtensor(tensor)}
 
 
 def _tensor(tree: dict[str, Any], parameter: Tensor) -> Tensor:
-    module, name = tree[_CLASS]
-    kind: Any = getattr(sys.modules.get(module), "__dict__", {}).get(name)  # a savepoint imports nothing
-    if not (hasattr(kind, "__tensor_unflatten__") and issubclass(kind, Tensor)):
-        raise StateMismatchError(f"the optimizer's state is a {module}.{name}. Use the optimizer that has made it")
-    inner, shape = put_together(tree["tensors"], parameter), torch.Size(tree["shape"])
-    own = kind.__tensor_unflatten__(inner, _decoded(tree["context"]), shape, tuple(tree["stride"]))
+    own = tensor_of(tree | {"tensors": put_together(tree["tensors"], parameter)})
     if not tree["is shard"]:
         return own
-    if not is_dtensor(parameter) or shape != local(parameter).shape:
-        raise StateMismatchError(f"the optimizer's state is a {name}, which cannot be sharded anew")
+    if not is_dtensor(parameter) or own.shape != local(parameter).shape:
+        raise StateMismatchError(f"the optimizer's state is a {type(own).__name__}, which cannot be sharded anew")
     return _sharded_like(parameter, own)
 
 
 def _sharded_like(parameter: Tensor, own: Tensor) -> Tensor:
     whole = {"shape": parameter.shape, "stride": parameter.stride()}
     return type(parameter.data).from_local(own, parameter.device_mesh, parameter.placements, **whole)
-
-
-def _encoded(node: Any) -> Any:
-    if isinstance(node, torch.dtype):
-        return {_DTYPE: str(node).removeprefix("torch.")}
-    if isinstance(node, dict):
-        return {key: _encoded(each) for key, each in node.items()}
-    return type(node)(map(_encoded, node)) if type(node) in (list, tuple) else node
-
-
-def _decoded(node: Any) -> Any:
-    if isinstance(node, dict):
-        dtype = vars(torch).get(node.get(_DTYPE, ""))
-        return dtype if isinstance(dtype, torch.dtype) else {key: _decoded(each) for key, each in node.items()}
-    return type(node)(map(_decoded, node)) if type(node) in (list, tuple) else node
