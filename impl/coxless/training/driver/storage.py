@@ -375,7 +375,9 @@ class Storage:
     def _read(
         self, folder: Checkpoints, mount: Mount, grace: float, beyond: int, below: float = math.inf
     ) -> dict[str, Any] | None:
-        read = partial(folder.furthest, self._state.structure().fixed, beyond=beyond, below=below)
+        read = partial(
+            folder.furthest, self._state.structure().fixed, beyond=beyond, below=below, began=self.set_up.began
+        )
         deadline = time.monotonic() + grace
         try:
             while time.monotonic() < deadline:
