@@ -57,6 +57,7 @@ from coxless.training.requirements import LoopBodyGuard
 from coxless.training.restart.termination import Terminated
 from coxless.training.state.delta import Base
 from coxless.training.state.delta.replica import SizeHints, base_of
+from coxless.training.state.loop_structure import LoopStructure
 from coxless.training.state.rollback import StepSnapshot
 from coxless.training.state.several import states_of
 from coxless.training.step import Observer
@@ -118,6 +119,7 @@ class Context(ABC):
         self.prepared: Base | None = None
         """Checksums of this rank's state, computed before it joined. Dropped once that state may have changed."""
         self.snapshot = StepSnapshot(state)
+        self.loop_structure: LoopStructure | None = None
         self.graph_guard = GraphGuard()
         self.journal = Journal()
         self.report_names = Names()

@@ -13,6 +13,7 @@ from coxless.training.machine import state as machine
 from coxless.training.machine.restore import Ending
 from coxless.training.machine.state import Ballot, Event, Kind
 from coxless.training.machine.steps import may_save
+from coxless.training.state.loop_structure import LoopStructure
 from coxless.training.state.several import drop_gradients, states_of
 
 logger = logging.getLogger(__name__)
@@ -36,6 +37,9 @@ def begin(context: Context) -> Event:
     state = context.state
     if context.machine.ballot is Ballot.UNUSED:
         context.count_attempt()
+    if context.loop_structure is None or context.loop_structure.call != context.machine.call:
+        context.loop_structure = LoopStructure(state, context.machine.call)
+        context.storage.set_up.loop_begins()
     context.graph_guard.install(state.optimized)
     drop_gradients(state.optimizer)
     if digest := due_digest(context):  # before the forward pass changes the buffers
@@ -79,6 +83,8 @@ def reduce(context: Context) -> Event:
     context.since = time.monotonic()
     context.snapshot.note_writes()
     update = attempt.finish()
+    assert context.loop_structure is not None
+    context.loop_structure.check(context.snapshot.weights.named)
     if context.undone[0] == (context.machine.call, position):
         _warn_of_lost_changes(context)
     if update.total > 0:
@@ -233,6 +239,8 @@ def complete(context: Context) -> Event:
     else:
         context.participants.leave_group(context.crew.iteration, flush=FLUSH)
     if now.kind is Kind.LOOP:
+        context.loop_structure = None
+        context.storage.set_up.loop_ended()
         context.state.optimizer.zero_grad()
         if not now.stopped:
             context.progress.finished(Ending(now.position, now.total, now.owner, now.roster))

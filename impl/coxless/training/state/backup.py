@@ -12,6 +12,7 @@ from torch import Tensor
 
 from coxless._internal.identity import Identities
 from coxless._internal.pytorch.private import address_of, lazy_clone, storage_id, write_count
+from coxless._internal.trees.mapping import copy_of
 from coxless._internal.trees.pieces import same_bits
 from coxless.training.state.flat_groups import FlatGroup, flat_groups
 
@@ -35,7 +36,7 @@ def copy_on_write(tensor: Tensor) -> Tensor | None:
 def backup_of(tensor: Tensor) -> Tensor:
     """Returns a copy of a tensor: a copy-on-write clone if possible."""
     lazy = copy_on_write(tensor)
-    return tensor.detach().clone() if lazy is None else lazy
+    return copy_of(tensor) if lazy is None else lazy
 
 
 def shares_memory(tensor: Tensor, backup: Tensor) -> bool:

@@ -14,7 +14,9 @@ from torch import Tensor
 from coxless._internal.identity import Identities
 from coxless._internal.pytorch.private import version_of
 from coxless._internal.state.originals import IN_PLACE, Places
+from coxless._internal.trees.mapping import copy_of
 from coxless._internal.trees.packing import pack
+from coxless._internal.trees.subclasses import copy_inner
 from coxless.training.divergence.writes import WatchedTensor, addresses_of, can_be_watched, key_of
 from coxless.training.state.backup import ParameterBackup, copy_on_write, end_copy_on_write, shares_memory
 from coxless.training.state.flat_groups import layout_of
@@ -287,8 +289,9 @@ class _Frozen:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         parameters = self._contents.parameters()
         for name, value in state.items():
-            if name in parameters and addresses_of(parameters[name]) != addresses_of(value):
-                parameters[name].detach().copy_(value)
+            own = parameters.get(name, value)
+            if addresses_of(own) != addresses_of(value) and not copy_inner(own, value):
+                own.detach().copy_(value)
 
 
 class _Object:
@@ -383,7 +386,7 @@ class _Object:
         if not state:
             return {}
         # Plain deepcopy would copy the whole storage, of which a tensor may be a small view.
-        memo = {id(each): each if self._is_shared(each) else each.detach().clone() for each in _tensors(state)}
+        memo = {id(each): each if self._is_shared(each) else copy_of(each) for each in _tensors(state)}
         return copy.deepcopy(state, memo | self._earlier())
 
     def _is_shared(self, tensor: Tensor) -> bool:

@@ -1,4 +1,4 @@
-"""A hyperparameter that the user changes before a resume applies, or the log says how to apply it."""
+"""A hyperparameter that the user changes before a resume applies, or the resume is refused."""
 
 from functools import partial
 
@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.optim.lr_scheduler import CosineAnnealingLR, StepLR
 
-from coxless.errors import NoProgressError
+from coxless.errors import NoProgressError, StateMismatchError
 from coxless.training import DataParallel
 from coxless.training.restart.checkpoints import Checkpoints
 from tests.impl.training.ranks import TIMEOUT, Crew, Harbour, Killed, X, Y, together
@@ -95,10 +95,25 @@ def test_a_rate_that_the_loop_has_set_is_no_change(job, caplog):
     assert (job(built(), 5), caplog.text) == ({4: (0.1 / 16, 0.5)}, "")
 
 
-def test_a_new_rate_of_a_later_loop_is_told(job, caplog):
+def test_a_new_rate_of_a_later_loop_applies(job):
     job(built(), 2, 4, between=lambda group: group.update(lr=0.05))
-    assert job(built(), 2, 5, between=lambda group: group.update(lr=0.02)) == {4: (0.05, 0.5)}
-    assert "lr` (was 0.05, is 0.02). To change one of these, assign it" in caplog.text
+    assert job(built(), 2, 5, between=lambda group: group.update(lr=0.02)) == {4: (0.02, 0.5)}
+    assert job(built(), 2, 6, between=lambda group: group.update(lr=0.01)) == {5: (0.01, 0.5)}
+
+
+def test_a_rate_that_the_script_computes_between_loops_from_a_scheduled_one_is_no_edit(job):
+    def halve(group):
+        group["lr"] /= 2
+
+    job(built(gamma=0.5), 3, 4, between=halve)
+    assert job(built(gamma=0.5), 3, 5, between=halve) == {4: (0.025, 0.5)}
+
+
+def test_an_edit_of_what_the_loop_has_changed_too_is_refused_and_the_checkpoint_stays(job):
+    job(built(), 2, body=lambda step, group: group.update(momentum=0.7))
+    with pytest.raises(StateMismatchError, match=r"momentum` \(was 0.5, is 0.9\).*Undo the edit"):
+        job(built(momentum=0.9), 4)
+    assert job(built(), 3) == {2: (0.1, 0.7)}
 
 
 @pytest.mark.slow
