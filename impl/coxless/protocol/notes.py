@@ -29,6 +29,10 @@ REFUSED = "training_refused"
 """The iteration in which a rank ended the job by LoopRuleError, a space, and the message by `encode_text`."""
 REFUSAL_OVER = "training_refusal_over"
 """The iteration of the last `REFUSED` after which the job was launched again."""
+BROKE = "training_break"
+"""The last `break`: iteration, rank, call, position, reach and line, with spaces between them. Empty if withdrawn."""
+FIRST_BROKE = "training_break_of_first"
+"""As `BROKE`, by the rank that had `step.first` in a loop body that asked for it."""
 
 
 class ProcessNote(NamedTuple):

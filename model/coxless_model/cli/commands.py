@@ -119,7 +119,7 @@ def check(context: click.Context, /, what: str, **options: Any) -> None:
 
     `two-phase-commit` is a textbook model that tests the checker.
 
-    `training` is the state machine behind `DataParallel`, with the properties T1 to T5. If no fault is given, any one
+    `training` is the state machine behind `DataParallel`, with the properties T1 to T6. If no fault is given, any one
     may happen. There `--crashes` counts SIGTERM too, and `--failed-votes` counts exceptions and failed collectives,
     transfers and saves. Its traces have no store, so only `replay` opens them.
 

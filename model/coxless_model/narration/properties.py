@@ -45,6 +45,7 @@ _OF_OTHER_MODELS = {
     "T3": "whole-collective",
     "T4": "no-lost-state",
     "T5": "same-result",
+    "T6": "stop-for-all",
     "H1": "host-decision",
     "H2": "host-commit",
     "H3": "host-state",

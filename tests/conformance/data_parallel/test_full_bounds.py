@@ -1,4 +1,4 @@
-"""T1 to T5 at the largest bounds that docs/guarantees.md names. This search is the campaign `models/bounds`."""
+"""T1 to T6 at the largest bounds that docs/guarantees.md names. This search is the campaign `models/bounds`."""
 
 import pytest
 
@@ -16,4 +16,4 @@ from tests.conformance.data_parallel.test_search import any_of
 def test_the_properties_hold_within_the_full_bounds(ranks, faults, script):
     result = explore(Training(ranks, 2, any_of(faults), scripts=[script]))
     assert (result.verdict, result.counterexamples) == (Verdict.HOLDS, ())
-    assert result.reached == {"the job exits 0": True}
+    assert result.reached["the job exits 0"] or not script.is_sound

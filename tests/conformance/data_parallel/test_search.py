@@ -84,7 +84,7 @@ def test_every_script_of_two_ranks_ends_after_any_one_fault():
 def test_three_ranks_survive_any_one_fault(script):
     result = explore(Training(3, 3, ONE_FAULT, scripts=[script]))
     assert (result.verdict, result.counterexamples) == (Verdict.HOLDS, ())
-    assert result.reached == {"the job exits 0": True}
+    assert result.reached["the job exits 0"] or not script.is_sound
 
 
 @pytest.mark.long
@@ -100,7 +100,15 @@ def test_two_faults_break_a_transfer_half_way():
 def test_an_early_stop_before_the_first_update_survives_any_two_faults_or_fails_for_want_of_the_state(script):
     result = explore(Training(2, 1, any_of(2), scripts=[script]))
     assert (result.verdict, result.counterexamples) == (Verdict.HOLDS, ())
-    assert result.reached == {"the job exits 0": True}
+    assert result.reached["the job exits 0"] or not script.is_sound
+
+
+@pytest.mark.slow
+def test_without_the_look_for_a_lone_break_the_others_train_on():
+    scripts = [each for each in SCRIPTS if each.name == "a rank that leaves its loop alone"]
+    system = Training(2, 2, Budgets(), machine=Machine(is_passed=lambda *_: False), scripts=scripts)
+    (found,) = explore(system).counterexamples
+    assert (found.property, found.wrong) == ("T6", "rank 1 trains on after a `break` at position 1")
 
 
 # --- The command

@@ -1,4 +1,4 @@
-"""Faults that break T1 to T5 only together. Each test searches all orders of the other steps around them."""
+"""Faults that break T1 to T6 only together. Each test searches all orders of the other steps around them."""
 
 from typing import NamedTuple
 
@@ -21,7 +21,7 @@ class Fault(NamedTuple):
 
 
 def ends(script, *faults, ranks=2, iterations=2):
-    """The worlds at the end of the runs that have these faults, as far as they can strike. Asserts T1 to T5 and L1."""
+    """The worlds at the end of the runs that have these faults, as far as they can strike. Asserts T1 to T6 and L1."""
     (chosen,) = (each for each in SCRIPTS if each.name == script)
     system = Training(ranks, iterations, Budgets(*[len(faults)] * 5), scripts=[chosen])
     todo, seen, found = [(system.initial().shared, 0)], set(), {}
@@ -97,9 +97,10 @@ def test_ranks_that_take_each_other_for_the_first_do_not_exit_0_without_saving()
     assert saved(ends("a rank that is asked for fewer updates", *faults)[3]) == {(3, 3)}
 
 
-def test_a_rank_that_has_skipped_a_call_does_not_wait_for_the_code_after_an_earlier_one():
-    faults = Fault(1, BEHIND, "SCRIPT", 1, 2), Fault(0, "exception", "SCRIPT", 1, 3), Fault(0, KILL, "VOTE", 2, 3)
-    assert saved(ends("a rank that begins its next loop alone", *faults)[3]) == {(3, 3)}
+@pytest.mark.parametrize("script", [each for each in SCRIPTS if not each.is_sound], ids=lambda script: script.name)
+def test_a_script_that_breaks_a_rule_fails_on_all_ranks_with_the_committed_state_saved(script):
+    updates = 0 if script.refuses else 1
+    assert {(world.processes, world.rescued.copy[:2]) for world in ends(script.name)[0]} == {((1, 1), (updates,) * 2)}
 
 
 def test_a_transfer_from_holders_that_wait_in_a_sum_does_not_tear_the_last_replica():

@@ -37,7 +37,7 @@ from coxless.training.data.generators import Generators
 from coxless.training.driver.attempt import Attempt, OnError
 from coxless.training.driver.journal import FinalState, Journal
 from coxless.training.driver.participants import Participants, Transport
-from coxless.training.driver.progress import Progress
+from coxless.training.driver.progress import Break, Progress
 from coxless.training.driver.recorded_events import RecordedEvents
 from coxless.training.driver.replica import Replica
 from coxless.training.driver.retry_budget import RetryBudget
@@ -48,6 +48,7 @@ from coxless.training.health.quarantine import SumCadence
 from coxless.training.health.waits import Waits
 from coxless.training.machine import state as machine
 from coxless.training.machine.overwrite import may_overwrite
+from coxless.training.machine.refusal import Place
 from coxless.training.machine.restore import Ending
 from coxless.training.machine.state import Event, Freshness, Kind, Need, Phase, Plan, Waiting
 from coxless.training.machine.steps import has_result, may_save, transition
@@ -136,6 +137,10 @@ class Context(ABC):
         self.iteration: IterationLike | None = None  # the last one that the state machine was told of
         self.joined_in = 0  # the number of this process's first iteration
         self.refused_by_others: str | None = None  # the message of the LoopRuleError with which a rank ended the job
+        self.own_break: Break | None = None
+        self.paused_at: Place | None = None  # the last `break` after which the script went on with the same iterator
+        self.first_of_attempt = -1  # the rank that had `step.first` when the latest attempt began
+        self.counts_on_first = False  # whether that other rank has to come to this rank's `break`, too
         self.broke = False  # whether a `break` has left the loop, whose iterator is still alive
         self.parcel: dict[str, Any] | None = None  # the logged collectives of other ranks, for the next attempt
         self.work: Callable[[], Any] = type(None)
@@ -354,16 +359,17 @@ class Context(ABC):
     def save_at_break(self) -> None:
         """Start saving a checkpoint after a `break`. Ranks other than its writer keep a copy, in case the writer dies.
 
-        Does nothing without a checkpoint folder, if this rank's state is not current, or if the loop body has called
-        `load_state_dict` of an optimizer, which discards its state of this global step.
+        Without a checkpoint folder, the copy is kept only if the step may have to be repeated (`counts_on_first`). Does
+        nothing if this rank's state is not current, or if the loop body has called `load_state_dict` of an optimizer,
+        which discards its state of this global step.
         """
         now, self.at_break = self.machine, {}
         # After `trainer.load_state_dict(best); break` the optimizer's state of this global step is gone.
-        if self.storage.saver is None or not now.holds or (now.dirty and self._has_loaded_optimizer()):
+        if not now.holds or (now.dirty and self._has_loaded_optimizer()):
             return
         if may_save(now):
             self.storage.save(self.checkpoint, wait=False)
-        else:
+        if self.counts_on_first or not (self.storage.saver is None or may_save(now)):
             with suppress(Exception):  # a state that cannot be serialized was reported after its update
                 self.at_break = {self.state.position: FinalState(self.checkpoint())}
 

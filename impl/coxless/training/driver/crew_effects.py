@@ -6,7 +6,7 @@ from functools import partial
 
 from coxless.errors import CrewEndedError
 from coxless.runtime.iteration import Iteration
-from coxless.training.driver import recovery
+from coxless.training.driver import breaks, recovery
 from coxless.training.driver.context import Context
 from coxless.training.driver.refusal import refusal_of_others
 from coxless.training.group.crew_interface import IterationLike
@@ -106,7 +106,8 @@ def _stake(now: machine.State) -> int:
 def meet(context: Context) -> Event:
     """Rendezvous: create a new process group, all-gather each rank's `Status` in it, and return those in event `Met`.
 
-    A `Status` says where the rank's script is, and how up to date its training state is.
+    A `Status` says where the rank's script is, and how up to date its training state is. Raises the errors of
+    `breaks.check`.
     """
     now = context.machine
     context.count_attempt()
@@ -121,13 +122,7 @@ def meet(context: Context) -> Event:
     context.participants.group.progressed = context.keep_alive
     if context.health is not None:
         context.health.connected()
-    source = rendezvous.plan(rows).source
-    if alone := [row.rank for row in rows if row.stopped and row.call > source.call]:
-        context.warn_once(
-            "ranks %s have left the loop at position %d, and the others train on. To stop the job, break on all ranks "
-            "in the same step: decide it by a sum over the ranks, not by one rank's clock or loss",
-            *(alone, source.position),
-        )
+    breaks.check(context, rows)
     return machine.Met(rows)
 
 

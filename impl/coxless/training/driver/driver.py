@@ -23,15 +23,15 @@ from coxless.protocol.variables import variable
 from coxless.runtime.config import REJOIN_TIMEOUT
 from coxless.runtime.crew import Crew
 from coxless.training.data.generators import Generators
-from coxless.training.driver import crew_effects, handover, recovery, refusal, step_effects
+from coxless.training.driver import breaks, crew_effects, handover, recovery, refusal, step_effects
 from coxless.training.driver.attempt import Attempt
-from coxless.training.driver.breaks import is_asking_for_an_item
 from coxless.training.driver.context import CALLS, FLUSH, Context
 from coxless.training.driver.journal import scalars
 from coxless.training.driver.recorded_events import RecordedEvents
 from coxless.training.driver.replica import place_of
 from coxless.training.group.streams import sticky_error
 from coxless.training.machine import state as machine
+from coxless.training.machine.refusal import may_commit
 from coxless.training.machine.state import Ballot, Event, Kind, Need, Phase, Waiting
 from coxless.training.machine.steps import may_checkpoint
 from coxless.training.restart.termination import Terminated
@@ -43,6 +43,13 @@ logger = logging.getLogger(__name__)
 INTERRUPTED_FLUSH = 0.3
 """The longest wait, in seconds, after an error or Ctrl-C for the process group's store keys to be deleted."""
 _UNREACHABLE = (IterationTimeoutError, StoreUnreachableError, CrewEndedError)
+
+
+def _reduce(context: Context) -> Event:
+    event = step_effects.reduce(context)
+    return event if may_commit(context.machine) else machine.Failed()
+
+
 _EFFECTS: dict[Phase, Callable[[Context], Event]] = {
     Phase.VOTE: crew_effects.vote,
     Phase.RESTORE: recovery.restore,
@@ -52,7 +59,7 @@ _EFFECTS: dict[Phase, Callable[[Context], Event]] = {
     Phase.SKIP: recovery.skip,
     Phase.SYNC: handover.sync,
     Phase.BEGIN: step_effects.begin,
-    Phase.REDUCE: step_effects.reduce,
+    Phase.REDUCE: _reduce,
     Phase.APPLY: step_effects.apply,
     Phase.APPLIED: step_effects.applied,
     Phase.ROLL_BACK: step_effects.roll_back,
@@ -83,11 +90,13 @@ class Driver(Context):
         self._loop, phase = token, self._run(machine.Called(Kind.LOOP, total))
         while phase is not Phase.SCRIPT:
             assert self.attempt is not None
+            if phase is Phase.COMPUTE:
+                self.first_of_attempt = self.attempt.first
             self.body_guard.watch(first=phase is Phase.COMPUTE and not self.trained)
             try:
                 yield self.attempt.step if phase is Phase.COMPUTE else None
             except GeneratorExit:
-                if self._loop is token and not self.broke and is_asking_for_an_item():  # a wrapper of this has raised
+                if self._loop is token and not self.broke and breaks.is_asking_for_an_item():  # a wrapper has raised
                     self.settle(by_error=True, is_between_turns=True)
                 elif self._loop is token:
                     self.leave(token, by_error=not self.broke and is_unwinding())
@@ -97,6 +106,7 @@ class Driver(Context):
                 raise RuntimeError("steps() was called again while this call of it went on")
             if self.broke:  # the script goes on with the same iterator
                 self.broke = False
+                breaks.withdraw(self)
                 self.termination.install()
             self.body_guard.release()
             try:
@@ -118,6 +128,7 @@ class Driver(Context):
         elif self._loop is token and not self.broke:
             if self.attempt is not None and self.machine.phase is Phase.COMPUTE:
                 self.attempt.pending_buffers.take()
+            breaks.note(self)
             self.save_at_break()
             self.broke = True
             self.body_guard.release()
@@ -161,6 +172,7 @@ class Driver(Context):
         the first call.
         """
         if self.attempt is not None and self.machine.phase in (Phase.COMPUTE, Phase.APPLIED, Phase.SETTLED):
+            self.attempt.step._asked_first = True
             return self.attempt.place
         now = self.machine
         if not now.roster:

@@ -111,6 +111,12 @@ class Journal:
         held, self._after_loop = [each for each, _ in self._after_loop.values()], {}
         end_copy_on_write(held)
 
+    def rewind(self, call: int) -> None:
+        """Forget the trainer call with index `call`, all later ones, and the state with which they have ended."""
+        del self.entries[call:]
+        self.final = None
+        self.drop_weights()
+
     def find(self, call: int, kind: Kind, total: int) -> int | None:
         """Return the index of the job's completed trainer call that the script's present call repeats, or None.
 

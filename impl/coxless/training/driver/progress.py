@@ -3,14 +3,16 @@
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from typing import NamedTuple
 
 from coxless._internal.reasons import Elsewhere
 from coxless.errors import CollectiveError, CorruptStoreError, StoreUnreachableError
 from coxless.protocol import keys
 from coxless.protocol.notes import ENDED, ENDED_IN, FINISHED, LOOP_ENDED, REACHED, REFUSAL_OVER, REFUSED, RESUMED
-from coxless.protocol.text import decode_text, encode_text
+from coxless.protocol.text import decode_text, encode_text, printable
 from coxless.protocol.values import parse_counter
 from coxless.training.driver.replica import Replica
+from coxless.training.machine.refusal import Place
 from coxless.training.machine.restore import Ending
 
 TELL_EVERY = 5.0
@@ -20,12 +22,24 @@ WRITTEN_WITHIN = 1.0
 _LONGEST_MESSAGE = 4000
 
 
+class Break(NamedTuple):
+    """Which rank has left a loop early, when, and where."""
+
+    iteration: int
+    rank: int
+    place: Place
+    line: str
+    """The script's "file:line"."""
+
+
 class Progress:
     """Publishes and reads the job's progress. A read raises CollectiveError while the store does not answer."""
 
     def __init__(self, replica: Replica) -> None:
         self._crew, self._replica = replica.crew, replica
         self._told, self._told_at = 0, -TELL_EVERY
+        self._publish_here = getattr(self._crew, "publish_from_any_rank", self._crew.publish)
+        """Publishes on any rank of a sharded replica, whose leader may be stuck in a collective."""
 
     def reached(self, position: int, mark: float) -> None:
         """Publish in the store that the job has reached global step `position`, at most once in TELL_EVERY seconds.
@@ -111,8 +125,7 @@ class Progress:
         with suppress(CollectiveError):
             if (self._read(REFUSED) or "").startswith(start):
                 return False
-        publish = getattr(self._crew, "publish_from_any_rank", self._crew.publish)  # the replica's leader may be stuck
-        publish(REFUSED, start + encode_text(message[:_LONGEST_MESSAGE]))
+        self._publish_here(REFUSED, start + encode_text(message[:_LONGEST_MESSAGE]))
         self._await(REFUSED, lambda text: text.startswith(start))
         return True
 
@@ -131,6 +144,26 @@ class Progress:
     def refusal_over(self) -> int:
         """Return the iteration of the last `end_refusal`, or 0. Only this rank reads."""
         return _counter(REFUSAL_OVER, self._read(REFUSAL_OVER))
+
+    def broke(self, name: str, own: Break | None, *, waits: bool = False) -> None:
+        """Publish this rank's `break` under `name`, or withdraw it with None. With `waits`, wait briefly for that."""
+        text = ""
+        if own is not None:
+            text = " ".join([*(str(int(each)) for each in (*own[:2], *own.place)), encode_text(own.line)])
+        self._publish_here(name, text)
+        if waits:  # another rank of this replica may write the same place with another line
+            self._await(name, lambda found: found.split()[:5] == text.split()[:5])
+
+    def last_break(self, name: str, *, alike: bool = True) -> Break | None:
+        """Return the last `break` that was published under `name`, or None. Without `alike`, only this rank reads."""
+        if not (text := self._read_alike(name) if alike else self._read(name)):
+            return None
+        try:
+            *numbers, line = text.split(" ", 5)
+            iteration, rank, call, position, reach = map(int, numbers)
+        except ValueError:
+            raise CorruptStoreError(f"no member wrote {text[:60]!r} to the key {keys.published(name)!r}") from None
+        return Break(iteration, rank, Place(call, position, reach), printable(decode_text(line)))
 
     def _is_overtaken(self, iteration: int) -> bool:
         with suppress(CollectiveError):

@@ -146,12 +146,6 @@ def catch_up(context: Context) -> Event:
     context.crew.expect_no_update()
     if now.call >= source.call:
         return machine.Done()
-    if now.holds and source.stopped:
-        logger.warning(
-            "rank %d has left the loop at position %d, and this rank follows it, since it came later and lacks the "
-            "variables of that script. A rank that is to leave alone calls crew.leave() in the loop body",
-            *(source.rank, source.position),
-        )
     if (at_break := came.pop("at_break", None)) is not None:
         context.at_break = {at_break["position"]: FinalState(at_break)}
     context.journal.read(came)

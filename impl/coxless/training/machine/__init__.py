@@ -4,7 +4,7 @@
     rendezvous.py  the plan that the ranks derive from each other's `Status`
     overwrite.py   whether a rank receives the training state in place
     restore.py     which checkpoint to load when no rank has the training state
-    refusal.py     when a loop that breaks a rule ends the job
+    refusal.py     when a `break` or a broken rule ends the job with an error
     steps.py       `transition(state, event)`
 
 A phase names the next action (*effect*). `coxless.training.driver` performs it, and reports the outcome as an event.
@@ -23,9 +23,12 @@ saved. With NCCL this holds for every participant, since a rank can abort a coll
 make the same calls in the same order. Each call begins with a rendezvous and ends with a vote. A rank keeps the final
 state of a call until all have reached the next, so a rank that dies in between runs that code again.
 
-**A `break`** rolls nothing back. It ends the loop for all ranks when a longest-serving rank executes it, unless another
-such rank has passed that place. Any other rank that breaks only leaves the crew. If its next call is a loop too, it
-goes back into the loop instead, and leaves the `break` to the others until the next update.
+**A `break`** rolls nothing back. It ends the loop for all ranks when a longest-serving rank executes it. If such a rank
+runs past any rank's `break`, the job ends with LoopRuleError. A later rank that comes to the `break` before they do
+leaves the crew. If its next call is a loop too, it goes back into the loop instead, votes no, and leaves the `break` to
+the others.
+
+**A refusal** (LoopRuleError) on one rank ends all ranks at the next decision, which applies no update.
 
 **At the end** the store notes which ranks were there. A restart of one of them, or of rank 0, finishes the script from
 a saved state or raises `UnfinishedJobError`. Any other late rank exits with 0.

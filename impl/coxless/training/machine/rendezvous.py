@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from coxless.training.machine.state import Freshness, Kind, Need, Plan, State, Status, Verdict, Waiting
 
-_LAST_TO_COME = 1 << 62
+LAST_TO_COME = 1 << 62
 """The `since` that a rank with `State.overruled` reports, so that it counts as the last rank to have joined.
 
 Its script has already left the loop, so any other rank decides where the loop ends.
@@ -27,7 +27,7 @@ def status(state: State) -> Status:
     return Status(
         rank=state.rank,
         freshness=state.freshness,
-        since=_LAST_TO_COME if state.overruled else state.since,
+        since=LAST_TO_COME if state.overruled else state.since,
         call=state.call,
         kind=state.kind,
         total=state.total,

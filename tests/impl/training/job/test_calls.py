@@ -134,18 +134,3 @@ def test_an_evaluation_that_makes_no_sense_is_refused(store, function, dataset, 
     trainer = DataParallel(Crew(Harbour(store, 1), 0), *build(0))
     with pytest.raises((TypeError, ValueError), match=told):
         trainer.evaluate(function, dataset, batch_size=batch_size)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("breaks", [0, 1])
-def test_a_rank_that_breaks_alone_does_not_stop_the_others_and_that_is_told(store, caplog, breaks):
-    def script(rank, trainer):
-        for step in trainer.steps(4):
-            if (rank, step.position) == (breaks, 2):
-                break
-            learn(trainer, step, rank)
-        trainer._driver.close(None)  # as a real crew does when it is left
-        return trainer.position
-
-    assert on_ranks(store, 2, script) == [2 if rank == breaks else 4 for rank in (0, 1)]
-    assert f"ranks [{breaks}] have left the loop at position 2, and the others train on" in caplog.text

@@ -70,14 +70,12 @@ def test_after_a_deadline(address: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("who", [{0}, {0, 1}])
-def test_after_a_loop_that_was_left(address: str, who: set[int]) -> None:
+def test_after_a_loop_that_was_left(address: str) -> None:
     def body(number: int) -> Rank:
         with crew_of(address, number, 2) as crew:
             rank = Rank(crew)
-            if number in who:
-                rank.train(6, stop_before=2)
-                assert rank.trainer.position == 2
+            rank.train(6, stop_before=2)
+            assert rank.trainer.position == 2
             rank.train(6)
         return rank
 

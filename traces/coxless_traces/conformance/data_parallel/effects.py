@@ -5,6 +5,7 @@ from collections.abc import Iterator
 
 from coxless.training.driver.journal import Entry, Journal
 from coxless.training.machine import state as events
+from coxless.training.machine.refusal import Place
 from coxless.training.machine.restore import Ending, applicable_ending, beyond, calls_ahead
 from coxless.training.machine.state import Event, Failure, Kind, Need, Phase, State, Waiting
 from coxless_traces.conformance.data_parallel.world import Copy, Machine, Process, Saved, Script, World
@@ -136,6 +137,21 @@ class Effects:
             world = self._roll_back(world, rank)
         return world.but(rank, at="call") if caught else self.ends(self.rescue(world, rank), rank, 1)
 
+    def refuses(self, world: World, rank: int) -> World:
+        """Return the job's state after a LoopRuleError on the rank, which is not restarted.
+
+        It exits without a vote, as a sharded replica may have to.
+        """
+        world = self.raises(world._replace(refused=True), rank, caught=True)
+        return self.rescue(world, rank).put(rank, 1).note(excused=True)
+
+    def _breaks(self, world: World, rank: int, reach: int) -> World:
+        now = world.of(rank).machine
+        for other, each in world.living().items():
+            if each.member or other == rank:
+                world = world.but(other, known_break=Place(now.call, now.position, reach))
+        return self.feed(world, rank, events.Left(by_error=False, reach=reach))
+
     # -- phases
 
     def steps(self, world: World, rank: int) -> Iterator[Outcome]:
@@ -147,7 +163,9 @@ class Effects:
         phase = process.machine.phase
         if phase is Phase.VOTE:
             if process.decision is not None:
-                yield "learn", self.feed(world, rank, process.decision).but(rank, decision=None)
+                looks = not (process.decision.committed and process.decision.same_epoch)
+                event = events.Refused() if looks and process.is_refused else process.decision
+                yield "learn", self.feed(world, rank, event).but(rank, decision=None)
             elif process.vote is None:
                 yes = process.machine.ready
                 yield "vote", world.but(rank, vote=(yes, yes or process.machine.holds))
@@ -212,7 +230,9 @@ class Effects:
             return None
         breaks = process.line == 0 and position == self.iterations - 1 and _breaks(script, process)
         if process.at == "end" and breaks:
-            return self.feed(world, rank, events.Left(by_error=False, reach=1))
+            return self._breaks(world, rank, reach=1)
+        if process.at == "end" and script.refuses and process.machine.first and not process.doomed:
+            return self.refuses(world, rank)
         if process.at == "end":
             if script.body and process.machine.first and not process.doomed:
                 world = world.note(logged=world.ghost.logged | {position})
@@ -220,7 +240,7 @@ class Effects:
         if not (breaks and script.breaks == "rank 0"):
             world = world.but(rank, copy=copy._replace(passes=copy.passes + 1, shard=rank))
         if breaks and not script.body:
-            return self.feed(world, rank, events.Left(by_error=False))
+            return self._breaks(world, rank, reach=0)
         return world.but(rank, at="collective" if script.body else "end")
 
     def suspends(self, world: World, rank: int) -> World:
@@ -239,6 +259,9 @@ class Effects:
         process = world.of(rank)
         position, copy = process.machine.position, process.copy._replace(updates=process.copy.updates + 1)
         world = world.require(not process.stale, "T1", f"rank {rank} commits stale gradients at position {position}")
+        world = world.require(not process.is_refused, "T6", f"rank {rank} applies an update after a refusal")
+        passes = process.known_break is not None and process.known_break[:2] == (process.machine.call, position)
+        world = world.require(not passes, "T6", f"rank {rank} trains on after a `break` at position {position}")
         assert world.script is not None
         logged = not world.script.body or position in world.ghost.logged
         world = world.require(logged, "T2", f"position {position} counts, and the first has not logged its result")
@@ -351,6 +374,8 @@ class Effects:
     def _fail(self, world: World, rank: int) -> World:
         machine, ending = world.of(rank).machine, world.ending
         final = applicable_ending(ending, machine)
+        if machine.failure is Failure.REFUSED:
+            return self.refuses(world, rank)
         if machine.failure is Failure.STATE_LOST and final and not final.is_owed_by(rank):
             return self.ends(world, rank, 0)
         if machine.failure is Failure.FIRST_LOST and ending and ending.is_left_by_owner(machine):

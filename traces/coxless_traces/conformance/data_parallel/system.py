@@ -27,6 +27,8 @@ PROPERTIES = {
     "T4": "The training never begins again from nothing, and never drops the state of a holder. A transfer tears "
     "no holder, and no replica from which the job could have gone on.",
     "T5": "A run with faults ends as the run without, unless it fails loudly for want of a rank or of the state.",
+    "T6": "No update is applied after a refusal, nor by a rank that was in the crew when another left that step by "
+    "`break`.",
 }
 ONE_FAULT = Budgets(crashes=1, restarts=2, suspicions=1, failed_votes=1, in_all=1)
 _PRIVATE = {Phase.BEGIN, Phase.COMPUTE, Phase.APPLY, Phase.APPLIED}
@@ -247,7 +249,8 @@ class Training:
         world = world.require(len(copies) == 1, "T1", f"ranks {members} average the gradients of {sorted(copies)}")
         for rank in done:
             reduced = events.Reduced(bool(world.script and world.script.body), bool(world.script and world.script.nccl))
-            world = self._effects.feed(world.but(rank, copy=min(copies)), rank, reduced)
+            event = reduced if self._machine.may_commit(world.of(rank).machine) else events.Failed()
+            world = self._effects.feed(world.but(rank, copy=min(copies)), rank, event)
         return world
 
     def _work(self, world: World, members: list[int], done: list[int]) -> World:
@@ -329,6 +332,7 @@ def _decided(world: World, voters: Mapping[int, Process]) -> World:
     for rank in ranks:
         decision = events.Decided(world.joins, ranks, stayed, holders, committed, rank not in stayed, same_epoch)
         world = world.but(rank, vote=None, decision=decision, member=True, in_place=False, overtaken=False)
+        world = world.but(rank, is_refused=world.refused)
     return world
 
 

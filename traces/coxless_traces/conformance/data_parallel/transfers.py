@@ -30,7 +30,14 @@ class Transfers:
         assert world.script is not None
         until = world.script.start_over_until
         for rank in done:
-            world = self._effects.feed(world, rank, met)
+            process, effects = world.of(rank), self._effects
+            if process.known_break is not None and self._machine.is_passed(process.known_break, met.rows):
+                world = effects.refuses(effects.loud(world, rank, "a rank has left the loop alone"), rank)
+                continue
+            if self._machine.has_lost_changes(process.machine, met.rows):
+                world = effects.raises(world.note(holders_lost=True), rank)
+                continue
+            world = effects.feed(world, rank, met)
             now = world.of(rank).machine
             if now.plan is not None and now.phase in (Phase.SYNC, Phase.CATCH_UP):
                 world = world.but(rank, in_place=self._machine.may_overwrite(now, met.rows, until))

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from coxless.training.driver.journal import Entry
-from coxless.training.machine import overwrite, rendezvous, steps
+from coxless.training.machine import overwrite, refusal, rendezvous, steps
 from coxless.training.machine.restore import Ending
 from coxless.training.machine.state import Decided, Event, Freshness, Kind, State, Status, Waiting
 
@@ -21,6 +21,9 @@ class Machine(NamedTuple):
     status: Callable[[State], Status] = rendezvous.status
     awaited: Callable[[State], frozenset[int]] = rendezvous.awaited
     may_overwrite: Callable[[State, Sequence[Status], float], bool] = overwrite.may_overwrite
+    is_passed: Callable[[refusal.Place, Sequence[Status]], bool] = refusal.is_passed
+    may_commit: Callable[[State], bool] = refusal.may_commit
+    has_lost_changes: Callable[[State, Sequence[Status]], bool] = refusal.has_lost_changes
 
 
 class Script(NamedTuple):
@@ -45,6 +48,13 @@ class Script(NamedTuple):
     This matters only for the gradients. Other collectives are confirmed before the vote, so they simply fail.
     """
     start_over_until: float = 0
+    refuses: bool = False
+    """Whether the first participant raises LoopRuleError at the end of the first loop body."""
+
+    @property
+    def is_sound(self) -> bool:
+        """Whether the script obeys the rules of the loop, so that a job without faults exits 0."""
+        return not self.refuses and self.breaks != "rank 0"
 
     @property
     def uneven(self) -> bool:
@@ -68,6 +78,7 @@ SCRIPTS = (
     Script("a rank that is asked for fewer updates", (_MORE,), breaks="rank 0 by its total"),
     Script("a loop that may start over", (_LOOP,), folder=False, start_over_until=math.inf),
     Script("a plain loop on NCCL", (_LOOP,), folder=False, nccl=True),
+    Script("a rule that one rank breaks", (_LOOP,), body="evaluate", refuses=True),
 )
 
 
@@ -130,6 +141,10 @@ class Process(NamedTuple):
     """The status of its model state before a failed transfer left it half overwritten."""
     overtaken: bool = False
     """Whether the crew has dropped this process and then restarted the training, which voids this process's result."""
+    known_break: refusal.Place | None = None
+    """The last `break` of any rank since this process has joined, which the store tells it."""
+    is_refused: bool = False
+    """Whether a rank had ended the job by LoopRuleError before this process's last decision."""
 
 
 class Budgets(NamedTuple):
@@ -185,6 +200,8 @@ class World(NamedTuple):
     ending: Ending | None = None
     checkpoint: Saved | None = None
     rescued: Saved | None = None
+    refused: bool = False
+    """Whether a rank has ended the job by LoopRuleError."""
     ghost: Ghost = Ghost()
 
     @property
